@@ -1,4 +1,4 @@
-"""Real clusters for tests, which end whatever happens."""
+"""Fixtures that start real clusters and always shut them down."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -15,7 +15,8 @@ __all__ = ["DEADLINE_S", "NO_RETRY", "RunningCluster", "wait_until"]
 
 @pytest.fixture
 def make_cluster() -> Iterator[Callable[..., RunningCluster]]:
-    """`make_cluster(shards=1)` starts a cluster over three AZs; several may run at once."""
+    """Yield a function that starts a cluster over three AZs, as in `make_cluster(shards=1)`. Several may run
+    at once."""
     made: list[RunningCluster] = []
     with TemporaryClusters() as temporary, ExitStack() as undo:
 
@@ -41,10 +42,11 @@ def standing_cluster() -> Iterator[RunningCluster]:
 
 @pytest.fixture
 def cluster(standing_cluster: RunningCluster) -> RunningCluster:
-    """Two shards with two replicas each, which all tests of a worker share: whole and empty at first.
+    """Return the cluster that all tests of a worker share: two shards with two replicas each, healthy and
+    empty.
 
-    A test may kill, pause or isolate nodes. One that changes the cluster's members, shards, slots or users
-    makes a cluster of its own.
+    A test may kill, pause or isolate nodes. A test that changes the members, shards, slots or users must
+    start its own cluster.
     """
     standing_cluster.renew()
     return standing_cluster

@@ -1,7 +1,7 @@
-"""A Redis Cluster client that hides nothing: one socket a node, no retries, every outcome told.
+"""A minimal Redis Cluster client with one socket per node and no retries, which reports every outcome.
 
-`call` follows MOVED (the command was not executed, so that is safe) and returns the reply, an error reply as
-hiredis.ReplyError. A lost connection or a timeout is `InDoubtError`; a connection that could not be made is
+`call` follows MOVED, which is safe because the command was not executed. It returns the reply, or an error
+reply as hiredis.ReplyError. A lost connection or a timeout raises `InDoubtError`, and a failed connect raises
 `NotSentError`.
 """
 
@@ -15,7 +15,7 @@ import hiredis
 from azimuth.cluster.control.slowness import slowness
 from tests.support.waiting import DEADLINE_S
 
-SILENT_S = 5.0 * slowness()  # after which a writer takes its command for lost
+SILENT_S = 5.0 * slowness()  # timeout after which a command counts as lost
 DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "CROSSSLOT")
 
 
@@ -24,11 +24,12 @@ class InDoubtError(Exception):
 
 
 class NotSentError(Exception):
-    """It was certainly not."""
+    """The command was certainly not executed."""
 
 
 class Connection:
-    """One socket. `send` and `read` are separate: a test can leave bytes in a paused node's buffer."""
+    """A connection to one node. `send` and `read` are separate, so a test can leave bytes in a paused node's
+    buffer."""
 
     def __init__(self, address: tuple[str, int], timeout_s: float = DEADLINE_S) -> None:
         try:
@@ -71,12 +72,12 @@ def slot_of(key: str) -> int:
 
 
 def code(reply: object) -> str:
-    """First word of an error reply, "" of anything else."""
+    """Return the first word of an error reply, or "" for any other reply."""
     return str(reply).split(" ", 1)[0] if isinstance(reply, hiredis.ReplyError) else ""
 
 
 class Client:
-    """Asks any node, goes where MOVED says, remembers which node leads a shard."""
+    """A client that starts at any node, follows MOVED, and remembers the node that serves each slot."""
 
     def __init__(self, addresses: Sequence[tuple[str, int]], timeout_s: float = SILENT_S) -> None:
         self._addresses = list(addresses)
@@ -104,7 +105,7 @@ class Client:
         return reply
 
     def until_answered(self, key: str, *args: str | bytes | int) -> object:
-        """Read-only commands only: again and again until a node answers without an error."""
+        """Retry a command until a node answers without an error. The command must be safe to repeat."""
         deadline = time.monotonic() + DEADLINE_S
         while True:
             try:

@@ -1,7 +1,8 @@
-"""Every alarm of deploy/monitoring fires when a real cluster is broken, and none before. Prometheus scrapes
-`azimuth metrics`, and Alertmanager is told. The dashboard asks only for what there is.
+"""Tests that every alarm in deploy/monitoring fires when a real cluster is broken, and none before.
 
-The alarms' patience (`for`) is taken out, so that the test does not wait for it."""
+Prometheus scrapes `azimuth metrics` and notifies Alertmanager. Every query of the dashboard must return data.
+The alarms' delays (`for`) are removed, so that the test need not wait for them.
+"""
 
 import json
 import os
@@ -58,7 +59,7 @@ class Monitoring:
             "route: {receiver: nobody}\nreceivers: [{name: nobody}]\n"
         )
         (directory / "prometheus.yml").write_text(
-            json.dumps(  # which is YAML, too
+            json.dumps(  # JSON is valid YAML
                 {
                     "global": {"scrape_interval": "3s", "evaluation_interval": "1s"},
                     "rule_files": ["alerts.yml"],
@@ -109,15 +110,15 @@ class Monitoring:
         try:
             found = get(self._prometheus, "/api/v1/query", query=query)["data"]["result"]
         except urllib.error.HTTPError as error:
-            if error.code == 503:  # it listens before it is ready
+            if error.code == 503:  # Prometheus listens before it is ready
                 return False
             raise AssertionError(f"{query}: {error.read().decode()}") from None
-        except OSError:  # it is starting
+        except OSError:  # Prometheus is still starting
             return False
         return bool(found)
 
     def firing(self) -> set[str]:
-        """What Alertmanager would tell somebody."""
+        """Return the names of the alerts that are active in Alertmanager."""
         with suppress(OSError):
             return {alert["labels"]["alertname"] for alert in get(self._alerts, "/api/v2/alerts")}
         return set()
@@ -137,7 +138,7 @@ def monitoring(tmp_path: Path) -> Iterator[Callable[[RunningCluster], Monitoring
 
 
 @needs_prometheus
-def test_the_alarms_are_sound() -> None:
+def test_alert_rules_are_valid() -> None:
     subprocess.run(["promtool", "check", "rules", str(MONITORING / "alerts.yml")], check=True)
 
 
@@ -157,7 +158,7 @@ def client(cluster: RunningCluster, node: NodeId) -> "redis.Redis":
 
 
 def use(cluster: RunningCluster) -> None:
-    """A bit of everything that the dashboard shows."""
+    """Generate some of every kind of traffic that the dashboard shows."""
     with client(cluster, cluster.primary()) as connection:
         for number in range(20):
             connection.set(f"key{number}", "value")
@@ -204,7 +205,7 @@ def a_replica(cluster: RunningCluster) -> NodeId:
 
 @contextmanager
 def replica_behind(cluster: RunningCluster) -> Iterator[None]:
-    """Its engine hangs, and so does each that the node starts in its place."""
+    """Make a replica lag by stopping its engine and every replacement that the node starts."""
     victim, over, held = a_replica(cluster), threading.Event(), set[int]()
 
     def hold() -> None:
@@ -233,13 +234,13 @@ def replica_behind(cluster: RunningCluster) -> Iterator[None]:
 
 @contextmanager
 def small_disk(cluster: RunningCluster, node: NodeId) -> Iterator[None]:
-    """All but full."""
+    """Run `node` on a small disk that is almost full."""
     directory = cluster.launcher.node_directory(node)
     aside = directory.with_suffix(".aside")
     cluster.launcher.stop([node])
     directory.rename(aside)
     with SmallDisk(directory, DISK_MB) as disk:
-        engines = shutil.ignore_patterns("admin", "*engine")  # sockets, and what a node makes again
+        engines = shutil.ignore_patterns("admin", "*engine")  # sockets, and files that the node recreates
         shutil.copytree(aside, directory, dirs_exist_ok=True, ignore=engines)
         cluster.launcher.start([node])
         cluster.wait_caught_up()
@@ -256,7 +257,7 @@ def fail_snapshot(cluster: RunningCluster, node: NodeId) -> None:
 @pytest.mark.e2e
 @needs_prometheus
 @pytest.mark.skipif(not can_mount(), reason="needs to mount a small disk")
-def test_each_alarm_fires_when_its_time_has_come(
+def test_each_alarm_fires_on_its_fault(
     make_cluster: Callable[..., RunningCluster],
     monitoring: Callable[[RunningCluster], Monitoring],
     tmp_path: Path,
@@ -279,7 +280,7 @@ def test_each_alarm_fires_when_its_time_has_come(
         wait_until(partial(watched.has, query), f"there is {query}")
     wait_until(lambda: not watched.firing(), "no alarm fires while all is well")
 
-    key = (tmp_path / "master.key").rename(tmp_path / "away.key")  # nodes look for it once a minute
+    key = (tmp_path / "master.key").rename(tmp_path / "away.key")  # nodes check the key once a minute
     refuse_logins(cluster)
     fires("LoginsRefused")
     fail_over(cluster)

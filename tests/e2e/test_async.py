@@ -1,6 +1,7 @@
-"""An asynchronous cluster of real processes: stock Valkey, under the commands of a durable one.
+"""Tests of an asynchronous cluster of real processes: stock Valkey, managed with the same commands as a
+durable cluster.
 
-That it loses acknowledged writes is shown by scenarios. Here it is that everything else works.
+Scenarios show that such a cluster loses acknowledged writes. These tests check that everything else works.
 """
 
 import json
@@ -55,8 +56,8 @@ def wait_primaries(cluster: RunningCluster, among: list[NodeId]) -> None:
 
 
 def spread_primaries(cluster: RunningCluster) -> None:
-    """One in each zone, as the description has it. On a slow machine a node may have been replaced at its
-    very start."""
+    """Move the primaries to their configured nodes, one per zone. On a slow machine a primary may have failed
+    over during startup."""
     wanted = {"0001": "0001-001", "0002": "0002-001", "0003": "0003-001"}
 
     def spread() -> bool:
@@ -80,7 +81,7 @@ def check_replicas_agree(cluster: RunningCluster) -> None:
         assert digests != {"0" * 40}, "they hold something"
 
 
-def test_zones_come_and_go_and_down_leaves_nothing(make_cluster: MakeCluster) -> None:
+def test_cluster_survives_zone_losses_and_down_leaves_no_process(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=3, durability="async")
     launcher = cluster.launcher
     spread_primaries(cluster)
@@ -94,7 +95,7 @@ def test_zones_come_and_go_and_down_leaves_nothing(make_cluster: MakeCluster) ->
         client.set("key:1", "a replica takes no writes")
     assert len(cluster.members()) == 18, "nine wrappers, each with one valkey-server"
 
-    # One primary of three: the other two elect its replica.
+    # One of three primaries is lost, and the other two elect its replica.
     gone = launcher.nodes_of_az("az-a")
     launcher.kill(gone)
     wait_primaries(cluster, [node for node in launcher.node_ids() if node not in gone])
@@ -105,7 +106,7 @@ def test_zones_come_and_go_and_down_leaves_nothing(make_cluster: MakeCluster) ->
     check_replicas_agree(cluster)
     assert not set(primaries(cluster).values()) & set(gone), "a node that was replaced follows"
 
-    # Two primaries of three: no majority is left that could elect a primary.
+    # Two of three primaries are lost, so no majority is left to elect a primary.
     crowded = next(
         az
         for az in DEFAULT_AZS
@@ -129,7 +130,7 @@ def test_zones_come_and_go_and_down_leaves_nothing(make_cluster: MakeCluster) ->
     assert [member for member in members if is_alive(member)] == []
 
 
-def test_one_shard_is_handed_over_and_survives_its_engine(make_cluster: MakeCluster) -> None:
+def test_single_shard_fails_over_on_request_and_when_its_engine_dies(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=1, durability="async")
     cluster.wait_caught_up()
     write_keys(cluster, "before")
@@ -140,8 +141,8 @@ def test_one_shard_is_handed_over_and_survives_its_engine(make_cluster: MakeClus
     wait_primaries(cluster, [NodeId("0001-003")])
     cluster.wait_caught_up()
 
-    # The engine of the only primary dies: its wrapper does not bring it back before a replica has taken over,
-    # which no node can elect.
+    # The engine of the only primary dies, so no node can hold an election. Its wrapper does not restart the
+    # engine until a replica has taken over.
     answer = cluster.admin.statuses([NodeId("0001-003")], ANSWER_S)[NodeId("0001-003")]
     engine = identify(answer.engine_pid)
     assert engine is not None
@@ -150,7 +151,7 @@ def test_one_shard_is_handed_over_and_survives_its_engine(make_cluster: MakeClus
     check_replicas_agree(cluster)
     assert read_keys(cluster) == [f"before-{n}" for n in range(KEYS)]
 
-    # A wrapper that is killed alone takes its engine along.
+    # When only the wrapper is killed, its engine dies too.
     ref = cluster.launcher.running()[NodeId("0001-003")]
     members = family(ref)
     assert len(members) == 2
@@ -160,25 +161,25 @@ def test_one_shard_is_handed_over_and_survives_its_engine(make_cluster: MakeClus
     )
 
 
-# -- with something between the nodes ----------------------------------------------------------------------
+# -- with a proxy between the nodes --
 
 
 @dataclass(slots=True)
 class Between:
-    """Every node is reached at 127.2.0.N and comes from 127.1.0.N."""
+    """A cluster behind a proxy. Node N is reached at 127.2.0.N and connects from 127.1.0.N."""
 
     launcher: Launcher
     links: ProxyLinks
 
 
 @contextmanager
-def hop_between(directory: Path) -> Iterator[Between]:
+def proxied_cluster(directory: Path) -> Iterator[Between]:
     config = plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS), durability="async"))
     nodes = config.topology.nodes
     sources = {f"127.1.0.{n}": node.id for n, node in enumerate(nodes, 1)}
-    described, listeners = {}, []
+    configured, listeners = {}, []
     for n, node in enumerate(nodes, 1):
-        described[node.id] = {
+        configured[node.id] = {
             "announce_host": f"127.2.0.{n}",
             "bind_source": f"127.1.0.{n}",
             "announce_client_host": node.host,
@@ -190,7 +191,7 @@ def hop_between(directory: Path) -> Iterator[Between]:
             for port in (node.port, bus_port(node))
         ]
     path = directory.parent / f"{directory.name}.links"
-    path.write_text(json.dumps({"nodes": described}))
+    path.write_text(json.dumps({"nodes": configured}))
 
     def argv(node: NodeId) -> list[str]:
         data = str(launcher.node_directory(node))
@@ -211,8 +212,8 @@ def hop_between(directory: Path) -> Iterator[Between]:
 
 
 @pytest.mark.skipif(os.uname().sysname != "Linux", reason="only Linux has all of 127.0.0.0/8 without set-up")
-def test_links_can_be_cut_in_between(tmp_path: Path) -> None:
-    with hop_between(tmp_path / "c") as between:
+def test_proxy_can_cut_links_between_nodes(tmp_path: Path) -> None:
+    with proxied_cluster(tmp_path / "c") as between:
         launcher, links = between.launcher, between.links
         nodes = launcher.topology.nodes
         cluster = RunningCluster(launcher, AdminClient(nodes))
@@ -222,11 +223,11 @@ def test_links_can_be_cut_in_between(tmp_path: Path) -> None:
 
         with cluster.node_client(nodes[1].id) as client:
 
-            def told() -> set[tuple[str, int]]:
+            def listed_nodes() -> set[tuple[str, int]]:
                 return {(host, port) for host, port, *_ in client.execute_command("CLUSTER", "SLOTS")[0][2:]}
 
-            # Valkey's own gossip: a node hears of another's replicas some time after it has caught up itself.
-            wait_until(lambda: told() == {(n.host, n.port) for n in nodes}, "every node is told of")
+            # With Valkey's own gossip, a node learns of the other replicas some time after it has caught up.
+            wait_until(lambda: listed_nodes() == {(n.host, n.port) for n in nodes}, "every node is told of")
             with pytest.raises(MovedError) as moved:
                 client.set("key:1", "x")
             assert moved.value.node_addr == (nodes[0].host, nodes[0].port)
@@ -237,7 +238,7 @@ def test_links_can_be_cut_in_between(tmp_path: Path) -> None:
 
         old = nodes[0].id
         pairs = [(old, node.id) for node in nodes[1:]] + [(node.id, old) for node in nodes[1:]]
-        mend = links.cut(pairs)
+        heal = links.cut(pairs)
 
         def replaced() -> bool:
             leading = {n["id"] for n in cluster.overview()["shards"][0]["nodes"] if n["role"] == "primary"}
@@ -245,9 +246,9 @@ def test_links_can_be_cut_in_between(tmp_path: Path) -> None:
 
         wait_until(replaced, "a replica has taken over")
         with cluster.node_client(old) as client:
-            # The only primary that it knows of is itself, so it sees a majority: a split brain.
+            # The old primary knows no other primary, so it still sees a majority: a split brain.
             assert client.set("key:0", "to be lost")
-        mend()
+        heal()
         wait_until(
             lambda: cluster.admin.statuses([old], ANSWER_S)[old].raft_role == "follower",
             "the old primary follows",

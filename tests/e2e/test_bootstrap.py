@@ -24,7 +24,8 @@ NODES = ("0001-001", "0001-002", "0001-003")
 
 
 class Supervisor:
-    """Runs the nodes of a `node plan` cluster with `--new` in their units and `new_until` in the future."""
+    """A supervisor that runs the nodes of a `node plan` cluster with `--new` and with `new_until` in the
+    future."""
 
     def __init__(self, root: Path) -> None:
         self.root, self.directory = root, root / "demo"

@@ -93,7 +93,7 @@ def test_the_background_check_reports_a_mismatch_until_it_is_repaired(make_clust
     events = [event.message for event in read_history(cluster.launcher) if event.event == "mismatch_found"]
     assert events == [f'Key "balance" has another value on {victim} than on {old}']
 
-    check(cluster)  # by now the replicas know of the mismatch
+    check(cluster)  # after this the replicas know of the mismatch
     assert cluster.admin.transfer(old, other).accepted
     cluster.primary(but=old)
     assert '"balance"' in cluster.overview()["reason"]

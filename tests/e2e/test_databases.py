@@ -1,4 +1,5 @@
-"""The databases of a plain cluster, on real nodes: what is written stays where it was written."""
+"""Tests of a plain cluster's databases on real nodes: every key stays in the database that it was written
+to."""
 
 import operator
 import random
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.story
-def test_a_cache_and_a_queue_in_databases_of_their_own_outlive_a_zone(
+def test_cache_and_queue_in_separate_databases_survive_a_zone_loss(
     make_cluster: Callable[..., RunningCluster],
 ) -> None:
     cluster = make_cluster(plain=True)
@@ -39,7 +40,7 @@ def test_a_cache_and_a_queue_in_databases_of_their_own_outlive_a_zone(
     after = []
 
     def goes_on() -> bool:
-        with suppress(redis.ConnectionError):  # in doubt: it may be there twice then
+        with suppress(redis.ConnectionError):  # in doubt, so the job may be enqueued twice
             after.append(queue.enqueue(operator.add, 3, 4))
         return bool(after)
 
@@ -57,8 +58,8 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SmallLog
         yield found
 
 
-def test_a_node_that_begins_in_the_middle_of_the_log_writes_to_the_right_database(cluster: SmallLogs) -> None:
-    """The log says SELECT once, then thousands of writes. A snapshot comes in between."""
+def test_node_that_starts_from_a_snapshot_writes_to_the_selected_database(cluster: SmallLogs) -> None:
+    """The log has one SELECT followed by thousands of writes, and a snapshot is taken among them."""
 
     def in_database(database: int) -> "redis.Redis":
         host, port = cluster.address(cluster.primary())
@@ -101,7 +102,7 @@ def lead(cluster: SmallLogs, node: NodeId) -> None:
     wait_until(leads, f"{node} leads")
 
 
-# Of two clients, A and B, in their order.
+# The commands of two clients, A and B, in order.
 CONVERSATION = """
 A SELECT 1|A MSET k 1 l 2|A DBSIZE|B DBSIZE|B GET k|B SELECT 16|B SELECT -1|B SELECT x|B SELECT 0|B SET k zero
 A MOVE k 2|A GET k|A MOVE l 0|B GET l|A SELECT 2|A GET k|A MOVE k 0|A MOVE k 2|A MOVE k 99
@@ -119,7 +120,7 @@ A FLUSHDB|A DBSIZE|B DBSIZE|A SELECT 0|A DBSIZE|B FLUSHALL|A DBSIZE|A RESET|A SE
 """
 
 
-def test_databases_are_those_of_a_stock_valkey(make_cluster: Callable[..., RunningCluster]) -> None:
+def test_databases_behave_like_those_of_a_stock_valkey(make_cluster: Callable[..., RunningCluster]) -> None:
     cluster = make_cluster(plain=True)
     leader = cluster.primary()
     other = next(node for node in cluster.launcher.node_ids() if node != leader)

@@ -85,7 +85,7 @@ def test_results_are_the_same_after_a_failover(make_cluster, monkeypatch, native
     assert read(connect(cluster, cluster.primary(but=primary)), WAYS) == before
 
 
-def test_a_user_without_scripts_at_a_follower_of_a_plain_cluster(make_cluster):
+def test_results_survive_a_failover_for_a_user_without_scripts_at_a_follower(make_cluster):
     cluster = make_cluster(plain=True)
     leader = cluster.primary()
     follower = next(node for node in cluster.launcher.node_ids() if node != leader)

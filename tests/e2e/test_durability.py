@@ -1,4 +1,4 @@
-"""Real processes, real Valkey, real SIGKILL: what was acknowledged is there."""
+"""Tests that acknowledged writes survive SIGKILL, with real nodes and real Valkey."""
 
 import os
 import signal
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.e2e
 
 
 class Writer(threading.Thread):
-    """RPUSH of unique values and INCR, one after the other, each outcome remembered."""
+    """A thread that alternates RPUSH of unique values with INCR and records every outcome."""
 
     def __init__(self, client: Client, name: str) -> None:
         super().__init__(daemon=True)
@@ -41,10 +41,11 @@ class Writer(threading.Thread):
             outcome = self._do(self.counter, "INCR", self.counter)
             self.incremented += outcome is True
             self.maybe_incremented += outcome is None
-            time.sleep(0.005)  # leaves the processor to the nodes
+            time.sleep(0.005)  # leave CPU time for the nodes
 
     def _do(self, key: str, *args: str) -> bool | None:
-        """True: done; False: certainly not; None: in doubt."""
+        """Run a write. Return True if it was executed, False if it certainly was not, and None if it is in
+        doubt."""
         try:
             reply = self.client.call(key, *args)
         except NotSentError:
@@ -61,9 +62,8 @@ class Writer(threading.Thread):
         assert not self.is_alive()
 
     def check(self, client: Client) -> None:
-        """Every acknowledged value once and in order, nothing that was never sent, the counter within its
-        doubt.
-        """
+        """Assert that every acknowledged value is stored once and in order, that no failed or unsent value
+        is, and that the counter is within its bounds."""
         stored = client.until_answered(self.list, "LRANGE", self.list, 0, -1)
         assert isinstance(stored, list)
         values = [value.decode() for value in stored]
@@ -86,7 +86,8 @@ def writers(cluster: RunningCluster, count: int) -> list[Writer]:
 
 
 def more_acked(started: list[Writer], by: int = 20) -> None:
-    """Wait until every writer got `by` more acknowledgements: the cluster serves."""
+    """Wait until every writer has received `by` more acknowledgements, which shows that the cluster
+    serves."""
     before = [len(writer.acked) for writer in started]
     wait_until(
         lambda: all(len(w.acked) >= had + by for w, had in zip(started, before, strict=True)),
@@ -96,7 +97,7 @@ def more_acked(started: list[Writer], by: int = 20) -> None:
 
 @pytest.mark.story
 def test_two_azs_killed_one_after_the_other_lose_nothing(cluster: RunningCluster) -> None:
-    """Of three shards: the demo (test_lifecycle.py)."""
+    """The demo covers the same with three shards (test_lifecycle.py)."""
     started = writers(cluster, 4)
     more_acked(started)
     for az in ("az-a", "az-b"):
@@ -175,7 +176,7 @@ def test_an_isolated_primary_acknowledges_nothing(cluster: RunningCluster) -> No
     cluster.assert_replicas_agree()
 
 
-def test_an_engine_killed_alone_answers_no_client_and_comes_back(cluster: RunningCluster) -> None:
+def test_killed_engine_is_restarted_without_losing_data(cluster: RunningCluster) -> None:
     client = cluster.raw_client()
     assert client.call("k", "SET", "k", "v") == b"OK"
     for _ in range(2):
@@ -188,7 +189,7 @@ def test_an_engine_killed_alone_answers_no_client_and_comes_back(cluster: Runnin
     cluster.assert_replicas_agree()
 
 
-def test_a_node_killed_alone_takes_its_engine_along(cluster: RunningCluster) -> None:
+def test_engine_dies_when_its_node_is_killed(cluster: RunningCluster) -> None:
     primary = cluster.primary()
     engine = cluster.engine_pid(primary)
     os.kill(cluster.launcher.running()[primary].pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""An encrypted cluster on real disks: nobody who reads them finds a key or a value, whatever happens."""
+"""Tests that no file of an encrypted cluster ever contains a key or a value in clear text."""
 
 import os
 import shutil
@@ -30,11 +30,11 @@ MARK = "geheim"
 
 
 def quiet(text: str) -> None:
-    """Progress that is not shown."""
+    """Ignore a progress message."""
 
 
 class Search(threading.Thread):
-    """Reads every file below these directories, over and over, and keeps those that show the mark."""
+    """A thread that repeatedly reads every file under `roots` and records those that contain the marker."""
 
     def __init__(self, *roots: Path) -> None:
         super().__init__(daemon=True)
@@ -56,7 +56,7 @@ class Search(threading.Thread):
                             self.found.add(str(path))
                         self.files += 1
                     except OSError:
-                        continue  # gone meanwhile
+                        continue  # the file was deleted meanwhile
         self.rounds += 1
 
     def stop(self) -> None:
@@ -66,8 +66,8 @@ class Search(threading.Thread):
 
 @pytest.fixture
 def place(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """For clusters and for all temporary files, with a name that leaves room for sockets."""
-    tmp_path_factory.getbasetemp()  # pytest's own directory is found once, and is to outlive this one
+    """Yield a directory for clusters and all temporary files, with a path short enough for Unix sockets."""
+    tmp_path_factory.getbasetemp()  # fix pytest's own directory first, because it must outlive this one
     root = Path(tempfile.mkdtemp(prefix="azk-"))
     (root / "t").mkdir()
     monkeypatch.setenv("TMPDIR", str(root / "t"))
@@ -83,7 +83,7 @@ def provider(tmp_path: Path) -> str:
 
 
 def test_no_file_of_a_node_shows_a_key_whatever_happens(place: Path, provider: str) -> None:
-    """Snapshots, a log that is cut, a lost disk, a crash of all: searched all the while."""
+    """The search runs throughout snapshots, log compaction, a lost disk and a crash of all nodes."""
     search = Search(place)
     with SmallLogs(place / "c", encrypt=provider) as cluster:
         search.start()
@@ -104,7 +104,7 @@ def test_no_file_of_a_node_shows_a_key_whatever_happens(place: Path, provider: s
 
 
 def finish(search: Search, place: Path) -> None:
-    """What is left was searched, too; and the search finds what is there."""
+    """Assert that the remaining files are clean too, and that the search does find a planted marker."""
     rounds = search.rounds
     wait_until(lambda: search.rounds > rounds + 1, "what is left was searched")
     assert search.found == set()
@@ -171,9 +171,9 @@ def test_a_running_cluster_is_encrypted_and_its_key_changed_while_clients_write(
         with cluster.client() as client:
             assert client.get(f"{MARK}-key") == MARK, "and it serves"
         down(cluster.launcher)
-        with pytest.raises(AzimuthError, match=r"key file .*b\.keys: no such file") as told:
+        with pytest.raises(AzimuthError, match=r"key file .*b\.keys: no such file") as caught:
             up(cluster.launcher, UpOptions())
-        assert "\n" not in str(told.value)
+        assert "\n" not in str(caught.value)
         kept.rename(keys)
         cluster.again()
         with cluster.client() as client:

@@ -1,7 +1,7 @@
-"""What keeps state in a connection, an engine or all shards goes on while a zone dies: with TLS, as a user.
+"""Tests that stateful features keep working through the loss of a zone, with TLS and as a named user.
 
-Scenario `errands_az_loss` judges what workers, scripts, messages and transactions see in such a moment. Here
-it counts that no client hangs, and that each of the others works again afterwards without help.
+The scenario `errands_az_loss` checks what workers, scripts, messages and transactions observe during such a
+loss. This test checks that no client hangs and that the other features recover by themselves.
 """
 
 import subprocess
@@ -25,8 +25,8 @@ MakeCluster = Callable[..., RunningCluster]
 PASSWORD = "of-the-app-and-of-nobody-else"
 LIBRARY = """#!lua name=lib
 redis.register_function('add', function(keys, args) return redis.call('INCRBY', keys[1], args[1]) end)"""
-KEYS = ("{a}", "{b}")  # of one shard each
-NO_REPLY_S = DEADLINE_S  # longer than anything here may take
+KEYS = ("{a}", "{b}")  # one on each shard
+NO_REPLY_S = DEADLINE_S  # longer than any operation here may take
 
 
 def watch(client: Any, key: str) -> None:
@@ -68,8 +68,8 @@ def functions_change(client: Any, key: str) -> None:
 
 
 def tracking(client: Any, key: str) -> None:
-    """In RESP3, on a connection of its own to the node that has the key."""
-    client.set(key, "w")  # else it would not learn which node that is now
+    """Use client tracking in RESP3, on a separate connection to the node that owns the key."""
+    client.set(key, "w")  # refreshes the client's slot map
     node = client.get_node_from_key(key)
     with redis.Redis(
         host=node.host, port=node.port, username="app", password=PASSWORD, protocol=3, ssl=True,
@@ -86,7 +86,7 @@ FEATURES = (
 
 
 class Worker(threading.Thread):
-    """Uses one feature on keys of both shards, again and again."""
+    """A thread that repeatedly uses one feature on keys of both shards."""
 
     def __init__(
         self, use: Callable[[Any, str], None], connect: Callable[[], Any], over: threading.Event
@@ -96,7 +96,7 @@ class Worker(threading.Thread):
         self.done: Counter[str] = Counter()
         self.longest_s = 0.0
         self.wrong: AssertionError | None = None
-        self.trouble: Exception | None = None
+        self.last_error: Exception | None = None
 
     def run(self) -> None:
         client = None
@@ -108,14 +108,14 @@ class Worker(threading.Thread):
                     self._use(client, f"{self.name}:{key}")
                     self.done[key] += 1
                 except (redis.RedisError, redis.exceptions.RedisClusterException, OSError) as error:
-                    self.trouble = error  # refused, in doubt or cut off: that may be, but not for good
+                    self.last_error = error  # errors are allowed, but only temporarily
                     time.sleep(0.05)
                 except AssertionError as error:
                     self.wrong = error
                 self.longest_s = max(self.longest_s, time.monotonic() - began)
 
 
-def test_every_feature_goes_on_when_a_zone_dies(make_cluster: MakeCluster) -> None:
+def test_every_feature_recovers_from_a_zone_loss(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=2, tls=True)
     launcher = cluster.launcher
     authority = str(launcher.directory / "tls" / "ca.crt")
@@ -127,7 +127,7 @@ def test_every_feature_goes_on_when_a_zone_dies(make_cluster: MakeCluster) -> No
     addresses = [(node.host, node.port) for node in launcher.topology.nodes]
 
     def connect() -> Any:
-        """Without silent retries: a BLMOVE that was executed would be sent again."""
+        """Connect without automatic retries, which would resend a BLMOVE that was already executed."""
         client = connect_to(
             addresses, NO_REPLY_S, username="app", password=PASSWORD, ssl=True, ssl_ca_certs=authority
         )
@@ -145,7 +145,7 @@ def test_every_feature_goes_on_when_a_zone_dies(make_cluster: MakeCluster) -> No
 
         def stuck() -> list[str]:
             return [
-                f"{worker.name}:{key} ({worker.trouble!r})"
+                f"{worker.name}:{key} ({worker.last_error!r})"
                 for worker in workers
                 for key in KEYS
                 if not worker.wrong and worker.done[key] < before[worker][key] + 3

@@ -19,7 +19,7 @@ LIMIT_KB = 200_000
 
 
 def limited_engine(directory: Path, option: str = "-d", node: str = "") -> str:
-    """Writes a wrapper that runs the engines of `node`, or of all nodes, under `ulimit`."""
+    """Write a wrapper that runs the engines of `node`, or of all nodes, under `ulimit`."""
     path = directory / "engine"
     limit = f'case "$*" in *{node}/*) ulimit {option} {LIMIT_KB};; esac'
     path.write_text(f'#!/bin/sh\nulimit -c 0\n{limit}\nexec "{find_engine(None)}" "$@"\n', encoding="utf-8")
@@ -42,7 +42,7 @@ def deaths(cluster: RunningCluster) -> list[str]:
 
 
 def write_megabyte(client: Client, key: str) -> str:
-    """Returns the error code of the reply, or "" on success. Waits for a primary first."""
+    """Wait for a primary and write 1 MB to `key`. Return the reply's error code, or "" on success."""
     client.until_answered(key, "EXISTS", key)
     with suppress(InDoubtError):
         return code(client.call(key, "SETRANGE", key, 1_000_000, "x"))

@@ -1,4 +1,4 @@
-"""FUNCTION LOAD reaches every node of the cluster, from whichever client, also while a zone is away."""
+"""Tests that FUNCTION LOAD reaches every node from any kind of client, also while a zone is down."""
 
 from collections.abc import Callable
 
@@ -21,7 +21,7 @@ def at(cluster: RunningCluster, node: str) -> "redis.Redis":
 
 
 def answers(cluster: RunningCluster, name: str) -> set[object]:
-    """What a function says on each primary; an error's first word."""
+    """Call a function on each primary and return the results. An error counts as its first word."""
     found: set[object] = set()
     for shard in cluster.launcher.topology.shards:
         with at(cluster, cluster.primary(shard.id)) as client:
@@ -32,7 +32,9 @@ def answers(cluster: RunningCluster, name: str) -> set[object]:
     return found
 
 
-def test_one_call_is_enough_and_a_client_that_goes_round_is_content(make_cluster: MakeCluster) -> None:
+def test_function_load_reaches_all_shards_from_one_node_or_a_cluster_client(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = make_cluster(shards=3)
     first = cluster.primary(cluster.launcher.topology.shards[0].id)
     with at(cluster, first) as client:
@@ -44,7 +46,7 @@ def test_one_call_is_enough_and_a_client_that_goes_round_is_content(make_cluster
         with pytest.raises(ResponseError, match="already exists"):
             client.function_load(CODE.format("hello", "1"))
         assert client.function_delete("mylib")
-        assert answers(cluster, "hello") == {"Function"}  # … not found
+        assert answers(cluster, "hello") == {"Function"}  # "Function not found"
 
     spec = cluster.launcher.node(first)
     with redis.RedisCluster(host=spec.host, port=spec.port, decode_responses=True) as client:
@@ -73,7 +75,7 @@ def test_one_call_is_enough_and_a_client_that_goes_round_is_content(make_cluster
     assert answers(cluster, "hello") == {"4"}
 
 
-def test_a_change_that_was_half_done_when_zones_died_is_finished_without_another(
+def test_change_interrupted_by_the_loss_of_both_primaries_completes_by_itself(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = make_cluster(shards=2)

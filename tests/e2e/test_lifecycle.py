@@ -1,6 +1,5 @@
-"""Starting, stopping and losing real nodes: what was acknowledged is there afterwards, and nothing is left
-behind.
-"""
+"""Tests of starting, stopping and losing real nodes: acknowledged writes survive, and nothing is left
+behind."""
 
 import json
 import os
@@ -68,7 +67,7 @@ def test_without_a_majority_nothing_is_acknowledged(cluster: RunningCluster) -> 
     cluster.launcher.start(others)
     cluster.launcher.wait_serving(others)
     client = cluster.client()
-    # The write was refused or is in doubt, but never half: it is there as a whole, or the old value is.
+    # The write was refused or is in doubt, so the key has either the new value or the old one.
     assert cluster.try_until_acked(client, "GET", "key:0") in ("before-0", "from the minority")
     client.close()
 
@@ -93,14 +92,14 @@ def test_an_isolated_zone_serves_nothing_and_comes_back(cluster: RunningCluster)
     check_keys(cluster, "after")
 
 
-def test_a_rotten_log_is_set_aside_and_its_node_comes_back(make_cluster: MakeCluster) -> None:
+def test_corrupt_log_is_set_aside_and_its_node_recovers(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=1)
     write_keys(cluster, "before")
     down(cluster.launcher)
     rotten = cluster.launcher.node_directory(cluster.launcher.node_ids()[1])
     (log,) = list(rotten.glob("wal/*1.wal"))
     data = bytearray(log.read_bytes())
-    place = data.index(b"before-1")  # of a write with others behind it
+    place = data.index(b"before-1")  # a write that other records follow
     data[place] ^= 1
     log.write_bytes(data)
     argv = [*AZIMUTH, "up", "--dir", str(cluster.launcher.directory)]
@@ -116,7 +115,7 @@ def test_a_rotten_log_is_set_aside_and_its_node_comes_back(make_cluster: MakeClu
 
 
 def leftovers(mark: str) -> list[str]:
-    """Command lines of processes that mention a directory."""
+    """Return the command lines of the processes that contain `mark`."""
     found = []
     for process in psutil.process_iter():
         try:
@@ -135,7 +134,7 @@ def start_demo(short_path: Path, *arguments: str) -> "subprocess.Popen[str]":
 
 
 def end(process: "subprocess.Popen[str]") -> None:
-    """As a user would, so that it can tidy up; then for certain."""
+    """Terminate the process so that it can clean up, and kill it if it does not exit."""
     if process.poll() is None:
         process.terminate()
         try:
@@ -170,7 +169,7 @@ def test_the_demo_loses_nothing_and_leaves_nothing(short_path: Path) -> None:
 def test_an_interrupted_demo_leaves_nothing(short_path: Path, numbers: Sequence[signal.Signals]) -> None:
     process = start_demo(short_path, "--json")
     try:
-        # In the middle of writing: all histories have been begun.
+        # Wait until all writers have started their histories.
         wait_until(
             lambda: len(glob(f"{short_path}/*/history-?")) == 3 or process.poll() is not None, "it writes"
         )
@@ -178,7 +177,7 @@ def test_an_interrupted_demo_leaves_nothing(short_path: Path, numbers: Sequence[
         for number in numbers:
             process.send_signal(number)
             with suppress(subprocess.TimeoutExpired):
-                process.wait(0.03)  # not two of them at once: each is to find the undoing at another place
+                process.wait(0.03)  # space the signals, so that each hits another step of the cleanup
         output, complaints = process.communicate(timeout=DEADLINE_S)
     finally:
         end(process)

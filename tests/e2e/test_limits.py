@@ -78,7 +78,7 @@ def test_spop_of_too_many_bytes_is_refused(db: Connection) -> None:
 
 def test_pipelined_scripts_may_write_any_amount(db: Connection) -> None:
     script = "for i = 1, 3 do redis.call('SET', KEYS[1], string.rep('x', 2^20)) end return 1"
-    db.send("EVAL", "local n = 0 for i = 1, 1e7 do n = n + i end", 0)  # the others gather meanwhile
+    db.send("EVAL", "local n = 0 for i = 1, 1e7 do n = n + i end", 0)  # the other scripts queue up meanwhile
     for _ in range(40):
         db.send("EVAL", script, 1, "k")
     assert [db.read() for _ in range(41)] == [None] + [1] * 40

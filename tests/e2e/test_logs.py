@@ -1,5 +1,5 @@
-"""Logs and MemoryDB's metrics of a real cluster, as another system gets them: in a file, from syslog, and
-from moto's CloudWatch."""
+"""Tests of exporting a real cluster's logs and MemoryDB metrics to a file, to syslog and to moto's
+CloudWatch."""
 
 import json
 import socket
@@ -26,7 +26,7 @@ SECRET = "correct horse battery"
 
 
 def azimuth(cluster: RunningCluster, *words: str, given: str = "") -> list[dict[str, Any]]:
-    """What a command says, if that is JSON."""
+    """Run a command and return the JSON lines of its output."""
     done = run_azimuth(cluster.launcher.directory, *words, stdin=given)
     assert done.returncode == 0, done.stderr
     return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
@@ -44,7 +44,7 @@ def service(name: str, url: str) -> Any:
     )
 
 
-def test_logs_name_users_commands_and_what_was_slow(
+def test_audit_and_slow_logs_record_users_and_commands_and_can_be_exported(
     make_cluster: Callable[..., RunningCluster], amazon: str, tmp_path: Path
 ) -> None:
     cluster = make_cluster(shards=1)
@@ -57,7 +57,7 @@ def test_logs_name_users_commands_and_what_was_slow(
         azimuth(cluster, "user", "create", "default", "--password-file", "-", given=SECRET)
         azimuth(cluster, "network", "allow", "10.0.0.0/8")
 
-    # Who did what
+    # The audit log
     lines = azimuth(cluster, "logs", "--audit")
     acts = [(line["what"], line["with"]) for line in lines if "what" in line and "node" not in line]
     assert acts == [
@@ -72,12 +72,12 @@ def test_logs_name_users_commands_and_what_was_slow(
     ]
     assert "Access" in {line.get("what") for line in asked}, "nodes say it, too"
 
-    # What was slow
+    # The slow log
     (slow,) = [line for line in azimuth(cluster, "logs", "--slow") if "EVAL" in line["command"]]
     assert (slow["command"], slow["client_name"]) == ("EVAL ... (3 more arguments)", "reports")
     assert azimuth(cluster, "logs", "--engine", "-n", "5")[-1]["log"] == "engine"
 
-    # Elsewhere, each line once
+    # Export, with each line exactly once
     for _ in range(2):
         azimuth(cluster, "logs", "--audit", "--slow", "--to", str(tmp_path / "out.jsonl"))
     text = (tmp_path / "out.jsonl").read_text(encoding="utf-8")
@@ -101,7 +101,7 @@ def test_logs_name_users_commands_and_what_was_slow(
 
 @contextmanager
 def following(cluster: RunningCluster, *logs: str) -> Iterator[list[dict[str, Any]]]:
-    """What `azimuth logs --follow` has printed so far."""
+    """Run `azimuth logs --follow`, and yield a list that receives its lines."""
     command = [*AZIMUTH, "logs", *logs, "--follow", "-n", "0"]
     lines: list[dict[str, Any]] = []
 
@@ -126,7 +126,8 @@ def test_logs_are_followed_on_all_nodes_while_files_are_rotated(cluster: Running
     with following(cluster, "--slow", "--engine") as lines:
 
         def are_slow() -> bool:
-            """Again and again: what was there before it began is not followed."""
+            """Run a slow command on each shard. This is repeated, because lines from before the follower
+            started are not shown."""
             for shard in shards:
                 host, port = cluster.address(cluster.primary(shard))
                 with redis.Redis(host, port, retry=NO_RETRY) as client:
@@ -136,25 +137,26 @@ def test_logs_are_followed_on_all_nodes_while_files_are_rotated(cluster: Running
         wait_until(are_slow, "slow commands of both shards are told")
         node = cluster.primary(shards[0])
         path = cluster.launcher.node_directory(node) / "engine" / "engine.log"
-        said = [f"{number} {'x' * 1000}\n".encode() for number in range(LOG_BYTES_MAX // 1000)]
+        written = [f"{number} {'x' * 1000}\n".encode() for number in range(LOG_BYTES_MAX // 1000)]
         with open(path, "ab", buffering=0) as engine:
-            engine.write(b"".join(said[:-200]))
-            engine.write(b"".join(said[-200:]))  # what it says while its file is copied would be lost
+            engine.write(b"".join(written[:-200]))
+            # In one write, because output during the rotation would be lost
+            engine.write(b"".join(written[-200:]))
         wait_until(lambda: path.stat().st_size < LOG_BYTES_MAX, "it is rotated")
         assert old_of(path).stat().st_size > LOG_BYTES_MAX
         begin = len(lines)
         assert cluster.admin.transfer(node).accepted
 
-        def is_told() -> bool:
+        def is_reported() -> bool:
             engine = [line for line in lines[begin:] if line["log"] == "engine" and line["node"] == node]
             return any("xxx" not in line["message"] for line in engine)
 
         def numbers() -> list[int]:
             return [int(line["message"].split()[0]) for line in lines if "xxx" in line.get("message", "")]
 
-        wait_until(is_told, "what its engine says after that is told")
-        wait_until(lambda: len(numbers()) >= len(said), "what it has said before is told")
-        assert numbers() == list(range(len(said))), "each line once"
+        wait_until(is_reported, "what its engine says after that is told")
+        wait_until(lambda: len(numbers()) >= len(written), "what it has said before is told")
+        assert numbers() == list(range(len(written))), "each line once"
 
 
 def test_metrics_arrive_under_memorydbs_names(
@@ -186,7 +188,7 @@ def test_metrics_arrive_under_memorydbs_names(
     assert 0 <= average("CPUUtilization") <= 100
 
 
-def test_config_set_is_an_administrative_act(make_cluster: Callable[..., RunningCluster]) -> None:
+def test_config_set_is_recorded_in_the_audit_log(make_cluster: Callable[..., RunningCluster]) -> None:
     cluster = make_cluster(shards=1)
     with redis.Redis(*cluster.address(cluster.primary()), retry=NO_RETRY) as client:
         client.config_set("maxmemory-policy", "allkeys-lru")

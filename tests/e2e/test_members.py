@@ -1,4 +1,4 @@
-"""`azimuth node replace` on real nodes: the shard goes on, and everything is there afterwards."""
+"""Tests of `azimuth node replace` on real nodes: the shard keeps serving and loses no data."""
 
 import dataclasses
 import json
@@ -45,17 +45,17 @@ def test_a_node_that_is_lost_with_its_disk_is_replaced(cluster: AzimuthCluster) 
     shutil.rmtree(launcher.node_directory(lost))
     done = replace(cluster, lost)
     assert done.returncode == 0, done.stderr
-    said = json.loads(done.stdout)
-    assert (said["gone"], said["node"], said["az"]) == (lost, "0001-004", launcher.node(lost).az)
+    output = json.loads(done.stdout)
+    assert (output["gone"], output["node"], output["az"]) == (lost, "0001-004", launcher.node(lost).az)
 
     fresh = Launcher(cluster.directory)
     assert lost not in fresh.node_ids()
     assert not fresh.node_directory(lost).exists()
-    # The newcomer counts: with one of the old ones gone as well, the shard serves and knows everything.
+    # The new node votes: with another old node down too, the shard still serves all its data.
     fresh.kill([NodeId("0001-002")])
     assert [client.get(f"key:{number}") for number in range(300)] == [str(n) for n in range(300)]
     client.set("after", "both")
-    # All start again from the new description, and an id is never used twice.
+    # All nodes restart from the new configuration, and an id is never reused.
     fresh.stop(fresh.node_ids())
     fresh.start(fresh.node_ids())
     fresh.wait_serving()
@@ -79,7 +79,7 @@ def test_an_interrupted_replacement_is_finished_by_the_same_command(cluster: Azi
     ]  # fmt: skip
 
 
-def test_what_cannot_be_is_one_line_and_changes_nothing(cluster: AzimuthCluster) -> None:
+def test_impossible_replacement_gives_a_one_line_error_and_changes_nothing(cluster: AzimuthCluster) -> None:
     launcher = Launcher(cluster.directory)
     before = launcher.config_path.read_text()
     assert "no node '0001-009'" in replace(cluster, "0001-009").stderr
@@ -90,8 +90,8 @@ def test_what_cannot_be_is_one_line_and_changes_nothing(cluster: AzimuthCluster)
     assert launcher.config_path.read_text() == before
 
 
-def test_a_newcomer_that_can_never_start_is_given_up(cluster: AzimuthCluster) -> None:
-    """It would be in the way of every other change of its shard."""
+def test_replacement_whose_new_node_cannot_start_can_be_undone(cluster: AzimuthCluster) -> None:
+    """The pending replacement would block every other change of its shard."""
     launcher = Launcher(cluster.directory)
     before = launcher.config_path.read_text()
     in_the_way = launcher.node_directory(NodeId("0001-004")) / "wal"
@@ -102,7 +102,7 @@ def test_a_newcomer_that_can_never_start_is_given_up(cluster: AzimuthCluster) ->
     refused = replace(cluster, "0001-002")
     assert refused.returncode == 1 and "0001-004 is taking the place of 0001-003" in refused.stderr
 
-    launcher.kill([NodeId("0001-003")])  # there was a reason to replace it
+    launcher.kill([NodeId("0001-003")])  # the old node is down, as is usual for a replacement
     undone = replace(cluster, "0001-003", "--undo")
     assert undone.returncode == 0, undone.stderr
     assert json.loads(undone.stdout) == {"gone": "0001-004", "node": "0001-003"}
@@ -112,13 +112,14 @@ def test_a_newcomer_that_can_never_start_is_given_up(cluster: AzimuthCluster) ->
     assert done.returncode == 0, done.stderr
 
 
-def test_a_member_that_has_taken_the_place_is_not_given_up(cluster: AzimuthCluster) -> None:
+def test_committed_replacement_cannot_be_undone(cluster: AzimuthCluster) -> None:
     launcher = Launcher(cluster.directory)
-    described = launcher.config_path.read_text()
+    configured = launcher.config_path.read_text()
     assert replace(cluster, "0001-003").returncode == 0
-    # As if the command had been killed when the change was committed, and not yet written down.
+    # As if the command had been killed after the change was committed and before the configuration was
+    # updated.
     came = Launcher(cluster.directory).node(NodeId("0001-004"))
-    launcher.config_path.write_text(described)
+    launcher.config_path.write_text(configured)
     with launcher.locked():
         launcher.add(dataclasses.replace(came, joining=True))
     refused = replace(cluster, "0001-003", "--undo")
@@ -126,7 +127,7 @@ def test_a_member_that_has_taken_the_place_is_not_given_up(cluster: AzimuthClust
     assert replace(cluster, "0001-003").returncode == 0
 
 
-def test_what_a_replacement_waits_for_can_be_mended_meanwhile(cluster: AzimuthCluster) -> None:
+def test_waiting_replacement_completes_once_its_zone_is_reconnected(cluster: AzimuthCluster) -> None:
     launcher = Launcher(cluster.directory)
     az = launcher.node(NodeId("0001-003")).az
     launcher.isolate(az, cut=True)
@@ -134,13 +135,13 @@ def test_what_a_replacement_waits_for_can_be_mended_meanwhile(cluster: AzimuthCl
     try:
         wait_until(lambda: "0001-004" in Launcher(cluster.directory).running(), "the newcomer runs")
         Launcher(cluster.directory).isolate(az, cut=False)
-        said, _ = waiting.communicate()
+        output, _ = waiting.communicate()
     finally:
         waiting.kill()
-    assert json.loads(said)["node"] == "0001-004"
+    assert json.loads(output)["node"] == "0001-004"
 
 
-def test_a_node_that_stays_away_is_replaced_by_itself() -> None:
+def test_node_that_stays_down_is_replaced_automatically() -> None:
     cluster = AzimuthCluster.start(shards=2)
     try:
         launcher = Launcher(cluster.directory)
@@ -160,7 +161,7 @@ def test_a_node_that_stays_away_is_replaced_by_itself() -> None:
         wait_until(lambda: NodeId("0001-004") in nodes(), "another node has its place")
         wait_until(lambda: lost not in nodes(), "it is no member any more")
         assert [cluster.client().get(f"key:{number}") for number in range(300)] == [*map(str, range(300))]
-        said = [event.event for event in read_history(Launcher(cluster.directory))]
-        assert said.count("replacement_begun") == 1 and "replacement_failed" not in said
+        output = [event.event for event in read_history(Launcher(cluster.directory))]
+        assert output.count("replacement_begun") == 1 and "replacement_failed" not in output
     finally:
         cluster.close()

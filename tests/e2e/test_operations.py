@@ -1,4 +1,4 @@
-"""What an operator does by one command, on real nodes, while a stock client works that repeats nothing."""
+"""Tests of operator commands on real nodes, while a stock client without retries keeps writing."""
 
 import os
 import shutil
@@ -47,7 +47,7 @@ def test_primaries_move_without_an_error(cluster: AzimuthCluster) -> None:
     assert refused.returncode == 1 and "0001-003" in refused.stderr
 
 
-def test_a_zone_is_emptied_and_comes_back_without_an_error(cluster: AzimuthCluster) -> None:
+def test_zone_is_drained_and_undrained_without_an_error(cluster: AzimuthCluster) -> None:
     with Worker(cluster.client()) as worker:
         worker.go_on()
         emptied = said(azimuth(cluster, "az", "drain", "az-a"))
@@ -64,9 +64,9 @@ def test_a_zone_is_emptied_and_comes_back_without_an_error(cluster: AzimuthClust
     worker.check(cluster.client())
 
 
-def test_replicas_come_and_go_and_a_zone_can_always_be_lost(cluster: AzimuthCluster) -> None:
+def test_adding_and_removing_replicas_always_tolerates_a_zone_loss(cluster: AzimuthCluster) -> None:
     def change(what: str) -> tuple[int, int]:
-        """Replicas, and members in all."""
+        """Add or remove a replica, and return the number of replicas and the total number of members."""
         (done,) = said(azimuth(cluster, "replica", what, "0001"))["shards"]
         worker.go_on()
         return done["replicas"], len(Launcher(cluster.directory).node_ids())
@@ -91,7 +91,7 @@ def test_replicas_come_and_go_and_a_zone_can_always_be_lost(cluster: AzimuthClus
     engine = next(node for node in launcher.topology.nodes if not node.journal_only)
     launcher.kill(launcher.nodes_of_az(engine.az))
     launcher.wait_serving(list(launcher.running()))
-    with RunningCluster(launcher).client() as client:  # of those that are there now
+    with RunningCluster(launcher).client() as client:  # a client for the current members
         worker.check(client)
 
 
@@ -111,7 +111,7 @@ def test_an_interrupted_addition_is_finished_and_not_made_twice(cluster: Azimuth
     assert [done["replicas"] for done in said(azimuth(cluster, *words))["shards"]] == [4, 4]
 
 
-def test_an_interrupted_upgrade_starts_what_it_had_stopped_and_goes_on(cluster: AzimuthCluster) -> None:
+def test_interrupted_upgrade_restarts_the_stopped_node_and_resumes(cluster: AzimuthCluster) -> None:
     started: list[NodeId] = []
 
     class Interrupted(Launcher):
@@ -141,10 +141,10 @@ def test_the_only_engine_of_a_shard_is_replaced_when_it_is_lost(cluster: Azimuth
         worker.check(client)
 
 
-def test_no_node_relies_on_nodes_that_may_not_vote(
+def test_drain_does_not_count_recovering_nodes_as_voters(
     cluster: AzimuthCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two of five have lost their disks, and wait for each other."""
+    """Two of five nodes have lost their disks and wait for each other."""
     said(azimuth(cluster, "replica", "add", "0001"))
     launcher = Launcher(cluster.directory)
     lost = launcher.kill(launcher.nodes_of_az("az-a"))
@@ -173,7 +173,7 @@ def test_every_node_is_restarted_without_an_error(cluster: AzimuthCluster) -> No
     worker.check(cluster.client())
 
 
-def test_a_supervisor_ends_a_primary_without_an_error(cluster: AzimuthCluster) -> None:
+def test_sigterm_stops_a_primary_without_a_client_error(cluster: AzimuthCluster) -> None:
     launcher = Launcher(cluster.directory)
     with Worker(cluster.client()) as worker:
         worker.go_on()
@@ -188,7 +188,9 @@ def test_a_supervisor_ends_a_primary_without_an_error(cluster: AzimuthCluster) -
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it needs TCP_CORK")
-def test_a_client_that_speaks_right_after_each_reply_is_never_in_doubt(cluster: AzimuthCluster) -> None:
+def test_client_that_sends_right_after_each_reply_is_never_in_doubt_on_sigterm(
+    cluster: AzimuthCluster,
+) -> None:
     launcher = Launcher(cluster.directory)
     primary = launcher.node(said(azimuth(cluster, "status", "--wait"))["shards"][0]["primary"])
     connections = [Connection((primary.host, primary.port), DEADLINE_S) for _ in range(100)]

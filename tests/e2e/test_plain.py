@@ -1,4 +1,4 @@
-"""`azimuth up --plain`: programs that know no cluster, on real nodes."""
+"""Tests of `azimuth up --plain` on real nodes, with clients that do not support Redis Cluster."""
 
 import socket
 from collections.abc import Callable
@@ -16,7 +16,7 @@ def plain_client(cluster: RunningCluster, address: tuple[str, int], **options: o
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["open", "tls"])
-def test_one_redis_at_every_port_outlives_its_leader(
+def test_every_port_serves_all_keys_and_survives_the_loss_of_the_leader(
     make_cluster: Callable[..., RunningCluster], tls: bool
 ) -> None:
     cluster = make_cluster(plain=True, tls=tls or None)
@@ -27,7 +27,7 @@ def test_one_redis_at_every_port_outlives_its_leader(
     first, second = (plain_client(cluster, address, **options) for address in others)
     assert first.info()["cluster_enabled"] == 0 and first.info()["tcp_port"] == others[0][1]
     assert first.mset({"a": 1, "b": 2}) and second.mget("a", "b") == [b"1", b"2"]
-    if not tls:  # as `echo … | nc -N`: the input ends before the leader is reached
+    if not tls:  # like `echo … | nc -N`: the input ends before the leader is reached
         with socket.create_connection(others[0]) as piped:
             piped.sendall(b"INCR a\r\n")
             piped.shutdown(socket.SHUT_WR)
@@ -56,7 +56,9 @@ def test_one_redis_at_every_port_outlives_its_leader(
     assert (messages.get_message(timeout=60) or {}).get("data") == b"x"
 
 
-def test_a_listener_hears_once_of_each_key_that_expires(make_cluster: Callable[..., RunningCluster]) -> None:
+def test_subscriber_gets_one_event_per_expired_key_across_a_failover(
+    make_cluster: Callable[..., RunningCluster],
+) -> None:
     cluster = make_cluster(plain=True)
     leader = cluster.primary()
     client = plain_client(cluster, next(one for one in cluster.addresses if one != cluster.address(leader)))

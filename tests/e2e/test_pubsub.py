@@ -1,5 +1,5 @@
-"""Messages that come unasked, on real nodes: to subscribers of the whole cluster, through failovers; and what
-clients that cache are told."""
+"""Tests of push messages on real nodes: cluster-wide pub/sub through failovers, and invalidations for
+client-side caching."""
 
 from typing import Any
 
@@ -21,20 +21,22 @@ def client(cluster: RunningCluster, node: NodeId, protocol: int) -> Any:
     )
 
 
-TRIAL = "is anybody there?"
+PROBE = "is anybody there?"
 
 
-def heard(subscriber: Any, kinds: tuple[str, ...] = ("message", "pmessage", "smessage")) -> tuple[str, Any]:
-    """The next message, whatever else comes before, trials included."""
+def next_message(
+    subscriber: Any, kinds: tuple[str, ...] = ("message", "pmessage", "smessage")
+) -> tuple[str, Any]:
+    """Return the next message of one of `kinds`, skipping all others and the probe messages."""
     while True:
         message = subscriber.get_message(timeout=DEADLINE_S)
         assert message is not None, "nothing was heard"
-        if message["type"] in kinds and message["data"] != TRIAL:
+        if message["type"] in kinds and message["data"] != PROBE:
             return message["type"], message["data"]
 
 
-def hears(publisher: Any, subscriber: Any) -> bool:
-    publisher.publish("news", TRIAL)
+def receives_probe(publisher: Any, subscriber: Any) -> bool:
+    publisher.publish("news", PROBE)
     return subscriber.get_message(timeout=0.5) is not None
 
 
@@ -49,34 +51,38 @@ def test_a_message_reaches_subscribers_on_every_node(cluster: RunningCluster, pr
         assert subscriber.get_message(timeout=DEADLINE_S)["type"] == "subscribe"
         assert subscriber.get_message(timeout=DEADLINE_S)["type"] == "psubscribe"
     with client(cluster, primary, protocol) as publisher:
-        # A message to another shard may get lost while nodes are still finding each other.
+        # A message to another shard may get lost while the nodes are still connecting to each other.
         wait_until(
-            lambda: all(hears(publisher, subscriber) for subscriber in subscribers), "all have heard once"
+            lambda: all(receives_probe(publisher, subscriber) for subscriber in subscribers),
+            "all have heard once",
         )
         assert publisher.publish("news", "one") == 2, "both kinds, on this node"
         for subscriber in subscribers:
-            assert [heard(subscriber), heard(subscriber)] == [("message", "one"), ("pmessage", "one")]
+            assert [next_message(subscriber), next_message(subscriber)] == [
+                ("message", "one"),
+                ("pmessage", "one"),
+            ]
         transaction = publisher.pipeline(transaction=True)
         transaction.publish("news", "two")
         transaction.publish("news", "three")
         transaction.execute()
         for subscriber in subscribers:
-            assert [heard(subscriber)[1] for _ in range(4)] == ["two", "two", "three", "three"]
+            assert [next_message(subscriber)[1] for _ in range(4)] == ["two", "two", "three", "three"]
         publisher.eval("redis.call('publish', 'news', ARGV[1])", 0, "four")
         for subscriber in subscribers:
-            assert [heard(subscriber)[1] for _ in range(2)] == ["four", "four"]
+            assert [next_message(subscriber)[1] for _ in range(2)] == ["four", "four"]
         publisher.publish("news", "end")
         for subscriber in subscribers:
-            assert heard(subscriber)[1] == "end", "and nothing twice"
+            assert next_message(subscriber)[1] == "end", "and nothing twice"
     for subscriber in subscribers:
         subscriber.punsubscribe()
-        assert heard(subscriber, ("punsubscribe",))[1] == 1
+        assert next_message(subscriber, ("punsubscribe",))[1] == 1
         assert subscriber.ping() in (None, True)
     for subscriber in subscribers:
         subscriber.close()
 
 
-def test_subscriptions_outlive_a_change_of_roles(cluster: RunningCluster) -> None:
+def test_subscriptions_survive_a_failover(cluster: RunningCluster) -> None:
     old = cluster.primary()
     subscriber = client(cluster, old, 2).pubsub()
     subscriber.subscribe("news")
@@ -88,7 +94,8 @@ def test_subscriptions_outlive_a_change_of_roles(cluster: RunningCluster) -> Non
     wait_until(lambda: cluster.primary() != old, "another one is primary")
 
     def arrives(subscriber: Any, publish: str, channel: str) -> bool:
-        """Published until it is heard: a client that is being subscribed again misses some."""
+        """Publish once and return whether the message arrived. A client misses messages while it is being
+        resubscribed."""
         with client(cluster, cluster.primary(), 2) as publisher:
             publisher.execute_command(publish, channel, "x")
         message = subscriber.get_message(timeout=0.1)
@@ -98,7 +105,7 @@ def test_subscriptions_outlive_a_change_of_roles(cluster: RunningCluster) -> Non
     wait_until(lambda: arrives(sharded, "SPUBLISH", "{k}orders"), "a sharded one as well")
 
 
-def test_a_client_that_caches_is_told_what_has_changed(cluster: RunningCluster) -> None:
+def test_tracking_client_receives_invalidations(cluster: RunningCluster) -> None:
     primary = cluster.primary()
     pushes: list[Any] = []
     with client(cluster, primary, 3) as writer, client(cluster, primary, 3) as plain:

@@ -41,7 +41,7 @@ def test_from_two_shards_to_three_and_back_to_two_others(cluster: AzimuthCluster
         worker.go_on()
     launcher = Launcher(cluster.directory)
     assert [shard.id for shard in launcher.topology.shards] == ["0001", "0003"]
-    # Every node starts from the new description, and everything is there.
+    # Every node restarts from the new configuration, and no data is lost.
     launcher.stop(launcher.node_ids())
     launcher.start(launcher.node_ids())
     launcher.wait_serving()
@@ -60,7 +60,8 @@ def test_an_interrupted_addition_is_finished_by_the_same_command(cluster: Azimut
 
 
 def test_a_shard_is_only_removed_if_every_node_knows_that_it_owns_nothing(cluster: AzimuthCluster) -> None:
-    """A slot's owner stands in the logs of the shards that gave and got it. Others may not have heard."""
+    """A slot's owner is recorded only in the logs of the source and target shards. Other shards may not know
+    it."""
     launcher = Launcher(cluster.directory)
     assert said(azimuth(cluster, "shard", "add"))["shard"] == "0003"
     client = cluster.client()
@@ -96,9 +97,9 @@ def test_a_dead_shard_whose_members_have_changed_is_forgotten_by_all(cluster: Az
     )
 
 
-def test_the_id_of_a_shard_that_is_gone_is_not_used_again(cluster: AzimuthCluster) -> None:
-    """Logs still name it as the owner of slots. While the nodes are down that know better, a new shard of
-    that name would take them for its own."""
+def test_id_of_a_removed_shard_is_not_reused(cluster: AzimuthCluster) -> None:
+    """Old log entries still name the shard as the owner of slots. While the nodes that know the new owner are
+    down, a new shard with that id would claim those slots."""
     client = cluster.client()
     key = next(key for key in map(str, range(100)) if client.keyslot(key) < 8192)
     client.set(key, "v")
@@ -118,7 +119,7 @@ def test_the_id_of_a_shard_that_is_gone_is_not_used_again(cluster: AzimuthCluste
     assert said(azimuth(cluster, "shard", "add"))["shard"] == "0004"
 
 
-def test_an_interrupted_removal_is_not_taken_for_an_addition(cluster: AzimuthCluster) -> None:
+def test_interrupted_removal_is_not_mistaken_for_an_addition(cluster: AzimuthCluster) -> None:
     assert said(azimuth(cluster, "shard", "add"))["shard"] == "0003"
     launcher = Launcher(cluster.directory)
     launcher.stop([node for node in launcher.node_ids() if node.startswith("0003")])

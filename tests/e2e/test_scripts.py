@@ -1,4 +1,4 @@
-"""Scripts on real nodes and engines, where other shards have other keys."""
+"""Tests of scripts on real nodes and engines in a cluster with several shards."""
 
 from collections.abc import Callable
 
@@ -13,7 +13,7 @@ from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = pytest.mark.e2e
 
-# front/commands/key_guard.py does not look at what GEORADIUS stores.
+# front/commands/key_guard.py does not check the key that GEORADIUS stores to.
 SET_ALL = """redis.call('GEOADD', '{b}', 1, 1, 'place')
 for _, key in ipairs(ARGV) do
   redis.call('GEORADIUS', '{b}', 1, 1, 1, 'km', 'STORE', key) redis.pcall('SET', key, 'x')
@@ -23,7 +23,7 @@ LIBRARY = f"#!lua name=lib\nredis.register_function('set_all', function(KEYS, AR
 
 
 def test_a_key_of_another_shard_is_not_acknowledged_and_not_kept(cluster: RunningCluster) -> None:
-    """No client would ever find it again: a client that asks for it is sent to the owner."""
+    """No client could read the key, because reads are redirected to its owner."""
     keys = sorted((f"key:{number}" for number in range(20)), key=slot_of)
     ours, theirs = keys[0], keys[-1]
     assert slot_of(ours) < 8192 <= slot_of(theirs)
@@ -59,7 +59,7 @@ GETS = f"#!lua name=gets\nredis.register_function('get', function(KEYS, ARGV) {G
 NON_LOCAL = "^Attempted to access a non local key"
 
 
-def test_to_read_a_key_of_another_shard_is_an_error(cluster: RunningCluster) -> None:
+def test_reading_a_key_of_another_shard_is_an_error(cluster: RunningCluster) -> None:
     assert slot_of("b") < 8192 <= slot_of("a")
     with cluster.node_client(cluster.primary("0001")) as client:
         client.set("b", "ours")
@@ -122,7 +122,9 @@ def test_a_cursor_passes_between_commands_scripts_and_functions(cluster: Running
 
 
 @pytest.mark.nightly
-def test_a_library_is_guarded_when_a_second_shard_comes(make_cluster: Callable[..., RunningCluster]) -> None:
+def test_library_is_guarded_after_a_second_shard_is_added(
+    make_cluster: Callable[..., RunningCluster],
+) -> None:
     cluster = make_cluster(shards=1)
     with cluster.node_client(cluster.primary("0001")) as client:
         client.function_load(GETS)
@@ -144,7 +146,7 @@ def test_a_script_knows_that_it_runs_in_a_cluster(cluster: RunningCluster) -> No
         assert client.eval("return redis.call('select', '0')", 0) == "OK"
 
 
-def test_a_function_knows_it_on_every_shard_and_keeps_its_text(cluster: RunningCluster) -> None:
+def test_function_sees_cluster_mode_on_every_shard_and_keeps_its_source(cluster: RunningCluster) -> None:
     with cluster.node_client(cluster.primary("0002")) as client:
         client.function_load(ASKS_INFO.decode())
         assert "cluster_enabled:1" in client.fcall("where", 0, 2)

@@ -1,4 +1,5 @@
-"""What a session may ask beside its data, on real nodes and engines."""
+"""Tests of connection and server commands (WAIT, CLIENT, CONFIG, INFO and others) on real nodes and
+engines."""
 
 import re
 from collections.abc import Iterator
@@ -16,7 +17,7 @@ pytestmark = pytest.mark.e2e
 
 @pytest.fixture
 def connect(cluster: RunningCluster) -> Iterator[list[Connection]]:
-    """Three connections to the node that has all keys with {here}."""
+    """Yield three connections to the node that owns the keys with the tag {here}."""
     address = cluster.address(cluster.primary("0002"))
     made = [Connection(address) for _ in range(3)]
     yield made
@@ -60,7 +61,7 @@ def test_a_client_chooses_which_replies_it_gets(connect: list[Connection]) -> No
     assert str(one.call("CLIENT", "REPLY", "PERHAPS")) == "ERR syntax error"
 
 
-def test_a_client_that_blocks_hears_that_what_it_has_read_has_changed(connect: list[Connection]) -> None:
+def test_blocked_client_receives_invalidations(connect: list[Connection]) -> None:
     tracking, other, _ = connect
     other.call("SET", "{here}seen", 1)
     tracking.call("HELLO", 3)
@@ -180,7 +181,8 @@ def test_a_client_that_monitors_sees_commands_and_what_scripts_do(connect: list[
     script = "return redis.call('get', KEYS[1])"
 
     def seen() -> bool:
-        """The engine is asked to tell of scripts when a client begins to monitor."""
+        """Run a script and return whether its commands are shown. The engine is asked for them only after
+        MONITOR starts."""
         other.call("EVAL", script, 1, "{here}k")
         other.call("ECHO", "end")
         lines = [monitor.read()]
@@ -246,7 +248,7 @@ def test_a_write_is_not_queued_while_memory_is_full(connect: list[Connection]) -
 
 
 @pytest.mark.parametrize("at_primary", [True, False])
-def test_a_slow_log_of_everything_is_full_and_names_the_client(
+def test_slow_log_with_threshold_zero_fills_up_and_names_the_client(
     cluster: RunningCluster, at_primary: bool
 ) -> None:
     primary = cluster.primary("0002")
@@ -268,7 +270,7 @@ def test_a_slow_log_of_everything_is_full_and_names_the_client(
     assert all("asker" in str(entry["client_name"]) for entry in ours), ours
 
 
-def test_what_the_node_answers_is_counted(connect: list[Connection]) -> None:
+def test_commands_answered_by_the_node_appear_in_commandstats(connect: list[Connection]) -> None:
     one = connect[0]
     for words in ("CONFIG RESETSTAT", "ECHO a", "ECHO b", "SELECT 99", "CLIENT ID"):
         one.call(*words.split())
@@ -292,7 +294,7 @@ def test_an_expired_key_that_no_client_reads_is_not_removed_during_a_pause(conne
     wait_until(lambda: one.call("DBSIZE") == 0, "it is removed")
 
 
-def test_what_was_read_stays_tracked_when_it_is_redirected(connect: list[Connection]) -> None:
+def test_keys_stay_tracked_when_tracking_is_redirected(connect: list[Connection]) -> None:
     reader, first, second = connect
     for one in connect:
         one.call("HELLO", 3)
@@ -308,9 +310,9 @@ def test_what_was_read_stays_tracked_when_it_is_redirected(connect: list[Connect
         assert listener.read() == [b"invalidate", [key]]
 
 
-def test_what_the_node_rejects_is_counted_apart(connect: list[Connection]) -> None:
+def test_commands_rejected_by_the_node_count_as_rejected_calls(connect: list[Connection]) -> None:
     one = connect[0]
-    one.call("HELLO", 3)  # there the first section begins behind `txt:`
+    one.call("HELLO", 3)  # in RESP3 the first section follows `txt:`
     for words in ("CONFIG RESETSTAT", "MGET {here}a", "MGET a b", "MGET", "NOSUCH", "CLIENT NO-EVICT ON"):
         one.call(*words.split())
     assert re.search(r"flags=e .* tot-cmds=4\b", str(one.call("CLIENT", "INFO")))
@@ -334,7 +336,7 @@ def test_a_client_that_is_listed_as_blocked_can_be_unblocked(
             assert code(blocked.read()) == "UNBLOCKED" and blocked.call("PING") == b"PONG"
 
 
-def test_info_tells_of_the_nodes_process_and_shard(cluster: RunningCluster) -> None:
+def test_info_reports_the_nodes_process_and_shard(cluster: RunningCluster) -> None:
     histories = set()
     for node in cluster.launcher.topology.nodes:
         with cluster.node_client(node.id) as client:

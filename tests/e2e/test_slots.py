@@ -1,4 +1,4 @@
-"""Slots move between real shards while a stock client works, and it notices nothing but redirections."""
+"""Tests of slot moves between real shards, during which a stock client sees nothing but redirections."""
 
 import json
 import threading
@@ -27,7 +27,7 @@ MakeCluster = Callable[..., RunningCluster]
 
 
 def azimuth(cluster: RunningCluster, *words: str) -> Any:
-    """What a command prints with --json."""
+    """Run a command with --json and return the parsed output."""
     done = CliRunner().invoke(cli, [*words, "--json", "--dir", str(cluster.launcher.directory)])
     assert done.exit_code == 0, done.output
     return json.loads(done.stdout)
@@ -39,9 +39,9 @@ def counts(cluster: RunningCluster) -> dict[str, int]:
 
 @contextmanager
 def counting(cluster: RunningCluster) -> Iterator[dict[str, int]]:
-    """A client increments counters all over the cluster, one after the other. It must never fail, nor read
-    anything but its own last number plus one."""
-    told: dict[str, int] = {}
+    """Run a client that increments counters across the cluster, and yield their last values. Every INCR must
+    succeed and return the previous value plus one."""
+    counters: dict[str, int] = {}
     failed: list[str] = []
     over = threading.Event()
     client = cluster.client()
@@ -55,17 +55,17 @@ def counting(cluster: RunningCluster) -> Iterator[dict[str, int]]:
             except redis.RedisError as error:
                 failed.append(f"{key}: {error!r}")
                 return
-            if number != told.get(key, 0) + 1:
-                failed.append(f"{key}: {number} after {told.get(key, 0)}")
-            told[key] = number
+            if number != counters.get(key, 0) + 1:
+                failed.append(f"{key}: {number} after {counters.get(key, 0)}")
+            counters[key] = number
             turn += 1
-            time.sleep(0.002)  # leaves the processor to the nodes
+            time.sleep(0.002)  # leave CPU time for the nodes
 
     thread = threading.Thread(target=work)
     thread.start()
     try:
-        wait_until(lambda: len(told) == 400 or bool(failed), "the client has touched every counter")
-        yield told
+        wait_until(lambda: len(counters) == 400 or bool(failed), "the client has touched every counter")
+        yield counters
     finally:
         over.set()
         thread.join()
@@ -80,7 +80,7 @@ def test_shards_are_emptied_and_filled_again_while_a_client_counts(make_cluster:
         client.set("{a}string", "value", ex=10_000)
         client.rpush("{a}list", "1", "2")
         client.xadd("{a}stream", {"field": "value"}, id="1-1")
-    with counting(cluster) as told:
+    with counting(cluster) as counters:
         moved = azimuth(cluster, "slots", "move", "0-999", "--to", "0002")
         assert moved == {"moved": 1000, "to": "0002"}
         assert azimuth(cluster, "slots", "move", "0-999", "--to", "0002")["moved"] == 0
@@ -90,20 +90,20 @@ def test_shards_are_emptied_and_filled_again_while_a_client_counts(make_cluster:
         azimuth(cluster, "slots", "rebalance")
         assert counts(cluster) == {"0001": 8192, "0002": 8192}
 
-    cluster.launcher.kill(cluster.launcher.node_ids())  # the owners of slots stand in the logs
+    cluster.launcher.kill(cluster.launcher.node_ids())  # slot ownership must be recovered from the logs
     up(cluster.launcher, UpOptions())
     assert counts(cluster) == {"0001": 8192, "0002": 8192}
     with cluster.client() as client:
-        assert {key: int(client.get(key)) for key in told} == told
+        assert {key: int(client.get(key)) for key in counters} == counters
         assert client.get("{a}string") == "value"
         assert 9_000 < client.ttl("{a}string") <= 10_000
         assert client.lrange("{a}list", 0, -1) == ["1", "2"]
         assert client.xrange("{a}stream") == [("1-1", {"field": "value"})]
-        wait_until(lambda: stored(cluster) == len(told) + 3, "nothing is left behind")
+        wait_until(lambda: stored(cluster) == len(counters) + 3, "nothing is left behind")
 
 
 def stored(cluster: RunningCluster) -> int:
-    """Keys on all primaries."""
+    """Return the total number of keys on all primaries."""
     total = 0
     for shard in cluster.launcher.topology.shards:
         with cluster.node_client(cluster.primary(shard.id)) as client:
@@ -145,14 +145,15 @@ def test_a_watch_a_blocked_client_and_a_subscription_follow_their_slot(make_clus
 
 def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=2, replicas=1)
-    (cluster.launcher.directory / "state.json").unlink()  # it is ours that says what we have started
+    # This file lists the nodes that the launcher started
+    (cluster.launcher.directory / "state.json").unlink()
     assert azimuth(cluster, "slots", "move", "0-9", "--to", "0002")["moved"] == 10
 
 
 def test_no_client_waits_for_a_shard_that_cannot_take_slots(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(move_slots, "FIND_S", 1e6)  # a wait for it would never end
+    monkeypatch.setattr(move_slots, "FIND_S", 1e6)  # any wait for the shard would never end
     cluster = make_cluster(shards=2, replicas=1)
     cluster.launcher.kill([NodeId("0002-001"), NodeId("0002-002")])
     argv = ["slots", "move", "0-9", "--to", "0002", "--dir", str(cluster.launcher.directory)]

@@ -1,4 +1,4 @@
-"""Snapshots and a log that is cut, with real processes: what is kept, what comes back, what stays behind."""
+"""Tests of snapshots and log compaction with real processes: retention, recovery and cleanup."""
 
 import hashlib
 import json
@@ -34,13 +34,13 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.e2e
 
 KIB = 1 << 10
-LOG_BYTES = 256 * KIB  # after which a snapshot is made; segments are of 1 MB then
+LOG_BYTES = 256 * KIB  # log size that triggers a snapshot; segments are then 1 MB
 VALUE_BYTES = 1000
 NODES = tuple(NodeId(f"0001-00{n}") for n in (1, 2, 3))
 
 
 class SmallLogs(Cluster):
-    """One shard that makes a snapshot every few hundred kB."""
+    """A one-shard cluster that takes a snapshot every few hundred kB."""
 
     def __init__(
         self, directory: Path, encrypt: str | None = None, *, plain: bool = False, **settings: Any
@@ -58,23 +58,24 @@ class SmallLogs(Cluster):
         return self.launcher.node_directory(node)
 
     def counters(self, node: NodeId) -> dict[str, int]:
-        """Empty while it does not answer."""
+        """Return the node's counters, or an empty dict if it does not answer."""
         answer = self.admin.statuses([node], ANSWER_S).get(node)
         return {} if answer is None else dict(answer.counters)
 
     def makes_no_snapshot(self, node: NodeId) -> bool:
-        """Neither now nor soon: none is due, whatever the node's place in the row of those that make one."""
+        """Return whether no snapshot is running or due on the node, whatever its stagger."""
         answer = self.admin.statuses([node], ANSWER_S).get(node)
         return answer is not None and answer.commit_offset - answer.counters["snapshot_offset"] < LOG_BYTES
 
     def write_until_no_snapshot_is_due(self, node: NodeId) -> None:
-        """A log a little longer than `LOG_BYTES` may stay so for ever; a little more makes a snapshot due."""
+        """Write until the node has just taken a snapshot. A log slightly longer than `LOG_BYTES` may not
+        trigger one without more writes."""
         ref = self.launcher.running()[node]
 
         def settled() -> bool:
             if self.makes_no_snapshot(node):
                 return True
-            if len(family(ref)) == 2:  # none is being made
+            if len(family(ref)) == 2:  # no snapshot engine is running
                 self.write(LOG_BYTES // 16)
             return False
 
@@ -85,7 +86,7 @@ class SmallLogs(Cluster):
         return redis.Redis(host=host, port=port, socket_timeout=DEADLINE_S)
 
     def write(self, size: int, keys: int = 100, tag: str = "key") -> None:
-        """`size` bytes of values that do not compress, over and over into so many keys."""
+        """Write `size` bytes of incompressible values, cycling through `keys` keys."""
         chance = random.Random(f"{tag}{size}")
         left = size // VALUE_BYTES
         while left > 0:
@@ -102,17 +103,17 @@ class SmallLogs(Cluster):
         return [event for event in found if event["event"] == name]
 
     def write_until_cut(self, nodes: Sequence[NodeId] = NODES) -> None:
-        """Until these have made snapshots and cut their logs behind them."""
+        """Write until `nodes` have taken snapshots and compacted their logs."""
         while any((self.data(node) / "wal" / "00000001.wal").exists() for node in nodes):
             self.write(LOG_BYTES)
 
     def digest(self) -> str:
-        """Of all replicas, which agree."""
+        """Assert that all replicas agree, and return their digest."""
         self.assert_replicas_agree()
         return self.admin.digests(self.launcher.node_ids())[NODES[0]].digest
 
     def assert_nothing_left_over(self) -> None:
-        """No work of an earlier life, and one engine a node, besides those that make a snapshot just now."""
+        """Wait until no temporary snapshot files are left and each node has exactly one engine."""
 
         def tidy() -> bool:
             for node, ref in self.launcher.running().items():
@@ -129,8 +130,8 @@ class SmallLogs(Cluster):
 
 
 def working_in(directory: Path) -> int:
-    """Processes, dead ones aside, that work in the directory or below: nodes do, and engines, which show
-    another command line than they were started with."""
+    """Count the live processes whose working directory is in `directory`. Command lines cannot be used,
+    because engines change theirs."""
     found = 0
     for process in psutil.process_iter():
         with suppress(psutil.Error):
@@ -147,7 +148,7 @@ def flip(path: Path, position: int) -> None:
 
 
 def disk_use(data: Path) -> int:
-    """Bytes of log and snapshots."""
+    """Return the size in bytes of a node's log and snapshots."""
     total = 0
     for name in ("wal", "snapshots", "snapshot-engine"):
         for path in (data / name).glob("*"):
@@ -208,16 +209,21 @@ def test_everything_killed_at_once_comes_back_from_snapshots(cluster: SmallLogs)
 
 
 def test_endless_overwriting_keeps_the_disk_use_bounded(cluster: SmallLogs) -> None:
-    """Two snapshots of 100 kB and the log behind the older one, in segments of 1 MB, the spare included."""
+    """The bound covers two snapshots of 100 kB and the log after the older one, in 1 MB segments including
+    the spare."""
     bound = 6 << 20
     answered: list[int] = []
 
     def cut() -> bool:
-        """On a slow machine much is written while one snapshot is made. It goes when there are two newer
-        ones, and without writes there is none: so a little is written for each."""
+        """Return whether disk use is within the bound, and otherwise write enough to trigger another
+        snapshot.
+
+        On a slow machine the log grows a lot during one snapshot, and is compacted only after two newer ones.
+        """
         if all(disk_use(cluster.data(node)) <= bound for node in NODES):
             return True
-        made = [cluster.counters(node).get("snapshots_made", 0) for node in NODES]  # a busy one says nothing
+        # A busy node does not answer
+        made = [cluster.counters(node).get("snapshots_made", 0) for node in NODES]
         if made != answered:
             answered[:] = made
             cluster.write(LOG_BYTES)
@@ -234,11 +240,12 @@ def test_endless_overwriting_keeps_the_disk_use_bounded(cluster: SmallLogs) -> N
     cluster.digest()
 
 
-def test_hash_fields_that_expire_all_the_time_keep_no_snapshot_from_being_made(cluster: SmallLogs) -> None:
-    """An engine's own digest changes with each; this one is compared before the dump and after a load."""
+def test_constantly_expiring_hash_fields_do_not_make_snapshots_fail(cluster: SmallLogs) -> None:
+    """An engine's ordinary digest changes with each expiry, but the digests before the dump and after the
+    load must match."""
     made = 0
     while made < 5:
-        # On a busy machine another node may lead by now, and what was under way then is in doubt.
+        # On a busy machine another node may lead by now, and the commands in flight are then in doubt.
         with cluster.node_client(cluster.primary()) as client, suppress(redis.ResponseError):
             pipe = client.pipeline(transaction=False)
             for number in range(200):
@@ -272,7 +279,7 @@ def test_a_follower_that_was_left_behind_gets_a_snapshot_while_the_shard_serves(
 
 
 def assert_is_not_elected(cluster: SmallLogs, candidate: NodeId) -> None:
-    """It asks for votes, again and again, and gets none."""
+    """Assert that `candidate` repeatedly asks for votes and no node becomes primary."""
     roles: list[str] = []
 
     def has_asked_often() -> bool:
@@ -285,15 +292,18 @@ def assert_is_not_elected(cluster: SmallLogs, candidate: NodeId) -> None:
 
 
 def assert_recovers_without_voting(cluster: SmallLogs, lost: NodeId, before: str) -> None:
-    """`lost` has forgotten its log; no node runs. With one other it makes a majority that elects no
-    leader."""
+    """Assert that `lost`, which has lost its log, does not vote until it has recovered. No node may be
+    running yet.
+
+    `lost` and one other node form a majority, but must not elect a leader.
+    """
     others = [node for node in NODES if node != lost]
     cluster.launcher.start([lost, others[0]])
     wait_until(lambda: bool(cluster.counters(lost)), "it runs")
     assert cluster.counters(lost)["recovering"] == 1
     assert (cluster.data(lost) / "recovering").exists()
     assert_is_not_elected(cluster, others[0])
-    os.kill(cluster.launcher.running()[lost].pid, signal.SIGKILL)  # a restart does not make it forget that
+    os.kill(cluster.launcher.running()[lost].pid, signal.SIGKILL)  # recovery must continue after a restart
     cluster.launcher.kill([lost])
     cluster.launcher.start([lost])
     assert_is_not_elected(cluster, others[0])
@@ -301,7 +311,7 @@ def assert_recovers_without_voting(cluster: SmallLogs, lost: NodeId, before: str
     wait_until(lambda: not (cluster.data(lost) / "recovering").exists(), "it remembers enough")
     assert cluster.digest() == before
     wait_until(lambda: cluster.counters(lost).get("recovering") == 0, "it says so")
-    # And now it is a voter like any other.
+    # The node now votes like any other.
     cluster.launcher.kill([others[1]])
     cluster.write(10 * KIB)
     cluster.launcher.start([others[1]])
@@ -320,23 +330,24 @@ def test_a_node_whose_disk_was_lost_comes_back_and_does_not_vote_meanwhile(clust
     cluster.assert_nothing_left_over()
 
 
-def test_a_flipped_bit_in_the_middle_of_the_log_costs_nothing_but_the_log(cluster: SmallLogs) -> None:
+def test_node_with_a_corrupt_log_recovers_from_its_own_snapshot(cluster: SmallLogs) -> None:
     cluster.write_until_cut()
     before = cluster.digest()
     lost = cluster.primary()
     down(cluster.launcher)
-    log = min((cluster.data(lost) / "wal").glob("*.wal"))  # not the last: that is never a torn tail
+    # Not the last segment, so the damage cannot be a torn tail
+    log = min((cluster.data(lost) / "wal").glob("*.wal"))
     flip(log, 4 * KIB)
     damaged = log.read_bytes()
     assert_recovers_without_voting(cluster, lost, before)
     assert cluster.events(lost, "log_set_aside")
     assert (cluster.data(lost) / "wal.bad" / log.name).read_bytes() == damaged
-    # It had a good snapshot of its own, and needed nothing from before it.
+    # The node's own snapshot was intact, so it needed none from the leader.
     assert cluster.events(lost, "data_opened")[1]["installed"]
     assert not cluster.events(lost, "began_anew")
 
 
-def test_a_damaged_snapshot_is_put_aside_for_the_one_before(cluster: SmallLogs) -> None:
+def test_damaged_snapshot_is_quarantined_and_the_previous_one_is_used(cluster: SmallLogs) -> None:
     cluster.write_until_cut()
     before = cluster.digest()
     node = cluster.primary()
@@ -352,7 +363,7 @@ def test_a_damaged_snapshot_is_put_aside_for_the_one_before(cluster: SmallLogs) 
 
 
 def test_a_log_without_any_snapshot_is_set_aside(cluster: SmallLogs) -> None:
-    """It begins behind the snapshots that are gone."""
+    """The log starts after the deleted snapshots."""
     cluster.write_until_cut()
     before = cluster.digest()
     node = cluster.primary()
@@ -365,8 +376,9 @@ def test_a_log_without_any_snapshot_is_set_aside(cluster: SmallLogs) -> None:
     assert cluster.digest() == before
 
 
-def test_a_node_whose_snapshots_rot_while_it_runs_gets_everything_again(cluster: SmallLogs) -> None:
-    """When its engine dies and nothing is left to fill it from, it ends, and its next life recovers."""
+def test_node_whose_snapshots_are_corrupted_while_it_runs_recovers_from_its_peers(cluster: SmallLogs) -> None:
+    """When the engine dies and nothing is left to rebuild it from, the node exits and recovers after a
+    restart."""
     cluster.write_until_cut()
     node = next(node for node in NODES if node != cluster.primary())
     ref = cluster.launcher.running()[node]
@@ -386,7 +398,7 @@ def test_a_node_whose_snapshots_rot_while_it_runs_gets_everything_again(cluster:
 
 
 def test_a_node_killed_while_it_makes_a_snapshot_leaves_nothing(cluster: SmallLogs) -> None:
-    cluster.write(4 << 20, keys=4000)  # so that making one takes a moment
+    cluster.write(4 << 20, keys=4000)  # so that a snapshot takes a moment
     node = next(node for node in NODES if node != cluster.primary())
     for _ in range(3):
         ref = cluster.launcher.running()[node]
@@ -404,7 +416,7 @@ def test_a_node_killed_while_it_makes_a_snapshot_leaves_nothing(cluster: SmallLo
     cluster.assert_nothing_left_over()
 
 
-def test_a_node_killed_while_it_gets_a_snapshot_goes_on_with_it(make: Callable[..., SmallLogs]) -> None:
+def test_node_killed_during_a_snapshot_transfer_resumes_it(make: Callable[..., SmallLogs]) -> None:
     cluster = make(rate_mb_s=1)
     node = next(node for node in NODES if node != cluster.primary())
     cluster.launcher.kill([node])
@@ -434,7 +446,8 @@ def test_a_running_cluster_takes_its_daily_snapshot_by_itself(make: Callable[...
     second = cluster.primary()
     wait_until(lambda: bool(cluster.events(second, "daily_snapshot")), "the next primary has looked")
     events = [*cluster.events(first, "daily_snapshot"), *cluster.events(second, "daily_snapshot")]
-    assert events[0]["made"] and events[1]["made"] == (events[0]["name"] != events[1]["name"])  # at midnight
+    # The names differ if midnight passed
+    assert events[0]["made"] and events[1]["made"] == (events[0]["name"] != events[1]["name"])
     store = open_repository(cluster.launcher.config.snapshots.store_in(cluster.launcher.directory))
     sets = list_sets(store).sets
     assert [each.name for each in sets] == sorted({event["name"] for event in events})
@@ -449,7 +462,7 @@ def test_a_user_gets_a_snapshot_of_what_is_committed_now(cluster: SmallLogs) -> 
     node = cluster.launcher.node(cluster.primary())
     with grpc.insecure_channel(f"{node.host}:{node.peer_port}") as channel:
         stub: Any = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]  # generated
-        for _ in range(2):  # the second finds it made
+        for _ in range(2):  # the second request reuses the snapshot
             replies = list(stub.Snapshot(admin_pb2.SnapshotRequest(), timeout=DEADLINE_S))
             (manifest,) = [decode(reply.manifest) for reply in replies if reply.manifest]
             data = b"".join(reply.chunk for reply in replies)

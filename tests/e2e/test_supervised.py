@@ -1,4 +1,4 @@
-"""`azimuth node run`: one node in the foreground, as a supervisor keeps it."""
+"""Tests of `azimuth node run`, which runs one node in the foreground under a supervisor."""
 
 import json
 import signal
@@ -26,7 +26,7 @@ StartNode = Callable[..., "subprocess.Popen[str]"]
 
 @pytest.fixture
 def directory(short_path: Path) -> Path:
-    """A short path that holds a cluster.toml of one shard, and nothing else."""
+    """Return a short directory that holds only the cluster.toml of a one-shard cluster."""
     port = free_base_port(1, DEFAULT_REPLICAS, DEFAULT_AZS)
     save(plan(UpOptions(shards=1, port=port)), short_path / "cluster.toml")
     return short_path
@@ -68,12 +68,12 @@ def start_node(directory: Path) -> Iterator[StartNode]:
         process.wait()
 
 
-def said(directory: Path) -> list[str]:
+def stderr_lines(directory: Path) -> list[str]:
     return (directory / "stderr").read_text().splitlines()
 
 
 def events(directory: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in said(directory) if line.startswith("{")]
+    return [json.loads(line) for line in stderr_lines(directory) if line.startswith("{")]
 
 
 def wait_event(directory: Path, process: "subprocess.Popen[str]", event: str) -> None:
@@ -83,7 +83,7 @@ def wait_event(directory: Path, process: "subprocess.Popen[str]", event: str) ->
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM, signal.SIGINT])
-def test_a_signal_ends_a_node_and_its_engine_in_order(
+def test_signal_shuts_down_a_node_and_its_engine_cleanly(
     directory: Path, start_node: StartNode, number: signal.Signals
 ) -> None:
     process = start_node()
@@ -93,20 +93,20 @@ def test_a_signal_ends_a_node_and_its_engine_in_order(
     members = family(ref)
     assert len(members) == 2
     process.send_signal(number)
-    assert process.wait(DEADLINE_S) == 0, said(directory)
+    assert process.wait(DEADLINE_S) == 0, stderr_lines(directory)
     assert events(directory)[-1]["event"] == "node_stopped"
     assert [member for member in members if is_alive(member)] == []
 
 
 @pytest.mark.parametrize("offset", [0, 10_000], ids=["clients", "peers"])
-def test_a_taken_port_is_one_line_and_nothing_is_made(
+def test_port_in_use_gives_a_one_line_error_and_creates_nothing(
     directory: Path, start_node: StartNode, offset: int
 ) -> None:
     port = load(directory / "cluster.toml").topology.nodes[0].port + offset
     with socket.create_server(("127.0.0.1", port)):
         process = start_node()
         assert process.wait(DEADLINE_S) == 64
-    (complaint,) = [line for line in said(directory) if not line.startswith("{")]
+    (complaint,) = [line for line in stderr_lines(directory) if not line.startswith("{")]
     assert complaint.startswith("azimuth: cannot listen on 127.0.0.1:")
     assert [event["exit_code"] for event in events(directory) if event["event"] == "node_stopped"] in (
         [],
@@ -115,10 +115,12 @@ def test_a_taken_port_is_one_line_and_nothing_is_made(
     assert sorted(path.name for path in directory.iterdir()) == ["cluster.toml", "stderr"]
 
 
-def test_data_that_are_no_directory_are_one_line(directory: Path, start_node: StartNode) -> None:
+def test_data_path_that_is_not_a_directory_gives_a_one_line_error(
+    directory: Path, start_node: StartNode
+) -> None:
     process = start_node("--data", "/etc/passwd")
     assert process.wait(DEADLINE_S) == 64
-    (complaint,) = [line for line in said(directory) if not line.startswith("{")]
+    (complaint,) = [line for line in stderr_lines(directory) if not line.startswith("{")]
     assert complaint == "azimuth: --data /etc/passwd: not a directory"
 
 
@@ -127,12 +129,12 @@ def test_a_placement_that_cannot_lose_a_zone_is_refused(directory: Path, start_n
     path.write_text(path.read_text().replace('az = "az-b"', 'az = "az-a"'))
     process = start_node()
     assert process.wait(DEADLINE_S) == 64
-    (complaint,) = said(directory)
+    (complaint,) = stderr_lines(directory)
     assert complaint.startswith(f"azimuth: {path}: shard 0001: without az-a only 1 of its 3 voters are left")
     assert sorted(file.name for file in directory.iterdir()) == ["cluster.toml", "stderr"]
 
 
-def test_commands_leave_the_supervisor_its_nodes_and_replace_them(
+def test_commands_refuse_to_manage_supervised_nodes_but_can_replace_them(
     directory: Path, start_node: StartNode
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
@@ -164,7 +166,7 @@ def test_commands_leave_the_supervisor_its_nodes_and_replace_them(
     assert (directory / "nodes" / "0001-003").exists(), "its process may still run"
 
 
-def test_a_new_member_on_a_mistyped_host_is_given_up_for_the_right_one(
+def test_new_member_on_a_mistyped_host_is_replaced_by_one_on_the_right_host(
     directory: Path, start_node: StartNode
 ) -> None:
     for node in ("0001-001", "0001-002", "0001-003"):
@@ -185,7 +187,7 @@ def test_a_new_member_on_a_mistyped_host_is_given_up_for_the_right_one(
 
 
 def test_supervised_nodes_are_encrypted_one_after_the_other(directory: Path, start_node: StartNode) -> None:
-    """What the command says is what has to be done; here all hosts are this one."""
+    """The test follows the command's printed instructions. All hosts are this machine."""
     running = {node: start_node("--new", node=node) for node in ("0001-001", "0001-002", "0001-003")}
     assert run_azimuth(directory, "status", "--wait").returncode == 0
     assert "name a key that all their hosts have" in run_azimuth(directory, "keys", "enable").stderr

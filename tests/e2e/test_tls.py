@@ -1,4 +1,5 @@
-"""TLS on real nodes: clients, peers and the command line; and no peer with another's certificate."""
+"""Tests of TLS on real nodes for clients, peers and the command line, and that a peer cannot use another
+node's certificate."""
 
 import json
 import shutil
@@ -62,7 +63,7 @@ def test_a_cluster_with_tls_serves_renews_and_refuses(make_cluster: MakeCluster)
     with pytest.raises(redis.ConnectionError):
         redis.Redis(
             host="127.0.0.1", port=ports[primary], socket_timeout=DEADLINE_S, retry=NO_RETRY
-        ).ping()  # in the clear
+        ).ping()  # without TLS
 
     # New certificates are used without a restart.
     before = shown_certificate(ports[primary], authority).serial_number
@@ -79,7 +80,7 @@ def test_a_cluster_with_tls_serves_renews_and_refuses(make_cluster: MakeCluster)
     )
     assert told["tls_ca_cert_expires_in_seconds"] >= told["tls_server_cert_expires_in_seconds"] > 0
 
-    # A replica comes back with the certificate of another node: no node talks to it.
+    # A replica restarts with another node's certificate, and no node accepts it.
     thief, victim = (node for node in launcher.node_ids() if node != primary)
     launcher.kill([thief])
     for suffix in (".crt", ".key"):
@@ -109,7 +110,7 @@ def test_a_cluster_with_tls_serves_renews_and_refuses(make_cluster: MakeCluster)
 
 
 def test_certificates_of_another_authority_can_be_given(make_cluster: MakeCluster, tmp_path: Path) -> None:
-    """Its key stays where it is: only what it has signed comes here."""
+    """The authority's private key is not copied, only the certificates that it signed."""
     cluster = make_cluster(shards=1, tls=True)
     launcher = cluster.launcher
     directory, elsewhere = launcher.directory / "tls", tmp_path / "elsewhere"

@@ -1,4 +1,4 @@
-"""Tools that ask a node what it is before they talk to it."""
+"""Tests that standard tools recognise a node as a member of a Redis Cluster and can monitor it."""
 
 import shutil
 import signal
@@ -26,7 +26,9 @@ def redis_cli() -> str:
 
 
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_info_says_cluster_wherever_it_stands(cluster: RunningCluster, protocol: int) -> None:
+def test_info_reports_cluster_mode_in_pipelines_and_transactions(
+    cluster: RunningCluster, protocol: int
+) -> None:
     spec = cluster.launcher.node(cluster.primary())
     client: Any = redis.Redis(host=spec.host, port=spec.port, protocol=protocol, decode_responses=True)
     with client:
@@ -47,8 +49,8 @@ def test_info_says_cluster_wherever_it_stands(cluster: RunningCluster, protocol:
             assert enabled["cluster_enabled"] == everything["cluster_enabled"] == 1
 
 
-def test_info_tells_the_shards_primary_and_replicas(cluster: RunningCluster) -> None:
-    """Not the node through which the engine replicates, which is all that it knows."""
+def test_info_reports_the_shards_primary_and_replicas(cluster: RunningCluster) -> None:
+    """INFO must not show the engine's own view, in which it replicates only with its node."""
     cluster.wait_caught_up()
     primary = cluster.launcher.node(cluster.primary())
     nodes = cluster.launcher.topology.shard(primary.shard).nodes
@@ -64,7 +66,7 @@ def test_info_tells_the_shards_primary_and_replicas(cluster: RunningCluster) -> 
             assert (told["master_host"], told["master_port"]) == (primary.host, primary.port)
 
 
-def test_redis_cli_takes_it_for_a_cluster(cluster: RunningCluster) -> None:
+def test_redis_cli_recognises_a_cluster(cluster: RunningCluster) -> None:
     program = redis_cli()
     cluster.wait_caught_up()
     spec = cluster.launcher.node(cluster.primary())
@@ -77,32 +79,31 @@ def test_redis_cli_takes_it_for_a_cluster(cluster: RunningCluster) -> None:
         assert done.returncode in (0, 1), done.stdout + done.stderr
         return done.stdout
 
-    # Which node leads the other shards travels by gossip: a moment after the start not every node has heard
-    # of it.
+    # The other shards' leaders spread by gossip, so right after the start not every node knows them.
     wait_until(lambda: "All nodes agree about slots configuration" in run("check"), "all nodes agree")
     assert "All 16384 slots covered" in run("check")
     assert "0 keys in 2 masters" in run("info")
     assert run("call", "ping").count("PONG") == 6
 
 
-def test_latency_tells_what_was_slow(cluster: RunningCluster) -> None:
-    """The engine notes nothing by itself, and no client can tell it to: CONFIG is refused."""
+def test_latency_reports_a_slow_script(cluster: RunningCluster) -> None:
+    """A stock engine records no latency events by default, so the node must enable that."""
     with cluster.node_client(cluster.primary()) as client:
 
-        def is_told() -> bool:
+        def is_reported() -> bool:
             client.eval("for i = 1, 5e7 do end", 0)
             return "command" in [event for event, *_ in client.latency_latest()]
 
-        wait_until(is_told, "a slow script is among the events")
+        wait_until(is_reported, "a slow script is among the events")
         assert client.latency_history("command")
 
 
-def test_prometheus_gets_what_all_nodes_count(cluster: RunningCluster) -> None:
-    """On a port of its own, as long as it is wanted."""
+def test_prometheus_endpoint_reports_the_metrics_of_all_nodes(cluster: RunningCluster) -> None:
+    """`azimuth metrics` serves on its own port until it is stopped."""
     primary = cluster.primary()
     with cluster.node_client(primary) as client:
         for number in range(20):
-            client.append(f"{{k}}{number}", "v")  # no other test of this cluster does
+            client.append(f"{{k}}{number}", "v")  # no other test on this cluster uses APPEND
     cluster.wait_caught_up()
     dead = next(node for node in cluster.launcher.node_ids() if node != primary)
     cluster.launcher.kill([dead])

@@ -1,4 +1,4 @@
-"""Users on real nodes: the engine's rules hold for each of them, on every node, whatever dies."""
+"""Tests of users on real nodes: their permissions apply on every node and survive crashes."""
 
 import hashlib
 import os
@@ -26,7 +26,7 @@ SECRET = "canary-7f3a-not-to-be-seen"
 
 
 def azimuth(cluster: RunningCluster, *words: str, password: str = "") -> "subprocess.CompletedProcess[str]":
-    """The command, as a user runs it."""
+    """Run an `azimuth` command in a subprocess, as a user would."""
     return subprocess.run(
         [*AZIMUTH, *words],
         input=password,
@@ -62,7 +62,7 @@ def command_lines(cluster: RunningCluster) -> str:
 
 
 @pytest.mark.story
-def test_users_come_in_everywhere_with_their_rights_alone(make_cluster: MakeCluster) -> None:
+def test_users_can_log_in_on_every_node_with_only_their_permissions(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=2)
     nodes = cluster.launcher.node_ids()
     anonymous = connected(cluster, nodes[0], None)
@@ -71,7 +71,7 @@ def test_users_come_in_everywhere_with_their_rights_alone(make_cluster: MakeClus
     rights = "~app:* +@read +@write +@connection +@transaction +cluster"
     created = ("user", "create", "app", "--access", rights, "--password-file", "-")
     done(azimuth(cluster, *created, password=SECRET))
-    with pytest.raises(redis.exceptions.ConnectionError):  # a client without a user is sent away
+    with pytest.raises(redis.exceptions.ConnectionError):  # the anonymous client is disconnected
         anonymous.ping()
     for node in nodes:
         with pytest.raises(AuthenticationError):
@@ -84,7 +84,7 @@ def test_users_come_in_everywhere_with_their_rights_alone(make_cluster: MakeClus
                 client.execute_command("ACL", "WHOAMI")  # answered by the front, decided by the engine
     check_rights(cluster, "app")
 
-    # Every process dies: the engines have forgotten everything, the log has not.
+    # Kill every process. The engines lose their users, but the log keeps them.
     cluster.launcher.kill(nodes)
     cluster.launcher.start(nodes)
     cluster.launcher.wait_serving(nodes)
@@ -94,14 +94,14 @@ def test_users_come_in_everywhere_with_their_rights_alone(make_cluster: MakeClus
         client.set(f"app:{{{tag_of(cluster)}}}", "x")
 
     assert SECRET not in command_lines(cluster)
-    told = (path for path in files_below(cluster.launcher.directory))
-    assert [path for path in told if SECRET.encode() in path.read_bytes()] == []
+    files = (path for path in files_below(cluster.launcher.directory))
+    assert [path for path in files if SECRET.encode() in path.read_bytes()] == []
     assert SECRET not in done(azimuth(cluster, "status", "--json"))
 
 
 @pytest.mark.nightly
-def test_users_who_talk_at_once_keep_their_own_rights_and_replies(make_cluster: MakeCluster) -> None:
-    """Plain commands of all clients share one connection to the engine."""
+def test_concurrent_users_keep_their_own_permissions_and_replies(make_cluster: MakeCluster) -> None:
+    """The simple commands of all clients share one connection to the engine."""
     cluster = make_cluster(shards=1)
     for name, access in (
         ("all", "~* +@all"),
@@ -123,7 +123,7 @@ def test_users_who_talk_at_once_keep_their_own_rights_and_replies(make_cluster: 
     clients["all", 2].hset("mine", mapping={"a": "1"})
     for client in clients.values():
         client.ping()
-    done_all, refused = ["dict", "int", "ResponseError"], ["NoPermissionError"]  # a hash is no sorted set
+    done_all, refused = ["dict", "int", "ResponseError"], ["NoPermissionError"]  # ZADD fails on a hash
     expected = {
         "all": done_all * 2,
         "reader": ["dict", *refused * 2] * 2,
@@ -153,7 +153,7 @@ def test_users_who_talk_at_once_keep_their_own_rights_and_replies(make_cluster: 
 
 
 def tag_of(cluster: RunningCluster) -> str:
-    """A hash tag of the first shard."""
+    """Return a hash tag that belongs to the first shard."""
     shard = cluster.launcher.topology.shards[0]
     owned = (f"t{n}" for n in range(1000))
     return next(
@@ -161,8 +161,8 @@ def tag_of(cluster: RunningCluster) -> str:
     )
 
 
-def test_acl_getuser_tells_what_the_cluster_knows(make_cluster: MakeCluster) -> None:
-    """Also at a replica, in both protocols; and only for users that may ask."""
+def test_acl_getuser_reports_the_clusters_users(make_cluster: MakeCluster) -> None:
+    """This also works on replicas and in both protocols, but only for users with the permission."""
     cluster = make_cluster()
     for name, access in (("chief", "+@all ~a:* %R~b (+get ~c)"), ("app", "~* +get")):
         created = ("user", "create", name, "--access", access, "--password-file", "-")
@@ -181,8 +181,9 @@ def test_acl_getuser_tells_what_the_cluster_knows(make_cluster: MakeCluster) -> 
             client.acl_getuser("app")
 
 
-def test_a_client_that_may_no_longer_hear_a_channel_is_sent_away(make_cluster: MakeCluster) -> None:
-    """As Valkey does it: a subscriber that went on waiting would never learn why nothing comes."""
+def test_subscriber_that_loses_access_to_a_channel_is_disconnected(make_cluster: MakeCluster) -> None:
+    """Valkey does the same, because a subscriber that kept waiting would never learn why no messages
+    arrive."""
     cluster = make_cluster()
     rights = "+@all ~* &news* &other*"
     done(
@@ -230,7 +231,7 @@ def accepted(cluster: RunningCluster, user: str, key: str) -> bool:
         return False
 
 
-def test_nonsense_about_users_is_one_line_and_changes_nothing(make_cluster: MakeCluster) -> None:
+def test_invalid_user_command_gives_a_one_line_error_and_changes_nothing(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=1)
     for words, complaint in (
         (("user", "create", "eve", "--no-password", "--access", "+@nonsense"), "Unknown command or category"),

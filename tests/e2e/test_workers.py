@@ -1,5 +1,5 @@
-"""What client processes of a live run wrote down while a zone was lost: the checkers accept it, and notice
-what is taken out."""
+"""Tests that the checkers accept the histories that real client processes record during a zone loss, and
+detect removed writes."""
 
 import shutil
 import tempfile
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.e2e
 
 
 def real_job(real: RunningCluster, log: Path, worker: int, **changes: object) -> dict[str, Any]:
-    """All kinds, one client each."""
+    """Return a worker job with one client for each kind of workload."""
     topology = real.launcher.topology
     return job(
         worker=worker,
@@ -40,7 +40,8 @@ def real_job(real: RunningCluster, log: Path, worker: int, **changes: object) ->
 
 @pytest.fixture(scope="module")
 def logs(standing_cluster: RunningCluster) -> Iterator[list[Path]]:
-    """Two workers, one of each kind, while the zone of a primary dies; then all is read."""
+    """Run a cluster client and a raw client through the loss of a primary's zone, then read all keys. Yield
+    the three logs."""
     real = standing_cluster
     real.renew()
     root = Path(tempfile.mkdtemp(prefix="azlog-"))
@@ -68,7 +69,7 @@ def logs(standing_cluster: RunningCluster) -> Iterator[list[Path]]:
         shutil.rmtree(root, ignore_errors=True)
 
 
-def test_what_clients_saw_of_the_loss_of_a_zone_is_correct(logs: list[Path]) -> None:
+def test_history_of_a_zone_loss_passes_the_checkers(logs: list[Path]) -> None:
     history = read_history(logs)
     assert [str(violation) for violation in check_history(history)] == []
     assert sum(op.result is Result.OK for op in history) > 500
@@ -84,7 +85,8 @@ def test_every_kind_is_acknowledged_on_every_shard(logs: list[Path], via: int) -
 
 
 def test_the_raw_client_knows_which_node_answered(standing_cluster: RunningCluster, logs: list[Path]) -> None:
-    """Of everything that was acknowledged, but for what any node takes; the stock client does not say."""
+    """This holds for every acknowledged operation except broadcasts, which any node accepts. The stock client
+    does not report the node."""
     history, shards = read_log(logs[1:2])
     by = answered_by(logs[1:2])
     nodes = {f"{node.host}:{node.port}": node.shard for node in standing_cluster.launcher.topology.nodes}
@@ -94,7 +96,7 @@ def test_the_raw_client_knows_which_node_answered(standing_cluster: RunningClust
     of_stock_worker = read_history(logs[:1])
     assert {of_stock_worker[number].workload for number in answered_by(logs[:1])} == {
         "pipeline"
-    }  # always raw
+    }  # pipelines always use the raw client
 
 
 def test_every_final_read_is_answered(logs: list[Path]) -> None:
@@ -106,7 +108,7 @@ def test_every_final_read_is_answered(logs: list[Path]) -> None:
 
 
 def acked_write(history: Sequence[Op], kind: str, command: str) -> Op:
-    """One that the final read of its key shows."""
+    """Return an acknowledged write that the final read of its key shows."""
     shown = {op.key: op.reply for op in history if op.final and op.workload == kind}
     return next(
         op

@@ -1,4 +1,4 @@
-"""A client that works while a test changes the cluster by commands, and those commands."""
+"""A client that keeps writing while a test changes the cluster, and helpers to run the commands."""
 
 import json
 import subprocess
@@ -20,7 +20,7 @@ def said(done: "subprocess.CompletedProcess[str]") -> Any:
 
 
 class Worker:
-    """Appends to lists all over the slots, one after the other. Everything must be acknowledged."""
+    """A background client that appends to lists across all slots. Every write must be acknowledged."""
 
     def __init__(self, client: Any) -> None:
         self.pushed = 0
@@ -41,10 +41,10 @@ class Worker:
                 return
 
     def go_on(self, more: int = 300) -> None:
-        """Returns when it has done so much more."""
+        """Wait until `more` further writes have been acknowledged."""
         before = self.pushed
         wait_until(lambda: self.pushed > before + more or bool(self.errors), "the client goes on")
-        assert not self.errors, self.errors  # pytest does not explain what fails here
+        assert not self.errors, self.errors  # pytest does not rewrite asserts in this module
 
     def __enter__(self) -> "Worker":
         return self
@@ -52,9 +52,9 @@ class Worker:
     def __exit__(self, *_: object) -> None:
         self._stop.set()
         self._thread.join()
-        assert not self.errors, self.errors  # pytest does not explain what fails here
+        assert not self.errors, self.errors  # pytest does not rewrite asserts in this module
 
     def check(self, client: Any) -> None:
-        """Whether everything is there, in order, and nothing twice."""
+        """Assert that every value is stored once and in order."""
         found = {number: client.lrange(f"list:{number}", 0, -1) for number in range(500)}
         assert found == {n: [str(value) for value in range(n, self.pushed, 500)] for n in range(500)}

@@ -1,4 +1,4 @@
-"""The record of users: what may be changed, what is refused, and that no user is locked out unsaid."""
+"""Tests of the access record: valid and invalid changes, and protection against locking all users out."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ ONE_BOB = changed(("user create", BOB))
 TWO = changed(("user create", ANN), ("user create", BOB), ("acl create", {"name": "team", "users": ["ann"]}))
 
 
-def test_no_client_needs_a_name_until_there_is_a_user() -> None:
+def test_login_is_not_required_until_a_user_exists() -> None:
     assert Access().is_open
     access = changed(("user create", ANN))
     assert not access.is_open
@@ -33,13 +33,13 @@ def test_no_client_needs_a_name_until_there_is_a_user() -> None:
     assert access.users["ann"].access == "~a:* +@read"
 
 
-def test_the_same_again_is_no_error_and_no_new_version() -> None:
+def test_repeated_change_is_no_error_and_keeps_the_version() -> None:
     for action, fields in (("user create", ANN), ("acl create", {"name": "team", "users": ["ann", "ann"]})):
         assert change(TWO, action, fields) is TWO
     assert TWO.version == 3
 
 
-def test_an_acl_admits_those_on_it_and_open_access_every_client() -> None:
+def test_acl_admits_its_users_and_open_access_admits_every_client() -> None:
     team = changed(("acl apply", {"name": "team"}), access=TWO)
     assert list(team.admitted()) == ["ann"]
     assert changed(("acl apply", {"name": OPEN_ACCESS}), access=team).is_open
@@ -67,11 +67,13 @@ def test_an_acl_admits_those_on_it_and_open_access_every_client() -> None:
         ("acl delete", {"name": ALL_USERS}, "the ACL all-users is built in"),
         ("acl update", {"name": OPEN_ACCESS, "users": ["ann"]}, "the ACL open-access is built in"),
         ("acl create", {"name": ALL_USERS, "users": ["ann"]}, "the ACL all-users is built in"),
-        ("user explode", {}, "nothing that can be changed"),
-        ("user create", {"colour": "red"}, "nothing that can be changed"),
+        ("user explode", {}, "is not a known action"),
+        ("user create", {"colour": "red"}, "is not a known action"),
     ],
 )
-def test_what_is_wrong_is_refused_in_one_line(action: str, fields: dict[str, Any], complaint: str) -> None:
+def test_invalid_change_is_refused_with_its_reason(
+    action: str, fields: dict[str, Any], complaint: str
+) -> None:
     with pytest.raises(ConfigError) as refused:
         change(TWO, action, fields)
     assert complaint in str(refused.value)
@@ -88,21 +90,21 @@ def test_the_last_admitted_user_cannot_be_deleted() -> None:
     assert changed(("acl apply", {"name": OPEN_ACCESS}), ("user delete", {"name": "ann"}), access=one).is_open
 
 
-def test_the_first_user_after_the_last_one_closes_the_cluster_again() -> None:
-    """`open-access`, without which the last one could not go, does not outlive the users."""
+def test_new_user_after_the_last_was_deleted_requires_logins_again() -> None:
+    """Deleting the last user requires `open-access`, and also resets it."""
     opened = changed(("user create", ANN), ("acl apply", {"name": OPEN_ACCESS}))
     empty = changed(("user delete", {"name": "ann"}), access=opened)
     assert empty.is_open
     assert list(changed(("user create", BOB), access=empty).admitted()) == ["bob"]
 
 
-def test_what_is_encoded_is_decoded() -> None:
+def test_access_record_round_trips() -> None:
     access = changed(("acl apply", {"name": "team"}), access=TWO)
     assert decode(access.encode()) == access
 
 
 @given(st.binary(max_size=200))
-def test_nonsense_is_no_record(data: bytes) -> None:
+def test_random_bytes_are_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="record"):
         decode(data)
 
@@ -110,11 +112,11 @@ def test_nonsense_is_no_record(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("said", "kept"), [("on ~* +@all", "~* +@all"), ("OFF ~* +@all", "off ~* +@all"), ("on", "")]
 )
-def test_an_access_string_may_begin_as_memorydbs_do(said: str, kept: str) -> None:
+def test_access_string_may_begin_with_on_or_off(said: str, kept: str) -> None:
     assert changed(("user create", {**ANN, "rules": said}), access=ONE_BOB).users["ann"].access == kept
 
 
-def test_a_user_that_is_off_is_there_and_cannot_log_in() -> None:
+def test_disabled_user_is_listed_but_cannot_log_in() -> None:
     access = changed(("user update", {"name": "ann", "rules": "off ~* +@all"}), access=TWO)
     assert (list(access.listed()), list(access.admitted())) == (["ann", "bob"], ["bob"])
     with pytest.raises(ConfigError, match="no user could log in"):

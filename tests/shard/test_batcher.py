@@ -1,4 +1,4 @@
-"""Entries end only where a command ends, whatever order taps and boundaries come in."""
+"""Tests that entries end only at command boundaries, in whatever order effects and boundaries arrive."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -22,7 +22,7 @@ class Proposals:
         return Index(len(self.payloads))
 
 
-def test_nothing_is_cut_before_a_boundary_is_known() -> None:
+def test_nothing_is_proposed_before_a_boundary_is_known() -> None:
     log = Proposals()
     batcher = EffectBatcher(log)
     batcher.on_effects(b"set a 1", T)
@@ -44,7 +44,7 @@ def test_a_boundary_waits_for_its_bytes() -> None:
     assert not batcher.idle
 
 
-def test_while_the_window_is_full_everything_gathers() -> None:
+def test_effects_accumulate_while_the_in_flight_window_is_full() -> None:
     log = Proposals()
     batcher = EffectBatcher(log, inflight_max=1)
     for number in range(1, 5):
@@ -80,13 +80,13 @@ def test_entries_join_to_the_stream_and_end_at_command_boundaries(
     ends: list[int] = []
     for command in commands:
         ends.append((ends[-1] if ends else 0) + len(command))
-    sent = told = committed = 0
-    while committed < len(log.payloads) or sent < len(stream) or told < len(ends):
+    sent = reported = committed = 0
+    while committed < len(log.payloads) or sent < len(stream) or reported < len(ends):
         choices = [
             name
             for name, possible in (
                 ("tap", sent < len(stream)),
-                ("boundary", told < len(ends)),
+                ("boundary", reported < len(ends)),
                 ("commit", committed < len(log.payloads)),
             )
             if possible
@@ -97,8 +97,8 @@ def test_entries_join_to_the_stream_and_end_at_command_boundaries(
             batcher.on_effects(stream[sent : sent + size], T)
             sent += size
         elif choice == "boundary":
-            told = data.draw(st.integers(told + 1, len(ends)))
-            batcher.on_boundary(Offset(ends[told - 1]), T)
+            reported = data.draw(st.integers(reported + 1, len(ends)))
+            batcher.on_boundary(Offset(ends[reported - 1]), T)
         else:
             batcher.on_committed(decode_header(log.payloads[committed])[2], T)
             committed += 1

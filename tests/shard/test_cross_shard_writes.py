@@ -1,4 +1,4 @@
-"""What a script wrote without naming it is found in its own effects, however entries are cut."""
+"""Tests that a script's writes to other shards' keys are found in its effects, however entries are split."""
 
 from dataclasses import dataclass
 
@@ -17,7 +17,8 @@ class Script:
 
 @dataclass(slots=True)
 class Stage:
-    """Keys that begin with `ours` belong here. The stream begins at 100."""
+    """A test setup in which keys that begin with `ours` belong to this shard. The stream starts at offset
+    100."""
 
     strays: CrossShardWrites
     removed: list[bytes]
@@ -43,7 +44,7 @@ def stage() -> Stage:
     return Stage(strays, removed)
 
 
-def test_only_the_client_that_wrote_elsewhere_is_told_so(stage: Stage) -> None:
+def test_only_the_script_that_wrote_a_foreign_key_gets_an_error(stage: Stage) -> None:
     before, one = stage.execute([b"SET", b"ours", b"1"])
     guilty, two = stage.execute([b"SET", b"ours", b"1"], [b"SET", b"theirs", b"1"], [b"INCR", b"theirs"])
     after, three = stage.execute([b"SET", b"ours", b"2"])
@@ -53,8 +54,8 @@ def test_only_the_client_that_wrote_elsewhere_is_told_so(stage: Stage) -> None:
     assert stage.removed == [b"theirs"]
 
 
-def test_scripts_that_cannot_be_told_apart_are_all_in_doubt(stage: Stage) -> None:
-    """That is safe, and happens once."""
+def test_scripts_that_share_an_offset_range_are_all_in_doubt(stage: Stage) -> None:
+    """This is safe, and happens only once."""
     scripts, data = [Script(), Script()], pack([b"SET", b"theirs", b"1"])
     assert not stage.strays.found
     stage.end += len(data)
@@ -67,21 +68,21 @@ def test_scripts_that_cannot_be_told_apart_are_all_in_doubt(stage: Stage) -> Non
 
 def test_a_script_waits_for_its_own_entry(stage: Stage) -> None:
     guilty, data = stage.execute([b"SET", b"theirs", b"1"])
-    first = pack([b"SET", b"elsewhere", b"1"])  # no client's script: an entry before this one
+    first = pack([b"SET", b"elsewhere", b"1"])  # an earlier entry that belongs to no script
     stage.strays.on_committed(encode_effects(Offset(100 - len(first)), 0, first))
     assert guilty.refusal == b"" and stage.removed == []
     stage.commit(data)
     assert guilty.refusal and stage.removed == [b"theirs"]
 
 
-def test_a_client_that_has_been_answered_is_forgotten(stage: Stage) -> None:
+def test_forgotten_script_is_not_checked(stage: Stage) -> None:
     guilty, data = stage.execute([b"SET", b"theirs", b"1"])
     stage.strays.forget()
     stage.commit(data)
     assert guilty.refusal == b"" and stage.removed == []
 
 
-def test_what_a_script_writes_without_end_is_not_all_looked_at(stage: Stage) -> None:
+def test_effects_beyond_the_parse_limit_are_not_checked(stage: Stage) -> None:
     effects = [[b"SET", b"ours", b"x" * 1000]] * (PARSE_BYTES_MAX // 1000 + 1)
     guilty, data = stage.execute(*effects, [b"SET", b"theirs", b"1"])
     stage.commit(data)

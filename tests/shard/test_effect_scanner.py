@@ -25,7 +25,7 @@ def random_unit(rng: random.Random) -> bytes:
 
 
 def cut(stream: bytes, rng: random.Random) -> tuple[list[bytes], bool]:
-    """Cut a stream of which only the end is a known boundary. Returns the entries, and `oversized`."""
+    """Batch a stream whose only known boundary is its end. Return the entries and `oversized`."""
     log, requests = Proposals(), []
     batcher = EffectBatcher(log, entry_bytes_max=ENTRY_BYTES_MAX, request_scan=lambda: requests.append(1))
     batcher.on_boundary(Offset(len(stream)), T)

@@ -1,4 +1,4 @@
-"""Which engine may apply what which other one wrote."""
+"""Tests of which engine versions can apply each other's effects."""
 
 import pytest
 
@@ -26,14 +26,12 @@ from azimuth.cluster.shard.engine_version import (
         ("something else", "Valkey 9.1.0", True),
     ],
 )
-def test_an_engine_applies_what_its_own_series_wrote_and_older_ones(
-    engine: str, stream: str, may: bool
-) -> None:
+def test_engine_applies_effects_of_its_own_and_older_versions(engine: str, stream: str, may: bool) -> None:
     assert can_apply(major_minor_of(engine), major_minor_of(stream)) is may
 
 
-def test_nodes_that_know_one_database_only_stop_at_a_stream_of_several() -> None:
-    """They compare the bytes as they are. Others see which engine it is."""
+def test_nodes_without_database_support_reject_a_multi_database_stream() -> None:
+    """Old nodes compare the raw version bytes. Newer nodes ignore the flag."""
     for engine in ("Valkey 9.1.2", "Redis 7.2.0"):
         major_minor = major_minor_of(engine)
         assert selecting(major_minor) > major_minor and selecting(major_minor)[0] == major_minor[0]
@@ -45,6 +43,6 @@ def test_nodes_that_know_one_database_only_stop_at_a_stream_of_several() -> None
     assert selecting(UNKNOWN) == UNKNOWN
 
 
-def test_an_unknown_series_is_applied() -> None:
+def test_effects_of_an_unknown_version_are_applied() -> None:
     assert can_apply(major_minor_of("Valkey 8.0.0"), UNKNOWN)
     assert major_minor_text(major_minor_of("Valkey 9.1.2")) == "Valkey 9.1"

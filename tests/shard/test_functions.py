@@ -1,4 +1,5 @@
-"""A change of functions reaches every shard, whatever gets lost; clients that go round are not confused."""
+"""Tests that function changes reach every shard despite lost messages, and that clients may repeat them on
+each shard."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -24,7 +25,8 @@ NAME, OK = b"$1\r\nl\r\n", b"+OK\r\n"
 
 
 class World:
-    """One node a shard, of the same name; engines with one library."""
+    """A simulated cluster with one node per shard, named like its shard. Each engine holds at most one
+    library."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -42,7 +44,7 @@ class World:
         self.now = end
 
     def run_idle(self, duration_us: int) -> None:
-        """No client says anything."""
+        """Advance time with ticks but without client commands."""
         for _ in range(duration_us // TICK_US):
             for node in self.nodes.values():
                 node.functions.on_tick()
@@ -60,20 +62,20 @@ class Place:
         self.error = b""
         self.executed = self.restored = 0
         self.editor: Callable[[bytes], bytes] | None = None
-        self.deaf = False  # for its engine's replies
+        self.drops_replies = False  # if set, the engine's replies are lost
         self.functions = ClusterFunctions(self, SHARDS, name, 0)
 
     def fail_over(self, term: int) -> None:
-        """To another node, with what was committed."""
+        """Simulate a failover to another node that has the committed data."""
         self.term = Term(term)
         self.functions.forget()
         self.functions = ClusterFunctions(self, SHARDS, self.name, 0)
 
     def call(self, *words: bytes) -> list[bytes]:
-        """What the client hears, once it does."""
-        heard: list[bytes] = []
-        self.functions.ask([b"FUNCTION", *words], heard.append)
-        return heard
+        """Send a FUNCTION command and return a list that will receive the reply."""
+        received: list[bytes] = []
+        self.functions.ask([b"FUNCTION", *words], received.append)
+        return received
 
     def engine(self, words: Sequence[bytes]) -> bytes:
         if self.error:
@@ -131,46 +133,46 @@ class Place:
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
         self.executed += 1
         reply = self.engine(words)
-        if not self.deaf:
+        if not self.drops_replies:
             self.call_later(1_000, lambda: on_reply(reply))
 
 
-def test_one_call_reaches_all_shards_and_is_answered_then() -> None:
+def test_command_is_answered_after_it_reaches_all_shards() -> None:
     for asked in SHARDS:
         world = World()
-        heard = world.nodes[asked].call(b"LOAD", b"v1")
-        assert heard == []
+        received = world.nodes[asked].call(b"LOAD", b"v1")
+        assert received == []
         world.run()
-        assert heard == [NAME]
+        assert received == [NAME]
         assert world.libraries() == [b"v1"] * 3
-        heard = world.nodes[SHARDS[1]].call(b"DELETE", b"l")
+        received = world.nodes[SHARDS[1]].call(b"DELETE", b"l")
         world.run()
-        assert heard == [OK]
+        assert received == [OK]
         assert world.libraries() == [None] * 3
 
 
-def test_a_client_that_goes_round_by_itself_hears_no_error_and_a_repetition_does() -> None:
+def test_command_sent_to_every_shard_succeeds_but_a_second_round_fails() -> None:
     world = World()
 
-    def go_round(*words: bytes) -> list[bytes]:
+    def call_every_shard(*words: bytes) -> list[bytes]:
         replies = []
         for node in world.nodes.values():
-            heard = node.call(*words)
+            received = node.call(*words)
             world.run()
-            replies += heard
+            replies += received
         return replies
 
-    assert go_round(b"LOAD", b"v1") == [NAME] * 3
-    assert go_round(b"LOAD", b"v1") == [EXISTS] * 3
-    assert go_round(b"LOAD", b"REPLACE", b"v2") == [NAME] * 3
-    assert go_round(b"DELETE", b"l") == [OK] * 3
-    assert go_round(b"DELETE", b"l") == [NOT_FOUND] * 3
+    assert call_every_shard(b"LOAD", b"v1") == [NAME] * 3
+    assert call_every_shard(b"LOAD", b"v1") == [EXISTS] * 3
+    assert call_every_shard(b"LOAD", b"REPLACE", b"v2") == [NAME] * 3
+    assert call_every_shard(b"DELETE", b"l") == [OK] * 3
+    assert call_every_shard(b"DELETE", b"l") == [NOT_FOUND] * 3
     at_once = [node.call(b"LOAD", b"v3") for node in world.nodes.values()]
     world.run()
     assert at_once == [[NAME]] * 3
 
 
-def test_what_was_done_before_the_last_change_is_no_answer() -> None:
+def test_stored_reply_is_not_reused_after_a_later_change() -> None:
     world = World()
     first, second, _ = world.nodes.values()
     for words in ((b"LOAD", b"v1"), (b"LOAD", b"REPLACE", b"v2")):
@@ -181,86 +183,87 @@ def test_what_was_done_before_the_last_change_is_no_answer() -> None:
     assert (late, world.libraries()) == ([EXISTS], [b"v2"] * 3)
 
 
-def test_changes_at_the_same_time_end_the_same_everywhere() -> None:
+def test_concurrent_changes_converge() -> None:
     world = World()
-    heard = [node.call(b"LOAD", b"REPLACE", b"by " + name.encode()) for name, node in world.nodes.items()]
-    world.nodes[SHARDS[2]].term = None  # it is electing a leader
+    received = [node.call(b"LOAD", b"REPLACE", b"by " + name.encode()) for name, node in world.nodes.items()]
+    world.nodes[SHARDS[2]].term = None  # this shard is electing a leader
     world.run(3_000_000)
-    assert heard == [[], [], []]
+    assert received == [[], [], []]
     world.nodes[SHARDS[2]].term = Term(2)
     world.run(3_000_000)
-    assert heard == [[NAME]] * 3
+    assert received == [[NAME]] * 3
     assert len(set(world.libraries())) == 1
 
 
-def test_messages_get_lost() -> None:
+def test_change_completes_despite_lost_messages() -> None:
     for seed in range(50):
         world = World()
         rng = random.Random(seed)
         world.loses = lambda message, rng=rng: rng.random() < 0.4  # type: ignore[misc]
-        heard = world.nodes[SHARDS[1]].call(b"LOAD", b"v1")
+        received = world.nodes[SHARDS[1]].call(b"LOAD", b"v1")
         world.run(9_000_000)
-        assert heard == [NAME], seed
+        assert received == [NAME], seed
         assert world.libraries() == [b"v1"] * 3
 
 
 def in_doubt() -> World:
-    """The third shard was busy when v2 took the place of v1."""
+    """Return a cluster whose third shard was busy when v2 replaced v1."""
     world = World()
     first, _, third = world.nodes.values()
     first.call(b"LOAD", b"v1")
     world.run()
     third.error = b"-BUSY a script\r\n"
-    heard = first.call(b"LOAD", b"REPLACE", b"v2")
+    received = first.call(b"LOAD", b"REPLACE", b"v2")
     world.run(12_000_000)
-    assert heard == [b"-INDOUBT The functions may not be the same everywhere: shard 3: BUSY a script\r\n"]
+    assert received == [b"-INDOUBT The functions may not be the same everywhere: shard 3: BUSY a script\r\n"]
     assert world.libraries() == [b"v2", b"v2", b"v1"]
     third.error = b""
     return world
 
 
-def test_a_shard_that_could_not_follow_does_with_the_next_command_even_if_that_is_refused() -> None:
+def test_lagging_shard_catches_up_with_the_next_command_even_if_it_is_refused() -> None:
     world = in_doubt()
-    heard = world.nodes[SHARDS[1]].call(b"LOAD", b"v2")
+    received = world.nodes[SHARDS[1]].call(b"LOAD", b"v2")
     world.run()
-    assert (heard, world.libraries()) == ([EXISTS], [b"v2"] * 3)
+    assert (received, world.libraries()) == ([EXISTS], [b"v2"] * 3)
 
 
-def test_after_a_doubt_nothing_done_before_is_an_answer() -> None:
+def test_stored_replies_are_not_reused_after_a_timeout() -> None:
     world = in_doubt()
-    heard = world.nodes[SHARDS[1]].call(b"LOAD", b"REPLACE", b"v1")
+    received = world.nodes[SHARDS[1]].call(b"LOAD", b"REPLACE", b"v1")
     world.run()
-    assert (heard, world.libraries()) == ([NAME], [b"v1"] * 3)
+    assert (received, world.libraries()) == ([NAME], [b"v1"] * 3)
 
 
 def test_a_sequencer_that_loses_its_engine_leaves_its_clients_in_doubt() -> None:
-    """Done again, the command would find its own work and be refused."""
+    """A retry would fail with "already exists" because of the first attempt."""
     world = World()
     first, second, _ = world.nodes.values()
-    heard = second.call(b"LOAD", b"v1")
-    world.run(1_500)  # it is being executed
+    received = second.call(b"LOAD", b"v1")
+    world.run(1_500)  # the command is being executed
     assert first.library == b"v1"
     first.functions.forget()
     world.run()
-    assert heard == [b"-INDOUBT The functions may or may not have been changed\r\n"]
-    heard = second.call(b"LOAD", b"v1")
+    assert received == [b"-INDOUBT The functions may or may not have been changed\r\n"]
+    received = second.call(b"LOAD", b"v1")
     world.run()
-    assert (heard, world.libraries()) == ([EXISTS], [b"v1"] * 3)
+    assert (received, world.libraries()) == ([EXISTS], [b"v1"] * 3)
 
 
 def test_without_the_first_shard_nothing_is_changed() -> None:
     world = World()
     first, second, _ = world.nodes.values()
     first.term = None
-    heard = second.call(b"LOAD", b"v1")
+    received = second.call(b"LOAD", b"v1")
     world.run(20_000_000)
-    assert heard == [b"-INDOUBT The functions may or may not have been changed\r\n"]
+    assert received == [b"-INDOUBT The functions may or may not have been changed\r\n"]
     assert world.libraries() == [None] * 3
     assert world.later == []
 
 
 def half_done() -> World:
-    """The sequencer died when it had executed a change and told no other shard."""
+    """Return a cluster whose sequencer died after executing a change and before any other shard received
+    it."""
     world = World()
     first = world.nodes[SHARDS[0]]
     world.loses = lambda message: isinstance(message, FunctionsChange)
@@ -272,7 +275,7 @@ def half_done() -> World:
     return world
 
 
-def test_a_new_sequencer_finishes_what_was_half_done_and_is_silent_then() -> None:
+def test_new_sequencer_completes_a_partial_change_and_then_stays_idle() -> None:
     world = half_done()
     world.run_idle(1_000_000)
     assert world.libraries() == [b"v1"] * 3
@@ -283,7 +286,7 @@ def test_a_new_sequencer_finishes_what_was_half_done_and_is_silent_then() -> Non
 
 
 def test_a_shard_that_has_the_same_functions_already_writes_nothing() -> None:
-    """A failover of the first shard is no reason for an entry in every other shard's log."""
+    """A failover of the first shard must not add an entry to every other shard's log."""
     world = World()
     first, *others = world.nodes.values()
     first.call(b"LOAD", b"v1")
@@ -295,7 +298,7 @@ def test_a_shard_that_has_the_same_functions_already_writes_nothing() -> None:
     assert [node.restored for node in others] == restored == [1, 1]
 
 
-def test_a_shard_without_a_primary_follows_once_it_has_one_and_the_others_are_left_alone() -> None:
+def test_shard_without_a_primary_catches_up_later_without_rewriting_the_others() -> None:
     world = half_done()
     _, second, third = world.nodes.values()
     third.term = None
@@ -306,59 +309,61 @@ def test_a_shard_without_a_primary_follows_once_it_has_one_and_the_others_are_le
     assert (world.libraries(), second.restored) == ([b"v1"] * 3, 1)
 
 
-def test_a_shard_that_a_client_has_not_waited_for_follows_without_another_command() -> None:
+def test_lagging_shard_catches_up_in_the_background() -> None:
     world = in_doubt()
     world.run_idle(3_000_000)
     assert world.libraries() == [b"v2"] * 3
 
 
 def test_a_change_whose_reply_is_lost_with_the_connection_reaches_the_others() -> None:
-    """That is so when the cluster gets its first user."""
+    """This happens when the cluster's first user is created."""
     world = World()
     first = world.nodes[SHARDS[0]]
-    first.deaf = True
-    heard = first.call(b"LOAD", b"v1")
+    first.drops_replies = True
+    received = first.call(b"LOAD", b"v1")
     world.run_idle(12_000_000)
-    assert heard == [b"-INDOUBT The functions may not be the same everywhere: the engine does not answer\r\n"]
-    first.deaf = False
+    assert received == [
+        b"-INDOUBT The functions may not be the same everywhere: the engine does not answer\r\n"
+    ]
+    first.drops_replies = False
     world.run_idle(3_000_000)
     assert world.libraries() == [b"v1"] * 3
 
 
-def test_a_command_that_comes_while_a_new_sequencer_tells_the_others_is_not_undone_nor_held_up() -> None:
+def test_command_during_background_propagation_is_neither_undone_nor_delayed() -> None:
     for wait_us in range(0, 6_000, 500):
         world = half_done()
         third = world.nodes[SHARDS[2]]
         third.term = None
         world.nodes[SHARDS[0]].functions.on_tick()
         world.run(wait_us)
-        heard = world.nodes[SHARDS[1]].call(b"LOAD", b"REPLACE", b"v2")
+        received = world.nodes[SHARDS[1]].call(b"LOAD", b"REPLACE", b"v2")
         world.run_idle(1_000_000)
-        assert (heard, world.libraries()) == ([], [b"v2", b"v2", None])
+        assert (received, world.libraries()) == ([], [b"v2", b"v2", None])
         third.term = Term(2)
         world.run_idle(1_000_000)
-        assert (heard, world.libraries()) == ([NAME], [b"v2"] * 3)
+        assert (received, world.libraries()) == ([NAME], [b"v2"] * 3)
 
 
-def test_a_shard_that_comes_while_a_change_is_refused_gets_the_functions() -> None:
+def test_shard_added_during_a_refused_change_gets_the_functions() -> None:
     world = World()
     for node in world.nodes.values():
         node.functions.set_shards(SHARDS[:2])
     first = world.nodes[SHARDS[0]]
     first.call(b"LOAD", b"v1")
     world.run()
-    heard = first.call(b"LOAD", b"v2")  # refused: it exists
-    world.run(1_500)  # the engine has been asked, and has not answered
+    received = first.call(b"LOAD", b"v2")  # refused, because the library exists
+    world.run(1_500)  # the engine has not answered yet
     for node in world.nodes.values():
         node.functions.set_shards(SHARDS)
     world.run()
-    assert heard == [EXISTS]
+    assert received == [EXISTS]
     world.run_idle(10_000_000)
     assert world.libraries() == [b"v1"] * 3
 
 
-def test_a_shard_that_is_not_the_sequencer_any_more_is_not_followed() -> None:
-    """The shard's primary is new, and does not know which change its predecessor has followed."""
+def test_change_from_a_former_sequencer_is_ignored() -> None:
+    """The shard's primary is new and does not know which change its predecessor applied."""
     world = World()
     second = world.nodes[SHARDS[1]]
     second.library = b"v2"
@@ -368,15 +373,15 @@ def test_a_shard_that_is_not_the_sequencer_any_more_is_not_followed() -> None:
     assert second.library == b"v2"
 
 
-def test_a_cluster_of_one_shard_has_no_peer_to_tell() -> None:
+def test_single_shard_cluster_propagates_nothing_until_a_shard_is_added() -> None:
     world = World()
     only = world.nodes[SHARDS[0]]
     only.functions = ClusterFunctions(only, SHARDS[:1], SHARDS[0], 0)
     only.functions.on_tick()
     assert (only.executed, world.later) == (0, [])
-    heard = only.call(b"LOAD", b"v1")
+    received = only.call(b"LOAD", b"v1")
     world.run()
-    assert (only.executed, heard) == (1, [NAME]), "and need not know all the others"
+    assert (only.executed, received) == (1, [NAME]), "and need not know all the others"
 
     second = world.nodes[SHARDS[1]]
     only.functions.set_shards(SHARDS[:2])
@@ -384,7 +389,7 @@ def test_a_cluster_of_one_shard_has_no_peer_to_tell() -> None:
     assert second.library == b"v1", "until one comes"
 
 
-def test_a_library_is_edited_however_it_came() -> None:
+def test_library_is_edited_whether_it_existed_or_was_loaded_or_restored() -> None:
     world = World()
     first = world.nodes[SHARDS[0]]
     first.library, first.editor, first.error = b"old", bytes.upper, b"-BUSY a script runs\r\n"
@@ -393,9 +398,9 @@ def test_a_library_is_edited_however_it_came() -> None:
     world.run_idle(3_000_000)
     assert world.libraries() == [b"OLD"] * 3
     for words in ((b"LOAD", b"REPLACE", b"loaded"), (b"RESTORE", b"restored", b"FLUSH")):
-        heard = world.nodes[SHARDS[1]].call(*words)
+        received = world.nodes[SHARDS[1]].call(*words)
         world.run()
-        assert (heard, world.libraries()) in (([NAME], [b"LOADED"] * 3), ([OK], [b"RESTORED"] * 3))
+        assert (received, world.libraries()) in (([NAME], [b"LOADED"] * 3), ([OK], [b"RESTORED"] * 3))
     first.editor = bytes.title
     world.run_idle(3_000_000)
     assert first.library == b"RESTORED", "no review without a cause"

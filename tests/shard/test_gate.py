@@ -57,7 +57,7 @@ def test_a_read_of_a_key_without_uncommitted_changes_may_leave() -> None:
     proof.leased = False
     assert not gate.shows_committed(b"b", Offset(len(effect))), "another may lead by now, and have changed it"
     proof.leased = True
-    gate.abandon()  # what was executed in vain
+    gate.abandon()  # the executed effects are discarded
     gate.reset(Offset(0))
     assert gate.shows_committed(b"a", Offset(0))
 
@@ -76,7 +76,7 @@ def test_without_a_lease_even_a_committed_reply_waits_for_a_quorum_round() -> No
     assert out == ["a"]
 
 
-def test_a_lease_that_ran_out_while_parked_is_not_believed() -> None:
+def test_lease_that_expires_while_a_reply_waits_does_not_release_it() -> None:
     gate, proof, out = make()
     gate.submit(Offset(10), lambda: out.append("a"))
     proof.leased = False
@@ -91,8 +91,8 @@ def test_a_lease_that_ran_out_while_parked_is_not_believed() -> None:
 
 
 def test_replies_parked_under_a_lease_that_ran_out_share_one_round() -> None:
-    """Where a round takes longer than a lease lasts, the lease never comes back: a round for each would keep
-    the last of many waiting for minutes."""
+    """If a round takes longer than the lease, the lease is never renewed. One round per reply would then
+    delay the last of many replies by minutes."""
     gate, proof, out = make()
     for name in "abc":
         gate.submit(Offset(10), lambda name=name: out.append(name))  # type: ignore[misc]

@@ -38,7 +38,7 @@ def test_only_the_changed_key_waits_and_only_until_its_commit() -> None:
     assert keys.is_clean(b"a", end)
 
 
-def test_everything_waits_for_a_change_of_everything() -> None:
+def test_all_keys_wait_for_an_uncommitted_flushall() -> None:
     keys = UncommittedKeys(keys_of)
     effect = pack([b"FLUSHALL"])
     keys.on_effects(effect)
@@ -47,8 +47,8 @@ def test_everything_waits_for_a_change_of_everything() -> None:
     assert keys.is_clean(b"a", Offset(len(effect)))
 
 
-def test_a_large_backlog_is_not_looked_at() -> None:
-    """It would take longer than a lease lasts, for one read."""
+def test_large_backlog_is_not_parsed() -> None:
+    """Parsing it for a single read would take longer than the lease lasts."""
     keys = UncommittedKeys(keys_of)
     effect = set_("a") * 20_000
     assert len(effect) > uncommitted.PARSE_BYTES_MAX
@@ -70,8 +70,10 @@ STEPS = st.lists(st.one_of(COMMANDS, st.sampled_from(["commit", "ask"])), max_si
 
 
 @given(STEPS, st.randoms(use_true_random=False), st.sampled_from([1, 4096]))
-def test_whatever_comes_in_whatever_pieces(steps: list[bytes | str], rng: object, keys_max: int) -> None:
-    """No key is called clean that has an uncommitted change; and once all is committed, all are clean."""
+def test_key_with_an_uncommitted_change_is_never_clean(
+    steps: list[bytes | str], rng: object, keys_max: int
+) -> None:
+    """The stream is split at random. Once everything is committed, all keys must be clean."""
     uncommitted.KEYS_MAX, before = keys_max, uncommitted.KEYS_MAX  # type: ignore[misc]
     try:
         keys = UncommittedKeys(keys_of)

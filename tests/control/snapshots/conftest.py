@@ -1,4 +1,4 @@
-"""Snapshots made of real RDB files, without a cluster."""
+"""Fixtures that build snapshots from real RDB files, without a cluster."""
 
 import hashlib
 import itertools
@@ -43,7 +43,8 @@ Fill = Callable[[Any], None]
 def fake_launcher(
     directory: Path, nodes: Path, command_bytes_max: int = 1 << 20, *, plain: bool = False
 ) -> Any:
-    """Of a cluster of one shard that does not run. All its nodes keep their data in `nodes`."""
+    """Return a fake launcher of a one-shard cluster that is not running. All nodes share the directory
+    `nodes`."""
     topology = plan_topology(
         name="t", cluster_id="0123abcd", shards=1, replicas=2, azs=[Az("a"), Az("b"), Az("c")],
         host="127.0.0.1", base_port=21000,
@@ -66,7 +67,8 @@ connect: Any = redis.Redis
 
 
 class Valkey:
-    """A stock valkey-server in a directory, on a unix socket, with the files' own defaults."""
+    """A stock valkey-server that runs in a directory and listens on a Unix socket, with default RDB
+    settings."""
 
     def __init__(self, directory: Path, binary: Path | None = None, databases: int = 16) -> None:
         self.directory = directory
@@ -134,7 +136,7 @@ def use_as_cluster(server: Valkey, monkeypatch: pytest.MonkeyPatch, *, loses_rep
 
 
 def fill_with_everything(client: Any) -> None:
-    """All types, small and large encodings, times to live, odd keys."""
+    """Write keys of all types, with small and large encodings, expiry times and unusual names."""
     client.set("text", "x" * 1000)
     client.set(b"\xff\x00\r\n", b"\x00\xff")
     client.set("number", 12345)
@@ -156,7 +158,7 @@ def fill_with_everything(client: Any) -> None:
 
 
 def write_piece(server: Valkey, path: Path, shard: str, slots: tuple[str, ...]) -> Snapshot:
-    """Save what a server holds and describe it as a node does."""
+    """Save the server's data to `path` and return a manifest for it, as a node would."""
     digest = server.client.execute_command("DEBUG", "DIGEST").decode()
     server.client.save()
     shutil.move(server.directory / "dump.rdb", path)
@@ -177,7 +179,7 @@ def make_set(
     shards: int = 2,
     fill: Fill | None = None,
 ) -> SnapshotSet:
-    """A snapshot of so many shards, whose keys lie where their slots are."""
+    """Create a snapshot with `shards` shards, each holding the keys of its slots."""
     (fill or fill_with_everything)(server.client)
     client, pieces, attempt = server.client, [], new_attempt()
     kept = {
@@ -200,14 +202,14 @@ def make_set(
 
 
 def rewritten(store: DirectoryRepository, made: SnapshotSet, **changes: Any) -> None:
-    """Publish a manifest anew, right in itself, with other contents."""
+    """Replace a snapshot's manifest with a valid one that has `changes` applied."""
     store.delete(f"{made.name}/manifest.json")
     publish(store, replace(made, **changes))
 
 
 @pytest.fixture
 def bucket(amazon: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """An empty bucket, and the environment through which boto3 finds it."""
+    """Create an empty bucket, and point boto3 at it through the environment."""
     import boto3
 
     monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
@@ -218,7 +220,7 @@ def bucket(amazon: str, monkeypatch: pytest.MonkeyPatch) -> str:
 
 @pytest.fixture(params=["directory", "s3"])
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> SnapshotRepository:
-    """An empty store of either kind."""
+    """Return an empty store, once a directory and once a bucket."""
     if request.param == "directory":
         return open_repository(str(tmp_path / "deep" / "store"))
     return open_repository(f"s3://{request.getfixturevalue('bucket')}/some/prefix")

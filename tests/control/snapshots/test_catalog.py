@@ -1,4 +1,4 @@
-"""Snapshots in a store: what is not whole is never used, and what fails changes nothing."""
+"""Tests of snapshots in a store: damaged ones are never used, and failed operations change nothing."""
 
 import contextlib
 import json
@@ -44,7 +44,7 @@ def contents(root: Path) -> Files:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A store that holds the snapshot `base` of two shards; only to be copied."""
+    """Create a store with the two-shard snapshot `base`. Tests must use a copy of it."""
     root = tmp_path_factory.mktemp("original")
     server = Valkey(root / "valkey")
     try:
@@ -69,23 +69,25 @@ def piece_path(store: DirectoryRepository, base: SnapshotSet, number: int) -> Pa
     return Path(store.location) / "base" / base.pieces[number].file
 
 
-def test_a_manifest_whose_acknowledgement_was_lost_is_ours(
+def test_publish_accepts_an_identical_manifest_after_a_lost_reply(
     store: DirectoryRepository, base: SnapshotSet
 ) -> None:
-    """A store's library asks again by itself, and hears that the object exists."""
+    """The store's client retries by itself and then finds that the object exists."""
     publish(store, base)
     with pytest.raises(ConfigError, match="another command"):
         publish(store, replace(base, created_ms=base.created_ms + 1))
 
 
-def test_a_manifest_goes_with_the_data_it_names(store: DirectoryRepository, base: SnapshotSet) -> None:
+def test_undo_deletes_the_manifest_together_with_its_data(
+    store: DirectoryRepository, base: SnapshotSet
+) -> None:
     attempt = base.pieces[0].file.split("/")[0]
     with pytest.raises(KeyboardInterrupt), undone_on_error(store, "base", attempt):
         raise KeyboardInterrupt  # just after it was published
     assert list_sets(store) == Listing([], {}, [])
 
 
-# -- whole -------------------------------------------------------------------------------------------------
+# -- intact snapshots --
 
 
 def test_verify_loads_every_shard(store: DirectoryRepository, base: SnapshotSet) -> None:
@@ -97,7 +99,7 @@ def test_verify_loads_every_shard(store: DirectoryRepository, base: SnapshotSet)
     assert "reading shard 0002" in steps
 
 
-def test_a_snapshot_stays_good_when_hash_fields_in_it_expire(
+def test_snapshot_stays_valid_when_its_hash_fields_expire(
     tmp_path: Path, valkey: Callable[..., Valkey]
 ) -> None:
     server = valkey()
@@ -115,7 +117,7 @@ def test_a_snapshot_stays_good_when_hash_fields_in_it_expire(
             assert scratch.client.role()[0] == b"slave"  # so that nothing is dropped
 
 
-def test_a_stock_server_loads_what_is_exported(
+def test_stock_server_loads_exported_files(
     store: DirectoryRepository, base: SnapshotSet, tmp_path: Path, valkey: Callable[..., Valkey]
 ) -> None:
     paths = export_set(store, "base", tmp_path / "rdb", no_report)
@@ -136,7 +138,7 @@ def test_a_stock_server_loads_what_is_exported(
         export_set(store, "base", tmp_path / "rdb", no_report)
 
 
-def test_a_copy_is_a_snapshot_like_another(
+def test_copy_can_be_listed_verified_copied_and_deleted(
     store: DirectoryRepository, base: SnapshotSet, place: SnapshotRepository
 ) -> None:
     copied = copy_set(store, "base", place, "copy", no_report)
@@ -222,7 +224,7 @@ DAMAGES: dict[str, tuple[Damage, str]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-def test_what_is_damaged_is_told_in_one_line_and_not_used(
+def test_damaged_snapshot_is_refused_with_a_one_line_error(
     store: DirectoryRepository, base: SnapshotSet, tmp_path: Path, damage: str
 ) -> None:
     break_it, words = DAMAGES[damage]
@@ -245,10 +247,10 @@ def test_what_is_damaged_is_told_in_one_line_and_not_used(
     assert target.list("") == []
 
 
-def test_a_file_that_is_that_of_its_manifest_and_holds_other_data_is_found(
+def test_verify_detects_a_wrong_digest_despite_a_matching_sha256(
     store: DirectoryRepository, base: SnapshotSet
 ) -> None:
-    """SHA-256 says that the file is the one that was written; only the digest says that it was right."""
+    """The SHA-256 proves only that the file is unchanged. The digest proves that its data was right."""
     wrong = replace(base.pieces[0], snapshot=replace(base.pieces[0].snapshot, digest="0" * 40))
     rewritten(store, base, pieces=(wrong, base.pieces[1]))
     with pytest.raises(SnapshotInvalid, match="shard 0001 loads, but its digest is"):
@@ -277,7 +279,7 @@ def test_a_snapshot_without_all_its_pieces_is_listed_as_damaged(
     assert listing.damaged == {"base": "snapshot base: the data of shard 0002 is missing"}
 
 
-def test_what_a_killed_command_left_is_shown_and_can_be_deleted(store: DirectoryRepository) -> None:
+def test_unfinished_snapshot_is_listed_and_can_be_deleted(store: DirectoryRepository) -> None:
     (Path(store.location) / "base" / "manifest.json").unlink()
     assert list_sets(store).unfinished == ["base"]
     with pytest.raises(ConfigError, match="no snapshot base"):
@@ -297,7 +299,7 @@ def test_a_wrong_name_is_refused(store: DirectoryRepository, name: str) -> None:
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """64 kB: room for one shard of `base`, not for both."""
+    """Mount a 64 kB disk, which fits one shard of `base` but not both."""
     path = tmp_path / "small"
     path.mkdir()
     mount = shutil.which("mount")
@@ -310,7 +312,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(path)], check=True)
 
 
-def test_a_disk_that_fills_up_is_one_line_and_leaves_nothing(
+def test_full_disk_gives_a_one_line_error_and_leaves_nothing(
     store: DirectoryRepository, small_disk: Path
 ) -> None:
     target = DirectoryRepository(small_disk)
@@ -330,7 +332,7 @@ def test_a_disk_that_fills_up_is_one_line_and_leaves_nothing(
 
 def test_an_interrupted_copy_leaves_nothing(store: DirectoryRepository, place: SnapshotRepository) -> None:
     def interrupt(what: str, done: int, total: int) -> None:
-        if what == "reading shard 0002":  # the first one is stored by then
+        if what == "reading shard 0002":  # the first shard is stored by then
             raise KeyboardInterrupt
 
     with contextlib.suppress(KeyboardInterrupt):
@@ -339,7 +341,7 @@ def test_an_interrupted_copy_leaves_nothing(store: DirectoryRepository, place: S
     assert place.list("") == []
 
 
-def test_of_two_at_once_one_wins(store: DirectoryRepository, base: SnapshotSet) -> None:
+def test_only_one_of_two_concurrent_copies_succeeds(store: DirectoryRepository, base: SnapshotSet) -> None:
     def overtake(what: str, done: int, total: int) -> None:
         if what == "storing shard 0001":
             with contextlib.suppress(ConfigError):

@@ -1,5 +1,4 @@
-"""Making a snapshot, with nodes that are fakes: which node is asked, what is believed, what is left
-behind."""
+"""Tests of creating a snapshot from fake nodes: the choice of node, validation of its data, and cleanup."""
 
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
@@ -32,7 +31,7 @@ ReplyHook = Callable[[NodeId, list[admin_pb2.SnapshotReply]], list[admin_pb2.Sna
 
 
 def make_launcher(directory: Path, **settings: Any) -> Launcher:
-    """Of two shards with three nodes each, which are not started."""
+    """Return the launcher of a cluster with two shards of three nodes each, which are not started."""
     directory.mkdir()
     topology = plan_topology(
         name="demo", cluster_id=CLUSTER_ID, shards=2, replicas=2, azs=[Az("a"), Az("b"), Az("c")],
@@ -44,15 +43,16 @@ def make_launcher(directory: Path, **settings: Any) -> Launcher:
 
 
 class FakeNodes:
-    """Answers for every node. Node 001 of a shard is its primary, the others are replicas."""
+    """A fake admin client for all nodes. Node 001 of each shard is its primary, and the others are
+    replicas."""
 
     def __init__(self, launcher: Launcher) -> None:
         self.topology = launcher.topology
         self.asked: list[NodeId] = []
         self.dead: set[NodeId] = set()
-        self.cut_off = False  # from the majority
+        self.cut_off = False  # the primaries are isolated from the majority
         self.lagging: set[NodeId] = set()
-        self.offsets: dict[NodeId, int] = {}  # that a node's snapshot covers; 100 by default
+        self.offsets: dict[NodeId, int] = {}  # offset that each node's snapshot covers; 100 by default
         self.change: ReplyHook = lambda node, replies: replies
 
     def statuses(
@@ -104,18 +104,19 @@ def nodes(launcher: Launcher) -> FakeNodes:
 
 
 def nothing_left(launcher: Launcher, store: SnapshotRepository) -> bool:
-    """Neither in the store nor beside the cluster."""
+    """Return whether no files are left in the store or in the cluster's directory."""
     return store.list("") == [] and {path.name for path in launcher.directory.iterdir()} <= {
         "cluster.toml",
         SNAPSHOTS_NAME,
     }
 
 
-# -- which nodes, and which data
-# ------------------------------------------------------------------------------------------
+# -- choice of nodes and validation of their data --
 
 
-def test_all_shards_are_in_it(launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository) -> None:
+def test_snapshot_contains_all_shards(
+    launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository
+) -> None:
     seen: list[str] = []
     made = create_set(place, "one", launcher, nodes, lambda what, done, total: seen.append(what), NOW)
     assert load_set(place, "one") == made
@@ -136,7 +137,7 @@ def test_replicas_that_are_up_to_date_are_asked_first(launcher: Launcher, nodes:
     assert preferred(shard, nodes.statuses([one, two, three])) == [one, two]
 
 
-def test_the_next_node_is_asked_when_one_cannot(
+def test_next_node_is_asked_when_one_fails(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
     def refuse(node: NodeId, replies: list[admin_pb2.SnapshotReply]) -> list[admin_pb2.SnapshotReply]:
@@ -151,7 +152,7 @@ def test_the_next_node_is_asked_when_one_cannot(
     assert nodes_gone == ["0001-002", "0001-003", "0002-002", "0002-003"]
 
 
-def test_a_snapshot_of_before_what_is_committed_is_not_taken(
+def test_snapshot_behind_the_committed_offset_is_rejected(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
     nodes.offsets = {NodeId("0001-002"): 99}
@@ -165,7 +166,7 @@ def test_a_snapshot_of_before_what_is_committed_is_not_taken(
     assert list_sets(store).unfinished == []
 
 
-def test_a_restored_file_without_a_digest_is_not_taken(
+def test_restored_file_without_a_digest_is_rejected(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
     undigested = changed(digest=NO_DIGEST)
@@ -175,7 +176,7 @@ def test_a_restored_file_without_a_digest_is_not_taken(
     assert made.pieces[1].snapshot.digest != NO_DIGEST
 
 
-def test_a_shard_that_is_silent_is_one_line(
+def test_unreachable_shard_fails_the_snapshot(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
     nodes.dead = {NodeId(f"0002-00{n}") for n in (1, 2, 3)}
@@ -184,10 +185,10 @@ def test_a_shard_that_is_silent_is_one_line(
     assert nothing_left(launcher, store)
 
 
-def test_a_zone_that_is_cut_off_makes_none(
+def test_isolated_zone_cannot_create_a_snapshot(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its old primary cannot know what the others have committed since."""
+    """The zone's old primary cannot know what the others have committed since."""
     monkeypatch.setattr(create, "ELECTED_S", 0.1)
     nodes.cut_off = True
     with pytest.raises(Unreachable, match="shard 0001: it has no primary that a majority follows"):
@@ -197,7 +198,7 @@ def test_a_zone_that_is_cut_off_makes_none(
 
 
 def changed(**changes: Any) -> ReplyHook:
-    """The second shard's manifest, with other contents."""
+    """Return a hook that applies `changes` to the second shard's manifest."""
 
     def change(node: NodeId, replies: list[admin_pb2.SnapshotReply]) -> list[admin_pb2.SnapshotReply]:
         if not node.startswith("0002"):
@@ -237,7 +238,7 @@ WRONG: dict[str, tuple[ReplyHook, str]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_what_a_node_sends_is_not_believed_unchecked(
+def test_invalid_replies_from_a_node_are_rejected(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository, wrong: str
 ) -> None:
     nodes.change, words = WRONG[wrong]
@@ -261,10 +262,10 @@ def test_an_interrupted_create_leaves_nothing_under_the_name(
     create_set(place, "one", launcher, nodes, no_report, NOW)
 
 
-def test_what_a_killed_create_left_goes_with_the_next(
+def test_next_create_removes_the_leftovers_of_a_killed_one(
     launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository, tmp_path: Path
 ) -> None:
-    """And nothing that another one is at work on."""
+    """The files of a create that is still running must be kept."""
     received = launcher.directory / SNAPSHOTS_NAME / ".receiving-killed"
     received.mkdir(parents=True)
     (tmp_path / "data").write_bytes(b"half")
@@ -311,14 +312,14 @@ def test_a_name_under_which_a_user_has_files_is_refused(
 def test_files_that_a_user_puts_beside_a_snapshot_stay(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
-    """While it is being made."""
+    """The user adds the files while the snapshot is being created."""
     create_set(store, "one", launcher, nodes, lambda what, done, total: put_photos(store), NOW)
     assert {each.key for each in store.list("one/")} > PHOTOS
     assert delete_set(store, "one")
     assert {each.key for each in store.list("")} == PHOTOS
 
 
-def test_what_is_no_snapshot_is_neither_listed_nor_deleted(
+def test_foreign_files_are_neither_listed_as_snapshots_nor_deleted(
     launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository
 ) -> None:
     old = "automatic.demo-2026-11-01"
@@ -339,7 +340,7 @@ def test_what_is_no_snapshot_is_neither_listed_nor_deleted(
     assert {each.key for each in place.list("")} > keys
 
 
-def test_a_name_that_is_taken_is_refused_before_any_node_works(
+def test_existing_name_is_refused_before_any_node_is_asked(
     launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository
 ) -> None:
     made = create_set(place, "one", launcher, nodes, no_report, NOW)
@@ -350,7 +351,7 @@ def test_a_name_that_is_taken_is_refused_before_any_node_works(
     assert load_set(place, "one") == made
 
 
-def test_an_asynchronous_cluster_has_none(tmp_path: Path, store: DirectoryRepository) -> None:
+def test_asynchronous_cluster_cannot_create_snapshots(tmp_path: Path, store: DirectoryRepository) -> None:
     launcher = make_launcher(tmp_path / "async", durability="async")
     with pytest.raises(ConfigError, match="asynchronous"):
         create_set(store, "one", launcher, FakeNodes(launcher), no_report, NOW)
@@ -359,7 +360,7 @@ def test_an_asynchronous_cluster_has_none(tmp_path: Path, store: DirectoryReposi
 # -- automatic ---------------------------------------------------------------------------------------------
 
 
-def test_an_automatic_one_is_made_once_a_day(
+def test_automatic_snapshot_is_created_once_a_day(
     launcher: Launcher, nodes: FakeNodes, place: SnapshotRepository
 ) -> None:
     early = create_automatic(place, launcher, nodes, no_report, NOW.replace(hour=2, minute=59))
@@ -373,7 +374,7 @@ def test_an_automatic_one_is_made_once_a_day(
     assert [each.name for each in list_sets(place).sets] == [first.name]
 
 
-def test_automatic_ones_go_when_they_are_too_old_and_no_others(
+def test_retention_deletes_only_expired_automatic_snapshots(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
     create_set(store, "by-hand", launcher, nodes, no_report, NOW - timedelta(days=100))
@@ -385,7 +386,7 @@ def test_automatic_ones_go_when_they_are_too_old_and_no_others(
     assert kept == ["by-hand", *(f"automatic.demo-2026-12-{day:02}" for day in range(1, 9))]
 
 
-def test_automatic_ones_that_were_never_finished_go_when_their_day_is_over(
+def test_unfinished_automatic_snapshots_of_earlier_days_are_deleted(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository, tmp_path: Path
 ) -> None:
     (tmp_path / "data").write_bytes(b"half")
@@ -397,7 +398,7 @@ def test_automatic_ones_that_were_never_finished_go_when_their_day_is_over(
     assert list_sets(store).unfinished == sorted(f"automatic.{name}" for name in names[1:])
 
 
-def test_nothing_is_deleted_when_todays_fails(
+def test_nothing_is_deleted_if_todays_snapshot_fails(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
     create_automatic(store, launcher, nodes, no_report, NOW)
@@ -407,7 +408,7 @@ def test_nothing_is_deleted_when_todays_fails(
     assert [each.name for each in list_sets(store).sets] == ["automatic.demo-2026-11-29"]
 
 
-def test_automatic_ones_of_another_cluster_of_that_name_are_left_alone(
+def test_automatic_snapshots_of_another_cluster_with_the_same_name_are_kept(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository, tmp_path: Path
 ) -> None:
     create_automatic(store, launcher, nodes, no_report, NOW)
@@ -420,13 +421,13 @@ def test_automatic_ones_of_another_cluster_of_that_name_are_left_alone(
     assert len(list_sets(store).sets) == 1
 
 
-def test_automatic_ones_are_off_by_default(tmp_path: Path, store: DirectoryRepository) -> None:
+def test_automatic_snapshots_are_off_by_default(tmp_path: Path, store: DirectoryRepository) -> None:
     launcher = make_launcher(tmp_path / "plain", snapshots=SnapshotSettings())
     done = create_automatic(store, launcher, FakeNodes(launcher), no_report, NOW)
     assert (done.made, done.why) == (None, "off: retention_days is 0")
 
 
-def test_a_full_disk_beside_the_cluster_is_one_line(
+def test_full_cluster_disk_gives_a_one_line_error(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import errno
@@ -442,15 +443,15 @@ def test_a_full_disk_beside_the_cluster_is_one_line(
     assert nothing_left(launcher, store)
 
 
-def test_what_cannot_fit_is_refused_before_anything_is_written(
+def test_disk_space_check_refuses_data_that_cannot_fit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Into a cluster of which half the nodes live here."""
+    """Half of the cluster's nodes are on this machine."""
     launcher = make_launcher(tmp_path / "cluster")
     for node in launcher.node_ids()[::2]:
         launcher.node_directory(node).mkdir(parents=True)
-    room = DiskSpace(launcher)
+    disk_space = DiskSpace(launcher)
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=460_000_000))
-    room.check(60_000_000)
+    disk_space.check(60_000_000)
     with pytest.raises(ConfigError, match=r"too full: .* MB are needed at least, and 460 MB are free"):
-        room.check(100_000_000)
+        disk_space.check(100_000_000)

@@ -60,7 +60,7 @@ def made(store: DirectoryRepository, directory: Path, provider: str) -> Snapshot
     return found
 
 
-def test_nothing_in_a_store_shows_the_data_and_an_export_has_them(
+def test_store_holds_only_encrypted_data_and_export_decrypts_it(
     store: DirectoryRepository, tmp_path: Path, provider: str
 ) -> None:
     made(store, tmp_path, provider)
@@ -84,7 +84,7 @@ def test_a_copy_may_have_another_key(store: DirectoryRepository, tmp_path: Path,
     assert exported.read_bytes() == TEXT
 
 
-def test_older_versions_are_told_that_they_cannot_read_it(
+def test_encrypted_manifest_has_a_format_that_older_versions_refuse(
     store: DirectoryRepository, tmp_path: Path, provider: str
 ) -> None:
     found = made(store, tmp_path, provider)
@@ -92,7 +92,7 @@ def test_older_versions_are_told_that_they_cannot_read_it(
     assert b'"format": 1' in replace(found, key=None).encode().partition(b'"shards"')[0]
 
 
-def test_what_was_altered_or_has_another_key_is_refused_in_one_line(
+def test_altered_data_or_a_missing_key_is_refused_with_a_one_line_error(
     store: DirectoryRepository, tmp_path: Path, provider: str
 ) -> None:
     found = made(store, tmp_path, provider)
@@ -107,13 +107,13 @@ def test_what_was_altered_or_has_another_key_is_refused_in_one_line(
     ):
         pass
     Path(provider.removeprefix("file:")).unlink()
-    with pytest.raises(SnapshotInvalid, match="snapshot one is encrypted: key file") as told:
+    with pytest.raises(SnapshotInvalid, match="snapshot one is encrypted: key file") as caught:
         export_set(store, "one", tmp_path / "plain", no_report)
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(caught.value)
 
 
 def test_a_process_that_has_the_data_in_memory_leaves_no_core_dump(tmp_path: Path) -> None:
-    """Engines that a restore starts inherit that."""
+    """The engines that a restore starts inherit the limit."""
     limits = resource.getrlimit(resource.RLIMIT_CORE)
     _, key = make_key(f"file:{_key_file(tmp_path)}")
     try:
@@ -125,8 +125,8 @@ def test_a_process_that_has_the_data_in_memory_leaves_no_core_dump(tmp_path: Pat
         resource.setrlimit(resource.RLIMIT_CORE, limits)
 
 
-def test_a_program_that_only_a_manifest_names_is_not_run(tmp_path: Path) -> None:
-    """Whoever can write to a store must not run programs here."""
+def test_key_command_named_only_by_a_manifest_is_not_run(tmp_path: Path) -> None:
+    """Write access to a store must not allow running programs on this machine."""
     trap = tmp_path / "ran"
     program = f"command:{sys.executable} -c \"open('{trap}','w').write('x')\""
     _, key = make_key(f"file:{_key_file(tmp_path)}")

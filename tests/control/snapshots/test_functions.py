@@ -1,4 +1,4 @@
-"""An exported file has its functions as Redis knows them."""
+"""Tests that the function libraries in an exported file are rewritten so that Redis can load them."""
 
 from collections.abc import Callable
 

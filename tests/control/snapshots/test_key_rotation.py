@@ -28,7 +28,7 @@ class Cluster:
         launcher = make_launcher(directory, encryption=provider)
         self.nodes = launcher.node_ids()[:3]
         self.running = {}
-        self.configured = {}  # by node, where its host has another cluster.toml
+        self.configured = {}  # node -> provider in its host's cluster.toml, if that differs
         monkeypatch.setattr(Launcher, "node_ids", lambda _: self.nodes)
         monkeypatch.setattr(Launcher, "admin", lambda _: nullcontext(SimpleNamespace(keys=self.answer)))
         for node in self.nodes:
@@ -56,7 +56,7 @@ class Cluster:
         return answers
 
     def keys(self, *words):
-        """Run `azimuth keys`, and return its troubles by node or snapshot."""
+        """Run `azimuth keys`, and return the reported problems by node or snapshot."""
         result = CliRunner().invoke(
             cli, ["keys", *words, "--dir", str(self.directory), "--json"], catch_exceptions=False
         )
@@ -89,7 +89,8 @@ def kms(amazon, monkeypatch):
 
 @pytest.fixture(params=["KeyId", pytest.param("Arn", marks=pytest.mark.nightly), "moved alias", "file"])
 def change(request, kms, tmp_path):
-    """The old provider, the name of its key, and functions that begin the change and delete the old key."""
+    """Return the old provider, the name of its key, and functions that start the change and delete the old
+    key."""
     if request.param == "file":
         path = tmp_path / "master.keys"
         path.write_text("A" * 43 + "=\n")
@@ -142,7 +143,7 @@ def test_node_that_was_down_is_reported_until_it_has_the_new_key(
 
 @pytest.mark.parametrize("change", ["KeyId"], indirect=True)
 def test_host_with_the_old_configuration_is_reported(cluster, change):
-    """Its daily snapshots would still use the old key."""
+    """That host's daily snapshots would still use the old key."""
     cluster.configured[DOWN] = change.provider
     assert "cluster.toml on its host still names" in cluster.keys("rotate", *change.begin())[DOWN]
 

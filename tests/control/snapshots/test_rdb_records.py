@@ -1,4 +1,4 @@
-"""Files of a real engine, cut into their records."""
+"""Tests of splitting a real engine's RDB files into records."""
 
 import random
 import time
@@ -30,7 +30,7 @@ AT_MS = 1 << 45
 
 
 def fill(client: Any) -> None:
-    """Every way in which a key, a length and a value are written."""
+    """Write data that uses every encoding of keys, lengths and values."""
     fill_with_everything(client)
     rng = random.Random(1)
     names: list[bytes | int] = [b"", -1, 127, -129, 40_000, -(1 << 31), 1 << 40, b"a" * 20_000]
@@ -88,7 +88,7 @@ def test_every_key_is_found_with_its_value_wherever_the_file_is_cut(
         b"REDIS0011\xfc" + bytes(8) + b"\x17\x01a\x01b\xff",
     ],
 )
-def test_what_it_does_not_know_is_left_to_an_engine(data: bytes) -> None:
+def test_unsupported_or_truncated_file_raises_unknown(data: bytes) -> None:
     with pytest.raises(Unknown):
         read(data, 3)
 
@@ -102,14 +102,15 @@ def sources_of(store: DirectoryRepository, pieces: Sequence[Piece], engine: str 
 
 
 @pytest.mark.parametrize("knows_streams", [True, False])
-def test_shards_are_made_of_records_or_of_dumps_if_the_reader_gives_up_halfway(
+def test_shard_files_are_built_from_records_or_from_dumps_if_parsing_fails(
     knows_streams: bool,
     store: DirectoryRepository,
     valkey: Callable[..., Valkey],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Seeding fails unless the digests are equal: it takes them, as another engine has made the snapshot."""
+    """The snapshot is from another engine version, so seeding computes the digests and fails unless they
+    match."""
     server, counts = valkey(), list[int]()
 
     def make_data(client: Any) -> None:
@@ -128,10 +129,10 @@ def test_shards_are_made_of_records_or_of_dumps_if_the_reader_gives_up_halfway(
     assert not list((tmp_path / "new").rglob("*.tmp"))
 
 
-def test_records_that_this_engine_has_rehearsed_need_no_digest(
+def test_digest_is_skipped_for_a_snapshot_of_the_same_engine_version(
     valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What has expired is counted on both sides."""
+    """Expired keys are counted on both sides."""
     server, path = valkey(), tmp_path / "it.rdb"
     client = server.client
     client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
@@ -153,7 +154,7 @@ def seed_letters(store: DirectoryRepository, valkey: Callable[..., Valkey], tmp_
     return partial(seed, Launcher(tmp_path / "new"), options(3), *sources_of(store, pieces))
 
 
-def test_a_lost_record_is_missed_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lost_record_is_detected_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     keys = rdb_records._keys
 
     def all_but_one(data: bytes, begin: int, found: rdb_records.Records) -> int:
@@ -166,7 +167,9 @@ def test_a_lost_record_is_missed_without_a_digest(seed_letters: Any, monkeypatch
         seed_letters()
 
 
-def test_a_changed_value_is_seen_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changed_value_is_detected_without_a_digest(
+    seed_letters: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def spoiling(*where: Any) -> Callable[[bytes], None]:
         return lambda data: writer(*where)(data.replace(b"value", b"Value"))
 

@@ -1,6 +1,6 @@
-"""From a foreign file into a cluster, out of it as a snapshot, and into other clusters: all of it is real.
+"""End-to-end tests that import an RDB file, take a snapshot and restore it into other real clusters.
 
-Few and long, since a cluster takes seconds to start.
+The tests are few and long, because a cluster takes seconds to start.
 """
 
 import contextlib
@@ -23,11 +23,11 @@ from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
 
 __all__ = ["make_cluster"]
 pytestmark = pytest.mark.e2e
-KEYS = 2013  # of fill_with_everything
+KEYS = 2013  # written by fill_with_everything
 
 
 def azimuth(*arguments: str | Path) -> Any:
-    """What a command prints with --json. Raises as it does."""
+    """Run `azimuth snapshot … --json` and return the parsed output. Errors propagate as exceptions."""
     words = [str(word) for word in arguments]
     result = CliRunner().invoke(cli, ["snapshot", *words, "--json"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
@@ -35,7 +35,7 @@ def azimuth(*arguments: str | Path) -> Any:
 
 
 def refusal(*arguments: str | Path) -> str:
-    """The one line of a command that fails."""
+    """Run a snapshot command that must fail, and return its one-line error."""
     with pytest.raises(AzimuthError) as caught:
         azimuth(*arguments)
     assert "\n" not in str(caught.value)
@@ -44,7 +44,7 @@ def refusal(*arguments: str | Path) -> str:
 
 @pytest.fixture
 def foreign(tmp_path: Path, valkey: Callable[..., Valkey]) -> Valkey:
-    """A stock server that holds everything, and has saved it as `dump.rdb`."""
+    """Return a stock server that holds all kinds of data and has saved them as `dump.rdb`."""
     server = valkey("foreign")
     fill_with_everything(server.client)
     server.client.save()
@@ -56,7 +56,7 @@ def port_of(shards: int) -> str:
 
 
 def cluster_client(launcher: Launcher) -> Any:
-    """A stock client, as soon as every shard has a primary that the node it asks has heard of."""
+    """Return a stock cluster client, waiting until the node that it asks knows a primary for every shard."""
     from redis.cluster import RedisCluster
 
     port, made = min(node.port for node in launcher.topology.nodes), []
@@ -81,7 +81,8 @@ def strings(client: Any) -> list[bytes]:
 
 
 def check_holds(launcher: Launcher, source: Any) -> None:
-    """A cluster holds the keys of a stock server: types, times to live, groups, functions."""
+    """Assert that a cluster holds the same keys, expiry times, consumer groups and functions as a stock
+    server."""
     client = cluster_client(launcher)
     try:
         ours, theirs = sorted(client.scan_iter(count=1000)), sorted(source.scan_iter(count=1000))
@@ -98,14 +99,15 @@ def check_holds(launcher: Launcher, source: Any) -> None:
         assert client.xinfo_groups("stream") == source.xinfo_groups("stream")
         assert client.xpending("stream", "group") == source.xpending("stream", "group")
         assert client.pfcount("hll") == source.pfcount("hll")
-        for key in ("key:1", "key:2", "key:3"):  # most likely of different shards
+        for key in ("key:1", "key:2", "key:3"):  # most likely on different shards
             assert client.fcall("one", 1, key) == 1
     finally:
         client.close()
 
 
 def check_filled_again(launcher: Launcher, foreign: Valkey, store: str, tmp_path: Path) -> None:
-    """A cluster that was there before, and is empty: damaged files change nothing, the snapshot goes in."""
+    """Empty an existing cluster, then check that damaged files change nothing and that the snapshot is
+    restored."""
     client = cluster_client(launcher)
     client.flushall()
     client.function_flush()
@@ -123,7 +125,7 @@ def check_filled_again(launcher: Launcher, foreign: Valkey, store: str, tmp_path
     check_holds(launcher, foreign.client)
 
 
-def test_a_foreign_file_goes_in_and_comes_out_into_other_clusters(
+def test_imported_file_is_snapshotted_and_restored_into_other_clusters(
     tmp_path: Path, foreign: Valkey, bucket: str
 ) -> None:
     rdb, store = foreign.directory / "dump.rdb", f"s3://{bucket}/story"
@@ -174,7 +176,7 @@ def test_a_foreign_file_goes_in_and_comes_out_into_other_clusters(
 def test_a_seeded_cluster_keeps_its_data_through_a_lost_disk_and_a_restart(
     tmp_path: Path, foreign: Valkey
 ) -> None:
-    """No log has them. A write behind them must reach the replicas, too."""
+    """The seeded data is in no log. A later write must reach the replicas too."""
     launcher, port = Launcher(tmp_path / "new"), free_base_port(1, 1, DEFAULT_AZS)
     azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
             "--replicas", "1", "--port", str(port))  # fmt: skip
@@ -192,7 +194,7 @@ def test_a_seeded_cluster_keeps_its_data_through_a_lost_disk_and_a_restart(
         down(launcher, wipe=True)
 
 
-def test_an_engine_that_cannot_be_seeded_is_written_to(
+def test_import_falls_back_to_writes_if_the_engine_cannot_be_seeded(
     tmp_path: Path, foreign: Valkey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("azimuth.cluster.control.snapshots.restore.new_cluster.ENGINES", "another")
@@ -205,7 +207,7 @@ def test_an_engine_that_cannot_be_seeded_is_written_to(
         down(launcher, wipe=True)
 
 
-def test_a_cluster_with_users_is_seeded_by_a_user_that_may(
+def test_import_into_a_cluster_with_users_needs_a_user_with_permissions(
     tmp_path: Path, foreign: Valkey, make_cluster: Callable[..., RunningCluster]
 ) -> None:
     rdb, directory = foreign.directory / "dump.rdb", make_cluster(replicas=0).launcher.directory

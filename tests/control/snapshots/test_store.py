@@ -1,4 +1,4 @@
-"""One contract for both stores: a directory, and a bucket on moto's server."""
+"""Contract tests for both stores: a directory, and a bucket on moto's server."""
 
 import errno
 import io
@@ -28,7 +28,7 @@ def nothing(count: int) -> None:
     pass
 
 
-def test_what_is_put_is_got(place: SnapshotRepository, tmp_path: Path) -> None:
+def test_put_and_get_round_trip(place: SnapshotRepository, tmp_path: Path) -> None:
     source, target = tmp_path / "source", tmp_path / "target"
     source.write_bytes(os.urandom(9 << 20))  # more than one part of an upload
     counted: list[int] = []
@@ -72,7 +72,7 @@ def test_a_prefix_ends_with_its_slash(place: SnapshotRepository) -> None:
     assert [each.key for each in place.list("")] == ["ab/3", "b/4"]
 
 
-def test_what_is_missing_is_said(place: SnapshotRepository, tmp_path: Path) -> None:
+def test_missing_object_raises_object_missing(place: SnapshotRepository, tmp_path: Path) -> None:
     for call in (
         lambda: place.read("no/thing"),
         lambda: place.get("no/thing", tmp_path / "out", nothing),
@@ -83,9 +83,7 @@ def test_what_is_missing_is_said(place: SnapshotRepository, tmp_path: Path) -> N
     assert place.list("") == []
 
 
-def test_what_is_too_large_for_a_manifest_is_not_read(
-    place: SnapshotRepository, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_oversized_object_is_not_read(place: SnapshotRepository, monkeypatch: pytest.MonkeyPatch) -> None:
     from azimuth.cluster.control.snapshots import s3
 
     monkeypatch.setattr(store, "OBJECT_BYTES_MAX", 10)
@@ -123,7 +121,7 @@ def test_files_are_private(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "store").stat().st_mode) == 0o700
 
 
-def test_a_place_that_is_no_directory_is_one_line(tmp_path: Path) -> None:
+def test_location_that_is_not_a_directory_gives_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StoreError, match="file/a: cannot be made: not a directory"):
         DirectoryRepository(tmp_path / "file").create("a/b", b"x")
@@ -147,14 +145,14 @@ def test_without_boto3_only_s3_is_refused(tmp_path: Path, monkeypatch: pytest.Mo
     assert open_repository(str(tmp_path)).list("") == []
 
 
-def test_an_empty_folder_in_a_bucket_is_nothing(bucket: str) -> None:
+def test_empty_folder_in_a_bucket_is_not_listed(bucket: str) -> None:
     import boto3
 
     boto3.client("s3").put_object(Bucket=bucket, Key="some/folder/", Body=b"")
     assert open_repository(f"s3://{bucket}/some").list("") == []
 
 
-def test_a_bucket_that_is_not_there_is_one_line(place: SnapshotRepository, monkeypatch: Any) -> None:
+def test_missing_bucket_gives_a_one_line_error(place: SnapshotRepository, monkeypatch: Any) -> None:
     if isinstance(place, DirectoryRepository):
         return
     other = open_repository("s3://no-such-bucket/x")
@@ -164,7 +162,7 @@ def test_a_bucket_that_is_not_there_is_one_line(place: SnapshotRepository, monke
         assert "\n" not in str(caught.value)
 
 
-def test_a_server_that_is_not_there_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_server_raises_store_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
@@ -174,10 +172,10 @@ def test_a_server_that_is_not_there_is_one_line(monkeypatch: pytest.MonkeyPatch)
         open_repository("s3://bucket/x").list("")
 
 
-# -- what systems and servers say --------------------------------------------------------------------------
+# -- quirks of file systems and servers --
 
 
-def test_a_file_system_without_hard_links_will_do(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_create_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*paths: Path) -> None:
         raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
 
@@ -190,7 +188,7 @@ def test_a_file_system_without_hard_links_will_do(tmp_path: Path, monkeypatch: p
     assert [each.key for each in place.list("")] == ["a/manifest.json"]
 
 
-def test_a_conflict_in_a_bucket_means_again(bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conflicting_s3_request_is_retried(bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     from botocore.awsrequest import AWSResponse
 
     monkeypatch.setattr(s3, "BUSY_RETRY_S", 0.0)
@@ -211,7 +209,7 @@ def test_a_conflict_in_a_bucket_means_again(bucket: str, monkeypatch: pytest.Mon
     assert place.read("a/manifest.json") == b"one"
 
 
-def test_an_upload_that_no_command_finishes_is_seen_and_ended(bucket: str) -> None:
+def test_unfinished_multipart_upload_is_listed_and_aborted(bucket: str) -> None:
     import boto3
 
     client, place = boto3.client("s3"), open_repository(f"s3://{bucket}/some")

@@ -1,5 +1,4 @@
-"""Which members belong to a shard, the way from one set of nodes to the next, and what a node knows of them
-all."""
+"""Tests of membership changes and of a node's view of all shards' members."""
 
 from dataclasses import replace
 
@@ -53,7 +52,7 @@ def step(
     )
 
 
-def test_a_newcomer_takes_a_place_step_by_step() -> None:
+def test_new_node_replaces_a_member_step_by_step() -> None:
     assert (FOUR.id, FOUR.az) == ("0001-004", "c")
     learns = step().wanted
     assert learns is not None
@@ -78,12 +77,12 @@ def test_an_id_is_never_used_twice() -> None:
         step(Membership(frozenset({ONE, TWO})), members)
 
 
-def test_the_last_member_stays() -> None:
+def test_last_member_cannot_be_removed() -> None:
     with pytest.raises(ConfigError, match="last member"):
         step(Membership(frozenset({ONE})), comes=None, goes=ONE)
 
 
-def test_records_come_back_and_nonsense_does_not() -> None:
+def test_records_round_trip_and_malformed_data_is_rejected() -> None:
     members = members_of([*NODES, FOUR], 9)
     assert decode_nodes(members.encode()) == members
     membership = Membership(frozenset({ONE}), frozenset({TWO}), frozenset({THREE}), b"more")
@@ -96,7 +95,7 @@ def test_records_come_back_and_nonsense_does_not() -> None:
             decode_membership(data)
 
 
-# -- what a node knows -------------------------------------------------------------------------------------
+# -- a node's view --
 
 
 def record(shard: str, version: int, *nodes: NodeSpec) -> MembersRecord:
@@ -107,7 +106,7 @@ def ids(roster: Roster, shard: str) -> list[str]:
     return [node.id for node in roster.topology.shard(ShardId(shard)).nodes]
 
 
-def test_the_newest_record_wins_and_our_own_log_before_it() -> None:
+def test_newest_of_gossiped_record_and_own_log_wins() -> None:
     roster = Roster(topology(), ONE, NullLog())
     details = members_of([*NODES[:2], FOUR]).encode()
     roster.follow(Membership(frozenset({ONE, TWO, FOUR.id}), details=details), Index(7))
@@ -125,14 +124,14 @@ def test_the_newest_record_wins_and_our_own_log_before_it() -> None:
     assert not roster.was_removed
 
 
-def test_a_member_that_is_in_no_record_any_more_was_removed_and_is_hidden() -> None:
+def test_member_missing_from_the_newest_record_is_removed_and_hidden() -> None:
     roster = Roster(topology(), THREE, NullLog())
     roster.hear(record("0001", 9, *NODES[:2], FOUR))
     assert roster.was_removed
     assert roster.topology.node(THREE).joining
 
 
-def test_shards_come_and_go() -> None:
+def test_records_add_and_remove_shards() -> None:
     roster = Roster(topology(), ONE, NullLog())
     new = newcomer_like(NODES[0], 0, host="127.0.0.1", port=7200, peer_port=17200)
     new = replace(new, id=NodeId("0003-001"), shard=ShardId("0003"))
@@ -141,13 +140,13 @@ def test_shards_come_and_go() -> None:
     assert roster.topology.shard(ShardId("0003")).slots == ()
     roster.hear(record("0002", 50))
     assert [shard.id for shard in roster.topology.shards] == ["0001", "0003"]
-    roster.hear(record("0002", 40, *topology().shards[1].nodes))  # a peer has not heard yet
+    roster.hear(record("0002", 40, *topology().shards[1].nodes))  # from an outdated peer
     assert [shard.id for shard in roster.topology.shards] == ["0001", "0003"]
     assert roster.shard_numbers_used == 3
 
 
-def test_records_that_contradict_each_other_wait_for_a_newer_one() -> None:
-    """An address has gone from one shard to another, and we hear of the second first."""
+def test_conflicting_records_are_not_applied_until_a_newer_one_arrives() -> None:
+    """An address has moved from one shard to another, and the record of its new shard arrives first."""
     roster = Roster(topology(), ONE, NullLog())
     others = topology().shards[1].nodes
     taken = replace(NODES[1], id=NodeId("0001-004"), port=others[0].port, peer_port=others[0].peer_port)
@@ -158,16 +157,17 @@ def test_records_that_contradict_each_other_wait_for_a_newer_one() -> None:
     assert ids(roster, "0001") == [ONE, "0001-004"]
 
 
-def test_a_member_that_began_with_a_description_of_a_member_that_is_to_come_takes_it_in() -> None:
-    """The command was interrupted before the leader had heard of the newcomer, and all were started again."""
-    described = topology().with_nodes(ShardId("0001"), [*NODES, replace(FOUR, joining=True)])
-    members = Roster(described, ONE, NullLog()).members(NOW)
+def test_node_configured_as_joining_is_still_added_after_a_restart() -> None:
+    """The command was interrupted before the leader learned of the new node, and all nodes were restarted."""
+    configured = topology().with_nodes(ShardId("0001"), [*NODES, replace(FOUR, joining=True)])
+    members = Roster(configured, ONE, NullLog()).members(NOW)
     assert members == members_of(NODES)
     assert step(members=members).waits_for == "0001-004 to begin"
 
 
-def test_a_member_that_has_taken_one_place_does_not_take_another() -> None:
-    """The same command goes on with a change that was interrupted. Another must not use its newcomer."""
+def test_new_node_cannot_replace_a_second_member() -> None:
+    """Repeating a command resumes its interrupted change, but a different command must not reuse the new
+    node."""
     nodes = [*NODES[:2], FOUR]
     voters = frozenset(node.id for node in nodes)
     assert step(Membership(voters), members_of(nodes)) == Step()
@@ -175,11 +175,11 @@ def test_a_member_that_has_taken_one_place_does_not_take_another() -> None:
         step(Membership(voters), members_of(nodes), goes=TWO)
 
 
-def test_a_newcomer_does_not_take_an_older_record_for_its_removal() -> None:
-    """Of the replacement before its own."""
+def test_new_node_does_not_mistake_an_older_record_for_its_removal() -> None:
+    """The older record is that of the previous replacement."""
     five = newcomer_like(FOUR, 4, host="127.0.0.1", port=7101, peer_port=17101)
-    described = topology().with_nodes(ShardId("0001"), [*NODES[:2], FOUR, replace(five, joining=True)])
-    roster = Roster(described, five.id, NullLog())
+    configured = topology().with_nodes(ShardId("0001"), [*NODES[:2], FOUR, replace(five, joining=True)])
+    roster = Roster(configured, five.id, NullLog())
     roster.hear(record("0001", 9, *NODES[:2], FOUR))
     assert not roster.was_removed
     roster.hear(record("0001", 12, *NODES[:2], FOUR, five))

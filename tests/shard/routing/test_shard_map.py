@@ -1,4 +1,4 @@
-"""The shard map: the highest term wins, whatever the order in which it is heard."""
+"""Tests of the shard map: the highest term wins, in whatever order the claims arrive."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -40,7 +40,7 @@ def test_one_term_never_names_two_leaders() -> None:
     assert shard_map.leader(FIRST) is None
 
 
-def test_nonsense_is_ignored() -> None:
+def test_invalid_claims_are_ignored() -> None:
     shard_map = ShardMap(TOPOLOGY)
     assert not shard_map.learn(FIRST, Term(0), A)
     assert not shard_map.learn(FIRST, Term(1), NodeId("0002-001"))
@@ -49,7 +49,7 @@ def test_nonsense_is_ignored() -> None:
     assert shard_map.snapshot() == ()
 
 
-def test_a_lost_leader_stays_the_last_one_until_it_is_heard_again() -> None:
+def test_lost_leader_remains_last_leader_until_it_is_reported_again() -> None:
     shard_map = ShardMap(TOPOLOGY)
     assert not shard_map.lose(FIRST)
     shard_map.learn(FIRST, Term(2), A)
@@ -61,7 +61,7 @@ def test_a_lost_leader_stays_the_last_one_until_it_is_heard_again() -> None:
     assert shard_map.leader(FIRST) == TOPOLOGY.node(A)
 
 
-# One leader a term, as Raft promises: the leader is a function of shard and term.
+# Raft guarantees one leader per term, so the leader is a function of shard and term.
 claims = st.lists(
     st.tuples(st.sampled_from([shard.id for shard in TOPOLOGY.shards]), st.integers(1, 9)).map(
         lambda claim: (claim[0], Term(claim[1]), NodeId(f"{claim[0]}-{claim[1] % 3 + 1:03}"))
@@ -72,11 +72,11 @@ claims = st.lists(
 
 @given(claims, st.randoms(use_true_random=False))
 @settings(deadline=None)
-def test_any_order_leads_to_the_highest_terms(heard: list[KnownLeader], rng: object) -> None:
+def test_any_order_leads_to_the_highest_terms(claims_received: list[KnownLeader], rng: object) -> None:
     expected: dict[ShardId, tuple[Term, NodeId]] = {}
-    for shard, term, leader in heard:
+    for shard, term, leader in claims_received:
         expected[shard] = max(expected.get(shard, (Term(0), leader)), (term, leader))
-    shuffled = list(heard)
+    shuffled = list(claims_received)
     rng.shuffle(shuffled)  # type: ignore[attr-defined]  # hypothesis gives a random.Random
     shard_map = ShardMap(TOPOLOGY)
     for claim in shuffled + shuffled:
@@ -86,7 +86,7 @@ def test_any_order_leads_to_the_highest_terms(heard: list[KnownLeader], rng: obj
 
 @given(claims, claims)
 @settings(deadline=None)
-def test_two_that_exchange_snapshots_agree(one: list[KnownLeader], other: list[KnownLeader]) -> None:
+def test_two_maps_agree_after_exchanging_snapshots(one: list[KnownLeader], other: list[KnownLeader]) -> None:
     mine, theirs = ShardMap(TOPOLOGY), ShardMap(TOPOLOGY)
     for claim in one:
         mine.learn(*claim)

@@ -1,4 +1,4 @@
-"""Which shard owns which slot, against a dumb twin: a dictionary by slot."""
+"""Tests of slot ownership against a reference implementation: a dictionary by slot."""
 
 import pytest
 from hypothesis import given
@@ -20,28 +20,28 @@ from tests.support.topologies import make_topology
 Moves = list[tuple[int, int, str]]
 SHARDS = ("0001", "0002", "0003")
 
-# Near each other, so that they overlap.
+# The ranges are close together, so that they overlap.
 MOVES: st.SearchStrategy[Moves] = st.lists(
     st.tuples(st.integers(0, 30), st.integers(0, 8), st.sampled_from(SHARDS)), max_size=12
 )
 
 
 def moved(moves: Moves) -> tuple[Ownership, dict[int, Since]]:
-    ownership, twin = Ownership(), dict[int, Since]()
+    ownership, reference = Ownership(), dict[int, Since]()
     for first, more, shard in moves:
         slots = range(first, first + more + 1)
         ownership = ownership.given(map(Slot, slots), ShardId(shard))
         for slot in slots:
-            twin[slot] = Since(twin[slot].epoch + 1 if slot in twin else 1, ShardId(shard))
-    return ownership, twin
+            reference[slot] = Since(reference[slot].epoch + 1 if slot in reference else 1, ShardId(shard))
+    return ownership, reference
 
 
 @given(MOVES, MOVES)
 def test_two_nodes_that_know_different_moves_agree_on_the_newest(ours: Moves, theirs: Moves) -> None:
-    (a, a_twin), (b, b_twin) = moved(ours), moved(theirs)
+    (a, a_reference), (b, b_reference) = moved(ours), moved(theirs)
     both = a.merged(b)
     for slot in range(45):
-        known = [twin[slot] for twin in (a_twin, b_twin) if slot in twin]
+        known = [reference[slot] for reference in (a_reference, b_reference) if slot in reference]
         assert both.since(Slot(slot)) == (max(known) if known else None)
     assert both == b.merged(a)
     assert both.digest == b.merged(a).digest
@@ -50,13 +50,13 @@ def test_two_nodes_that_know_different_moves_agree_on_the_newest(ours: Moves, th
 
 
 @given(MOVES, MOVES)
-def test_news_are_what_the_other_does_not_know(ours: Moves, theirs: Moves) -> None:
-    (a, a_twin), (b, b_twin) = moved(ours), moved(theirs)
-    told = {slot: (change.since, change.before) for change in a.news(b) for slot in change.slots}
-    assert told == {
-        slot: (since, b_twin.get(slot))
-        for slot, since in a_twin.items()
-        if slot not in b_twin or since > b_twin[slot]
+def test_changes_are_the_slots_that_are_missing_or_older_in_the_other_map(ours: Moves, theirs: Moves) -> None:
+    (a, a_reference), (b, b_reference) = moved(ours), moved(theirs)
+    changes = {slot: (change.since, change.before) for change in a.news(b) for slot in change.slots}
+    assert changes == {
+        slot: (since, b_reference.get(slot))
+        for slot, since in a_reference.items()
+        if slot not in b_reference or since > b_reference[slot]
     }
 
 
@@ -79,7 +79,7 @@ def test_every_slot_is_in_the_ranges_of_its_owner_and_no_other(moves: Moves) -> 
     assert all(shard_map.owner(Slot(slot)) == owner for slot, owner in owners.items())
 
 
-def test_a_record_comes_back_as_it_was() -> None:
+def test_slot_record_round_trips() -> None:
     move = MoveId(ShardId("0002"), Term(7), 99)
     slots = frozenset(map(Slot, (1, 2, 3, 9)))
     record = SlotRecord(5, moved([(3, 4, "0001")])[0], Incoming(move, slots), frozenset({Slot(77)}))
@@ -90,7 +90,7 @@ def test_a_record_comes_back_as_it_was() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"x", b"\x91\x01", b"\x91\x94\x05\x04\x01\xa41234", b"\x95\x02\x01\xc0\xc0\x90"]
 )
-def test_nonsense_is_refused(data: bytes) -> None:
+def test_malformed_data_is_rejected(data: bytes) -> None:
     with pytest.raises(ValueError, match="not a record"):
         decode_ownership(data)
     with pytest.raises(ValueError, match="not a record"):

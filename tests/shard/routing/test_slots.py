@@ -1,4 +1,4 @@
-"""Slots against the specification's own vectors, a bit-by-bit twin, and a real set."""
+"""Tests of slots against the specification's vectors, a bit-by-bit reference implementation, and a set."""
 
 import itertools
 
@@ -20,7 +20,7 @@ from azimuth.cluster.types import SLOT_COUNT, Slot
 
 
 def slow_crc(data: bytes) -> int:
-    """CRC16/XMODEM, bit by bit: polynomial 0x1021, nothing reflected, starts at 0."""
+    """Compute CRC16/XMODEM bit by bit: polynomial 0x1021, no reflection, initial value 0."""
     crc = 0
     for byte in data:
         crc ^= byte << 8
@@ -31,7 +31,7 @@ def slow_crc(data: bytes) -> int:
 
 
 def slow_slot(key: bytes) -> int:
-    """As the Redis Cluster specification says it, in words of one syllable."""
+    """Compute a key's slot by following the Redis Cluster specification literally."""
     for i in range(len(key)):
         if key[i] == ord("{"):
             for j in range(i + 1, len(key)):
@@ -77,7 +77,7 @@ def test_known_slots() -> None:
     )
 )
 @settings(deadline=None)
-def test_the_same_as_bit_by_bit(key: bytes) -> None:
+def test_key_slot_matches_the_reference_implementation(key: bytes) -> None:
     assert key_slot(key) == slow_slot(key)
 
 
@@ -106,7 +106,7 @@ def test_a_range_is_read_and_written(text: str, expected: tuple[int, int]) -> No
 @pytest.mark.parametrize(
     "text", ["", "-", "1-", "-1", "0-16384", "16384", "5-4", "01-2", "1 - 2", "a", "1-2-3", "+1", "٣", "1\n"]
 )
-def test_what_is_no_range_is_one_clear_error(text: str) -> None:
+def test_invalid_range_raises_a_one_line_error(text: str) -> None:
     with pytest.raises(ConfigError, match="slot range") as error:
         parse_slot_range(text)
     assert "\n" not in str(error.value)
@@ -141,7 +141,7 @@ def test_coverage_is_checked(ranges: list[SlotRange], error: str) -> None:
 
 
 @given(*[st.text("{}ab", max_size=8).map(str.encode)] * 2)
-def test_keys_that_begin_alike_up_to_the_end_of_a_tag_have_one_slot(key: bytes, more: bytes) -> None:
+def test_keys_with_the_same_tag_prefix_share_a_slot(key: bytes, more: bytes) -> None:
     tagged = tag_prefix(key)
     assert key.startswith(tagged)
     if tagged:

@@ -1,4 +1,5 @@
-"""Tools of the snapshot tests: a disk that is strict and can be cut at any instant, a log, snapshots."""
+"""Helpers of the snapshot tests: a strict simulated disk that can lose power at any instant, logs and
+snapshots."""
 
 import errno
 import hashlib
@@ -24,7 +25,8 @@ _T = TypeVar("_T")
 
 
 class Disk(SimDisk):
-    """As strict about names as a real one. `fail_syncs_at`: how many syncs from now on one fails; 0: none."""
+    """A simulated disk that rejects missing names like a real one. If `fail_syncs_at` is n > 0, the n-th sync
+    from now fails."""
 
     fail_syncs_at = 0
 
@@ -51,7 +53,7 @@ class Disk(SimDisk):
             raise FileNotFoundError(errno.ENOENT, "No such file", name)
 
     def put(self, name: str, data: bytes) -> None:
-        """In place of what is there. Not synced."""
+        """Create or replace a file without syncing it."""
         if name in self.names:
             self.unlink(name)
         self.create(name, len(data)).write(0, data)
@@ -60,7 +62,8 @@ class Disk(SimDisk):
         return bytes(self.names[name].current)
 
     def instants(self) -> list[int]:
-        """When something changes on it or becomes durable, and just before."""
+        """Return the times at which something changes or becomes durable on the disk, and the instants just
+        before."""
         changes = self._changes
         files = {id(file): file for file in [*self.names.values(), *(c.file for c in changes)] if file}
         spans = [(change.when, change.durable_at) for change in changes]
@@ -72,7 +75,7 @@ class Disk(SimDisk):
 
 
 class Files:
-    """`SnapshotFiles` of a node, and those of its model engines, on one disk."""
+    """A node's `SnapshotFiles` and its model engines' files, on one simulated disk."""
 
     def __init__(self, world: World, disk: Disk) -> None:
         self.world = world
@@ -104,12 +107,12 @@ def new_disk(seed: int = 1) -> tuple[World, Disk]:
 
 
 def settle(world: World, disk: Disk) -> None:
-    """Until all that it was told is done."""
+    """Run the world until the disk has completed all its operations."""
     world.run_until(disk.cursor + 1)
 
 
 class Failing:
-    """A `Directory` whose n-th operation that changes the disk fails, as disks do: no room, or EIO."""
+    """A `Directory` whose n-th modifying operation fails with ENOSPC or, for a sync, EIO."""
 
     def __init__(self, disk: Disk, fail_at: int) -> None:
         self._disk = disk
@@ -121,7 +124,7 @@ class Failing:
         if self._left == 0:
             self.failed = True
             if sync:
-                self._disk.fail_syncs = 1  # the disk says so itself, and forgets what was to be synced
+                self._disk.fail_syncs = 1  # the disk raises the error and loses the unsynced data
             else:
                 raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -170,7 +173,7 @@ def cut_everywhere(
     work: Callable[[Disk], object],
     seeds: Sequence[int] = (1, 2, 3),
 ) -> Iterator[Disk]:
-    """What a next life finds, if the process is killed or the power is cut at any instant of `work`."""
+    """Yield the disk as a restart finds it after a kill or power cut at each instant of `work`."""
     for seed in seeds:
         instants = _worked(seed, prepare, work)[1].instants()
         assert len(instants) > 3
@@ -220,7 +223,7 @@ def snapshot_of(index: int, data: bytes | None = None, **changed: Any) -> Snapsh
 
 
 def make(directory: Directory, snapshot: Snapshot, data: bytes | None = None) -> None:
-    """As a job does it."""
+    """Write and publish a snapshot as a snapshot job does."""
     content = data_of(snapshot.index) if data is None else data
     temporary = store.temporary_name(snapshot.index)
     directory.create(temporary, len(content)).write(0, content)
@@ -233,7 +236,7 @@ def files_of(*snapshots: Snapshot) -> list[str]:
 
 
 def effects_log(count: int, *, term: int = 1, keys: int = 50) -> list[Entry]:
-    """A no-op, then one SET in each entry, with another no-op now and then."""
+    """Return a log that starts with a no-op and has one SET per entry, with an occasional further no-op."""
     entries = [Entry(Index(1), Term(term), EntryKind.NOOP, b"")]
     stream = CommittedStream()
     for number in range(1, count):

@@ -1,4 +1,5 @@
-"""One snapshot, made off-box: right, or not at all, and nothing left behind, whatever dies on the way."""
+"""Tests of the snapshot job: it produces a correct snapshot or none, and leaves no files behind after a
+failure."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -107,8 +108,8 @@ class Bench:
         assert snapshot is not None, reason
         return snapshot
 
-    def at_rest(self) -> None:
-        """Nothing goes on that could still change something."""
+    def assert_idle(self) -> None:
+        """Assert that no timer, file operation or engine is active any more."""
         self.world.run_until(self.world.now + 5_000_000)
         before = (self.files.calls, list(self.disk.list()), list(self.done))
         self.world.run_until(self.world.now + 2 * STALL_US)
@@ -117,7 +118,7 @@ class Bench:
 
 
 def digest_of(entries: Sequence[Entry]) -> str:
-    """That of an engine which is fed everything."""
+    """Return the digest of an engine that is fed all `entries`."""
     digests: list[str] = []
     bench = Bench()
 
@@ -136,7 +137,7 @@ def digest_of(entries: Sequence[Entry]) -> str:
     return digests[0]
 
 
-def test_the_manifest_says_what_the_log_says_and_the_data_are_those_of_an_engine_fed_everything() -> None:
+def test_manifest_matches_the_log_and_data_matches_a_full_replay() -> None:
     bench = Bench()
     snapshot = bench.made(target=300)
     point = point_of(ENTRIES, 300)
@@ -146,13 +147,13 @@ def test_the_manifest_says_what_the_log_says_and_the_data_are_those_of_an_engine
     assert snapshot.digest == digest_of(ENTRIES)
     assert store.load(bench.disk) == [snapshot]
     store.verify(bench.disk, snapshot)
-    bench.at_rest()
+    bench.assert_idle()
     assert bench.disk.list() == files_of(snapshot)
     bench.disk.on_power_cut()
     assert store.load(bench.disk) == [snapshot]
 
 
-def test_from_the_last_snapshot_and_what_followed_comes_the_same_as_from_everything() -> None:
+def test_incremental_snapshot_equals_one_from_the_whole_log() -> None:
     bench = Bench()
     base = bench.made(target=120)
     bench.entries = [*[Entry(one.index, one.term, one.kind, b"") for one in ENTRIES[:120]], *ENTRIES[120:]]
@@ -183,7 +184,7 @@ def job_arguments(bench: Bench, base: Snapshot | None) -> dict[str, Any]:
     }
 
 
-def test_nothing_but_no_ops_since_the_last_one() -> None:
+def test_snapshot_after_only_no_ops_has_the_same_data() -> None:
     bench = Bench(effects_log(42)[:41])  # entry 41 is a no-op
     base = bench.made(target=40)
     snapshot = bench.made(base, 41)
@@ -191,11 +192,11 @@ def test_nothing_but_no_ops_since_the_last_one() -> None:
 
 
 def failed(bench: Bench, *kept: Snapshot) -> str:
-    """The reason. Nothing of the job is left; what there was before is there still."""
+    """Assert that the job failed and left only the snapshots in `kept`, and return the reason."""
     assert len(bench.done) == 1
     snapshot, reason = bench.done[0]
     assert snapshot is None
-    bench.at_rest()
+    bench.assert_idle()
     assert len(bench.done) == 1
     assert [name for name in bench.disk.list() if not name.endswith(".bad")] == files_of(*kept)
     assert store.load(bench.disk) == list(kept)
@@ -210,7 +211,7 @@ def test_a_log_that_does_not_continue_the_base_makes_no_snapshot() -> None:
     assert failed(bench, base).startswith("the log does not continue the last snapshot: entry 122 continues")
 
 
-def test_a_stream_that_does_not_end_as_was_committed_makes_no_snapshot() -> None:
+def test_stream_checksum_mismatch_fails_the_job() -> None:
     bench = Bench()
     point = point_of(ENTRIES, 300)
     bench.run(bench.job(target=StreamPoint(point.index, point.term, point.offset, point.crc ^ 1)))
@@ -223,7 +224,7 @@ def test_an_engine_that_dies_in_any_phase_ends_the_job(phase: Phase) -> None:
     base = bench.made(target=120)
     job = bench.job(base)
     bench.run(job, lambda: job.phase is phase)
-    while not is_running(bench.engines[-1]):  # between its lives
+    while not is_running(bench.engines[-1]):  # the engine is being restarted
         bench.go_on(lambda: True)
     assert job.phase is phase
     bench.engines[-1].crash("oom")
@@ -234,13 +235,13 @@ def test_an_engine_that_dies_in_any_phase_ends_the_job(phase: Phase) -> None:
 
 
 @pytest.mark.parametrize("phase", WORKING)
-def test_aborted_in_any_phase_nothing_runs_on_and_the_next_job_clears_away(phase: Phase) -> None:
+def test_aborted_job_stops_and_the_next_job_removes_its_files(phase: Phase) -> None:
     bench = Bench()
     base = bench.made(target=120)
     job = bench.job(base)
     bench.run(job, lambda: job.phase is phase)
     job.abort()
-    bench.at_rest()
+    bench.assert_idle()
     assert bench.done == []
     assert bench.disk.list() in (files_of(base), [*files_of(base), store.temporary_name(300)])
     snapshot = bench.made(base, 290)
@@ -248,7 +249,7 @@ def test_aborted_in_any_phase_nothing_runs_on_and_the_next_job_clears_away(phase
 
 
 @pytest.mark.parametrize("phase", WORKING)
-def test_an_engine_whose_feed_breaks_does_no_harm(phase: Phase) -> None:
+def test_broken_feed_fails_the_job_or_leaves_a_correct_snapshot(phase: Phase) -> None:
     bench = Bench()
     job = bench.job()
     bench.run(job, lambda: job.phase is phase)
@@ -261,7 +262,7 @@ def test_an_engine_whose_feed_breaks_does_no_harm(phase: Phase) -> None:
         assert snapshot.digest == digest_of(ENTRIES)
 
 
-def test_a_dump_that_is_damaged_before_the_rehearsal_is_put_aside_and_reported() -> None:
+def test_dump_damaged_before_verification_is_quarantined_and_reported() -> None:
     bench = Bench()
     base = bench.made(target=120)
     for _ in range(3):
@@ -276,7 +277,7 @@ def test_a_dump_that_is_damaged_before_the_rehearsal_is_put_aside_and_reported()
 
 
 class Forgetful(ModelEngine):
-    """Its dump is a sound file, and lacks a key."""
+    """An engine whose dump is a valid file but lacks a key."""
 
     def _dump(self, name: str) -> str:
         kept = self._db.data.pop(b"key1")
@@ -286,7 +287,7 @@ class Forgetful(ModelEngine):
             self._db.data[b"key1"] = kept
 
 
-def test_a_sound_dump_of_other_data_is_found_by_the_rehearsal() -> None:
+def test_valid_dump_with_wrong_data_fails_verification() -> None:
     bench = Bench()
     bench.engine_kind = Forgetful
     for target in (290, 300):
@@ -307,7 +308,7 @@ def test_on_a_full_disk_nothing_is_left_and_the_next_job_succeeds() -> None:
     job = bench.job(base)
     bench.disk.full = False
     bench.run(job, lambda: job.phase is Phase.REHEARSE)
-    bench.disk.full = True  # no room for the manifest
+    bench.disk.full = True  # no space for the manifest
     bench.go_on()
     assert failed(bench, base).startswith("it could not be published: ")
     bench.done.clear()
@@ -315,7 +316,7 @@ def test_on_a_full_disk_nothing_is_left_and_the_next_job_succeeds() -> None:
     assert bench.made(base, 299).index == 299
 
 
-def test_a_sync_that_fails_anywhere_ends_the_job_and_what_it_wrote_is_not_believed() -> None:
+def test_failed_sync_fails_the_job_and_publishes_nothing() -> None:
     reasons = set()
     for at in (Phase.DUMP, Phase.REHEARSE):
         for failures in range(1, 5):
@@ -340,7 +341,7 @@ def test_a_sync_that_fails_anywhere_ends_the_job_and_what_it_wrote_is_not_believ
     assert {"it could not be made durable", "it could not be published"} <= reasons
 
 
-def test_an_engine_that_says_nothing_any_more_does_not_hold_the_place_for_ever() -> None:
+def test_unresponsive_engine_fails_the_job_after_a_timeout() -> None:
     bench = Bench()
 
     class Silent(ModelEngine):

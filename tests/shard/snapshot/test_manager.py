@@ -1,7 +1,8 @@
-"""What a node keeps, what its log may forget, and what its engine is filled from: a follower, told by hand.
+"""Tests of snapshot retention, log compaction and engine rebuilds, on a follower that the test drives as its
+leader.
 
-The rules are those of `cluster/shard/snapshot/manager.py`. Making a snapshot, sending one and keeping its
-files have tests of their own."""
+The rules are in `cluster/shard/snapshot/manager.py`. Jobs, transfers and the file store have their own tests.
+"""
 
 import random
 from collections.abc import Callable, Sequence
@@ -28,12 +29,12 @@ from tests.shard.snapshot.test_job import Marks
 
 LEADER, FOLLOWER = NodeId("0001-001"), NodeId("0001-002")
 ENTRIES = effects_log(2000)
-LOG_BYTES = 3000  # some fifty entries
+LOG_BYTES = 3000  # about fifty entries
 RESERVE_BYTES = 5000
 
 
 class StallingEngine(ModelEngine):
-    """Takes nothing while it is `busy`, as one that runs a long script."""
+    """An engine that accepts no feed while it is `busy`, as during a long script."""
 
     busy = False
 
@@ -54,10 +55,10 @@ class Follower:
         self._files = Files(self.world, self.disk)
         self.storage = MemoryStorage()
         self.log = Marks()
-        self.engines: list[StallingEngine] = []  # of the node, then those that made snapshots
-        self.told = 0  # entries
+        self.engines: list[StallingEngine] = []  # the node's engine, then the snapshot engines
+        self.told = 0  # number of entries sent
         self.holds_marks = False
-        self._marks: list[Callable[[], None]] = []  # to be called when they are durable
+        self._marks: list[Callable[[], None]] = []  # callbacks of marks that are not durable yet
         self.node = Node(
             node_id=FOLLOWER,
             topology=plan_topology(
@@ -151,7 +152,7 @@ class Follower:
     # -- the leader
 
     def tell(self, up_to: int) -> None:
-        """Everything up to this entry, which is committed."""
+        """Replicate and commit all entries up to index `up_to`."""
         while True:
             entries = tuple(ENTRIES[self.told : min(up_to, self.told + 20)])
             term = Term(1 if self.told else 0)
@@ -176,7 +177,7 @@ class Follower:
         raise AssertionError("it never came to that")
 
     def snapshot(self, entries: int = 60) -> int:
-        """Have one made now. Its index."""
+        """Send enough entries to trigger a snapshot, wait for it, and return its index."""
         made = self.snapshots.made
         self.tell(self.told + entries)
         self.until(lambda: self.snapshots.made > made and self.snapshots.job is None)
@@ -200,7 +201,7 @@ def rot(follower: Follower, *snapshots: Snapshot) -> None:
         follower.disk.names[snapshot.name + DATA_SUFFIX].rot(snapshot.size // 2, 1)
 
 
-def test_two_are_kept_and_the_log_begins_behind_the_older() -> None:
+def test_two_snapshots_are_kept_and_the_log_starts_after_the_older() -> None:
     follower = Follower()
     made = [follower.snapshot() for _ in range(2)]
     assert follower.storage.first_index == made[0] + 1
@@ -211,7 +212,7 @@ def test_two_are_kept_and_the_log_begins_behind_the_older() -> None:
         assert follower.disk.list() == files_of(*follower.snapshots.kept)
 
 
-def test_nothing_goes_before_the_log_says_durably_that_a_snapshot_covers_it() -> None:
+def test_nothing_is_pruned_before_the_snapshot_mark_is_durable() -> None:
     follower = Follower()
     made = [follower.snapshot() for _ in range(2)]
     follower.holds_marks = True
@@ -224,8 +225,8 @@ def test_nothing_goes_before_the_log_says_durably_that_a_snapshot_covers_it() ->
     assert [one.index for one in follower.snapshots.kept] == made[1:]
 
 
-def test_an_engine_that_cannot_be_filled_from_the_newest_is_filled_from_the_one_before() -> None:
-    """Also if nothing is written, so that no next snapshot is due, which would notice."""
+def test_engine_is_rebuilt_from_the_older_snapshot_if_the_newest_is_damaged() -> None:
+    """This must also work without new writes, when no further snapshot job would detect the damage."""
     follower = Follower()
     older, newest = follower.snapshot(), follower.snapshot()
     rot(follower, follower.snapshots.kept[-1])
@@ -236,7 +237,7 @@ def test_an_engine_that_cannot_be_filled_from_the_newest_is_filled_from_the_one_
     assert snapshot_name(newest) + ".json.bad" in follower.disk.list()
 
 
-def test_without_any_snapshot_left_a_whole_log_is_enough() -> None:
+def test_engine_is_rebuilt_from_a_complete_log_if_no_snapshot_is_left() -> None:
     follower = Follower()
     follower.snapshot()
     assert follower.storage.first_index == 1
@@ -258,8 +259,8 @@ def test_a_log_that_continues_no_snapshot_is_reported() -> None:
     assert "snapshot_failed" in follower.log.errors
 
 
-def test_an_engine_that_nothing_is_left_for_ends_the_node() -> None:
-    """Its next life begins as one that lost its disk."""
+def test_node_stops_if_nothing_is_left_to_rebuild_its_engine_from() -> None:
+    """The node then restarts as a member that lost its disk."""
     follower = Follower()
     follower.snapshot(), follower.snapshot()
     rot(follower, *follower.snapshots.kept)
@@ -270,7 +271,7 @@ def test_an_engine_that_nothing_is_left_for_ends_the_node() -> None:
 
 
 def loading() -> Follower:
-    """With one snapshot, and an engine that is to be filled from it and takes no log."""
+    """Return a follower with one snapshot whose engine is being rebuilt and accepts no feed."""
     follower = Follower()
     follower.snapshot()
     follower.engines[0].busy = True
@@ -279,7 +280,7 @@ def loading() -> Follower:
     return follower
 
 
-def test_an_engine_that_loads_goes_before_a_snapshot_that_is_due() -> None:
+def test_due_snapshot_is_deferred_while_the_engine_loads() -> None:
     follower = loading()
     follower.tell(follower.told + 60)
     follower.run_for(5_000_000)
@@ -289,7 +290,7 @@ def test_an_engine_that_loads_goes_before_a_snapshot_that_is_due() -> None:
 
 
 @pytest.mark.parametrize("short", [False, True], ids=["the log is twice as long", "room is short"])
-def test_a_snapshot_does_not_wait_for_an_engine_at_any_price(short: bool) -> None:
+def test_snapshot_is_not_deferred_if_the_log_doubles_or_disk_space_is_low(short: bool) -> None:
     follower = loading()
     if short:
         room = RESERVE_BYTES + follower.snapshots.kept[-1].size + LOG_BYTES - 1
@@ -299,8 +300,9 @@ def test_a_snapshot_does_not_wait_for_an_engine_at_any_price(short: bool) -> Non
     assert follower.node.replica.loads
 
 
-def test_no_snapshot_is_begun_where_the_log_needs_the_room() -> None:
-    """And the next one as soon as there is room: by the usual time the log would have taken it."""
+def test_snapshot_does_not_start_without_space_beside_the_log_reserve() -> None:
+    """The job is retried as soon as there is space, because the log would use it up before the normal
+    retry."""
     follower = Follower()
     follower.snapshots._policy = replace(follower.snapshots._policy, retry_us=30_000_000)
     follower.snapshot()
@@ -316,7 +318,7 @@ def test_no_snapshot_is_begun_where_the_log_needs_the_room() -> None:
     assert follower.snapshots.made == 2
 
 
-def test_while_room_is_short_one_is_kept_and_the_log_begins_behind_it() -> None:
+def test_only_one_snapshot_is_kept_while_disk_space_is_low() -> None:
     follower = Follower()
     made = [follower.snapshot() for _ in range(2)]
     assert follower.storage.first_index == made[0] + 1
@@ -324,10 +326,10 @@ def test_while_room_is_short_one_is_kept_and_the_log_begins_behind_it() -> None:
     follower.disk.capacity_bytes = follower.disk.bytes_used + RESERVE_BYTES + newest.size - 1
     follower.tell(follower.told + 200)
     follower.until(lambda: follower.storage.first_index == made[1] + 1)
-    follower.until(lambda: follower.snapshots.made == 3)  # what went was room enough
+    follower.until(lambda: follower.snapshots.made == 3)  # pruning freed enough space
 
 
-def test_a_snapshot_under_way_gives_back_the_room_that_the_log_needs() -> None:
+def test_running_job_releases_disk_space_that_the_log_needs() -> None:
     follower = Follower()
     follower.snapshot()
     newest = follower.snapshots.kept[-1]
@@ -339,14 +341,14 @@ def test_a_snapshot_under_way_gives_back_the_room_that_the_log_needs() -> None:
     assert follower.disk.list() == files_of(newest)
 
 
-def test_an_engine_that_takes_nothing_while_the_log_is_cut_is_filled_from_a_snapshot() -> None:
+def test_engine_that_stalls_during_compaction_is_rebuilt_from_a_snapshot() -> None:
     follower = Follower()
     follower.tell(100)
     follower.until(follower.in_step)
     engine = follower.engines[0]
     engine.busy = True
     for _ in range(4):
-        follower.snapshot(120)  # enough also while the engine is replaced
+        follower.snapshot(120)  # enough entries even while the engine is being replaced
     assert follower.storage.first_index > 101
     engine.go_on()
     follower.until(follower.in_step)

@@ -1,4 +1,4 @@
-"""Manifests: what one says is what another reads, and nonsense is refused in one line."""
+"""Tests of manifests: they round-trip, and invalid ones are rejected with a one-line error."""
 
 import json
 from dataclasses import replace
@@ -26,7 +26,7 @@ SNAPSHOT = Snapshot(
 )
 
 
-def test_what_was_encoded_is_decoded() -> None:
+def test_manifest_round_trips() -> None:
     assert decode(SNAPSHOT.encode()) == SNAPSHOT
     assert SNAPSHOT.point == StreamPoint(
         Index(SNAPSHOT.index), Term(SNAPSHOT.term), Offset(SNAPSHOT.offset), 0xDEADBEEF
@@ -48,33 +48,33 @@ def test_what_was_encoded_is_decoded() -> None:
     ],
     ids=lambda value: str(value)[:30] if isinstance(value, dict) else "",
 )
-def test_a_manifest_that_was_written_wrongly_is_refused(change: dict[str, object], complaint: str) -> None:
+def test_manifest_with_invalid_fields_is_rejected(change: dict[str, object], complaint: str) -> None:
     record = {**json.loads(SNAPSHOT.encode()), **change}
-    record[CHECKSUM] = checksum(record, CHECKSUM)  # written so, not damaged since
+    record[CHECKSUM] = checksum(record, CHECKSUM)  # a valid checksum over the invalid fields
     with pytest.raises(SnapshotInvalid) as refused:
         decode(json.dumps(record).encode())
     assert str(refused.value) == complaint
 
 
 @pytest.mark.parametrize("bit", range(8))
-def test_no_flipped_bit_in_a_manifest_changes_what_it_says(bit: int) -> None:
+def test_flipped_bit_is_detected_or_changes_only_whitespace(bit: int) -> None:
     data = SNAPSHOT.encode()
     for position in range(len(data)):
         damaged = bytearray(data)
         damaged[position] ^= 1 << bit
         try:
-            assert decode(bytes(damaged)) == SNAPSHOT  # in the white space
+            assert decode(bytes(damaged)) == SNAPSHOT  # the bit was in whitespace
         except SnapshotInvalid:
             pass
 
 
 @pytest.mark.parametrize("data", [b"", b"\xff\xfe", b"[]", b"null", b"[" * 100_000, SNAPSHOT.encode()[:-20]])
-def test_what_is_no_manifest_is_refused(data: bytes) -> None:
+def test_malformed_manifest_is_rejected(data: bytes) -> None:
     with pytest.raises(SnapshotInvalid):
         decode(data)
 
 
-def test_the_newest_is_the_one_that_covers_most() -> None:
+def test_newest_snapshot_is_chosen_by_index_not_by_time() -> None:
     older = replace(SNAPSHOT, index=41, created_ms=SNAPSHOT.created_ms + 1)
     assert newest([SNAPSHOT, older]) == SNAPSHOT
     assert newest([]) is None

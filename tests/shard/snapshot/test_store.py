@@ -1,4 +1,4 @@
-"""The snapshot directory through power cuts, kills, failed syncs and full disks: what counts is whole."""
+"""Tests that published snapshots stay complete through power cuts, kills, failed syncs and full disks."""
 
 from collections.abc import Callable
 from typing import Any
@@ -31,7 +31,8 @@ OLD, NEW = snapshot_of(10), snapshot_of(20)
 
 
 def loaded(disk: Disk, *, part: bool = False) -> list[Snapshot]:
-    """What counts now. All of it is whole, and besides there is nothing but quarantine (and a part)."""
+    """Load and verify the published snapshots and return them. Assert that any other file is quarantined or,
+    with `part`, a partial transfer."""
     disk.begin()
     found = store.load(disk)
     for snapshot in found:
@@ -60,10 +61,10 @@ def with_two() -> Disk:
     return disk
 
 
-# -- every instant -----------------------------------------------------------------------------------------
+# -- crashes at every instant --
 
 
-def test_a_new_snapshot_is_there_whole_or_not_at_all_whenever_the_power_fails() -> None:
+def test_publishing_is_atomic_under_power_cuts() -> None:
     seen = set()
     for disk in cut_everywhere(lambda disk: make(disk, OLD), lambda disk: make(disk, NEW)):
         found = loaded(disk)
@@ -72,7 +73,7 @@ def test_a_new_snapshot_is_there_whole_or_not_at_all_whenever_the_power_fails() 
     assert seen == {1, 2}
 
 
-def test_one_that_publish_has_returned_for_survives() -> None:
+def test_published_snapshot_survives_a_power_cut() -> None:
     for seed in range(20):
         world, disk = new_disk(seed)
         make(disk, NEW)
@@ -81,7 +82,7 @@ def test_one_that_publish_has_returned_for_survives() -> None:
         assert loaded(disk) == [NEW]
 
 
-def test_a_removed_snapshot_is_gone_or_whole() -> None:
+def test_removal_is_atomic_under_power_cuts() -> None:
     seen = set()
 
     def prepare(disk: Disk) -> None:
@@ -95,23 +96,23 @@ def test_a_removed_snapshot_is_gone_or_whole() -> None:
     assert seen == {1, 2}
 
 
-def test_a_snapshot_in_quarantine_never_comes_back_in_part() -> None:
+def test_quarantine_is_atomic_under_power_cuts() -> None:
     for disk in cut_everywhere(lambda disk: make(disk, OLD), lambda disk: store.quarantine(disk, OLD.name)):
         assert loaded(disk) in ([OLD], [])
 
 
-def test_one_of_the_same_index_takes_the_place_of_another_as_a_whole() -> None:
+def test_snapshot_with_the_same_index_never_mixes_files_with_the_old_one() -> None:
     other = snapshot_of(10, data_of(99))
     seen = set()
     for disk in cut_everywhere(lambda disk: make(disk, OLD), lambda disk: make(disk, other, data_of(99))):
-        found = loaded(disk)  # with the data of one and the manifest of the other it would not be whole
+        found = loaded(disk)  # fails if the data and the manifest come from different snapshots
         assert found in ([OLD], [], [other])
         seen.add(found[0].sha256 if found else "")
     assert len(seen) == 3
 
 
 def receive(directory: Directory, snapshot: Snapshot, *, note_every: int = 1000, chunk: int = 500) -> None:
-    """As a receiver does it, from wherever it can go on."""
+    """Write a snapshot in chunks as a receiver does, resuming where possible."""
     data = data_of(snapshot.index)
     noted = position = store.begin_part(directory, snapshot)
     while position < snapshot.size:
@@ -123,7 +124,7 @@ def receive(directory: Directory, snapshot: Snapshot, *, note_every: int = 1000,
     store.finish_part(directory, snapshot)
 
 
-def test_a_transfer_goes_on_with_what_is_surely_on_the_disk_whenever_the_power_fails() -> None:
+def test_transfer_resumes_from_the_durable_position_after_a_power_cut() -> None:
     resumed = set()
     for disk in cut_everywhere(lambda disk: make(disk, OLD), lambda disk: receive(disk, NEW), seeds=(1, 2)):
         found = loaded(disk, part=True)
@@ -137,11 +138,11 @@ def test_a_transfer_goes_on_with_what_is_surely_on_the_disk_whenever_the_power_f
     assert resumed == {0, 1000, 2000, 3000}
 
 
-# -- a disk that refuses -----------------------------------------------------------------------------------
+# -- disk errors --
 
 
 @pytest.mark.parametrize("work", [lambda disk: make(disk, NEW), lambda disk: receive(disk, NEW)])
-def test_whatever_the_disk_refuses_nothing_half_made_counts_and_the_next_try_succeeds(
+def test_disk_error_publishes_nothing_partial_and_a_retry_succeeds(
     work: Callable[[Directory], None],
 ) -> None:
     for fail_at in range(1, 100):
@@ -169,8 +170,8 @@ def test_whatever_the_disk_refuses_nothing_half_made_counts_and_the_next_try_suc
     raise AssertionError("it never came to an end")
 
 
-def test_a_part_that_could_not_be_published_is_not_in_the_way_of_the_next_try() -> None:
-    """Without a restart in between, which would clean up."""
+def test_failed_publish_of_a_partial_file_does_not_block_the_retry() -> None:
+    """There is no restart in between, which would clean up."""
     for fail_at in range(1, 100):
         world, disk = new_disk(fail_at)
         make(disk, OLD)
@@ -194,9 +195,9 @@ def test_a_part_that_could_not_be_published_is_not_in_the_way_of_the_next_try() 
     raise AssertionError("it never came to an end")
 
 
-def test_on_a_full_disk_nothing_stays_behind_of_a_part() -> None:
+def test_full_disk_leaves_no_partial_file() -> None:
     class Greedy(Disk):
-        """Reserves what it can before it says that this is not enough."""
+        """A disk that allocates part of a file before it reports that it is full."""
 
         def create(self, name: str, size: int) -> SimFile:
             super().create(name, size // 2)
@@ -219,7 +220,7 @@ def test_sweeping_spares_snapshots_quarantine_and_parts() -> None:
     assert disk.list() == sorted(spared)
 
 
-# -- what a starting node finds ----------------------------------------------------------------------------
+# -- startup --
 
 
 @pytest.mark.parametrize(
@@ -227,14 +228,14 @@ def test_sweeping_spares_snapshots_quarantine_and_parts() -> None:
     [b"", b"{}", NEW.encode()[:-30], b"\xff" * 700, snapshot_of(21).encode(), bytes(700)],
     ids=["empty", "no fields", "cut", "no text", "of another", "zeros"],
 )
-def test_a_damaged_manifest_is_put_aside(manifest: bytes) -> None:
+def test_damaged_manifest_is_quarantined(manifest: bytes) -> None:
     disk = with_two()
     disk.put(NEW.name + ".json", manifest)
     assert loaded(disk) == [OLD]
     assert {NEW.name + ".json.bad", NEW.name + ".rdb.bad"} <= set(disk.list())
 
 
-def test_data_that_are_missing_or_of_another_size_are_put_aside() -> None:
+def test_snapshot_with_missing_or_truncated_data_is_quarantined() -> None:
     disk = with_two()
     disk.put(NEW.name + ".rdb", data_of(20)[:-1])
     disk.unlink(OLD.name + ".rdb")
@@ -250,7 +251,7 @@ def test_the_parts_of_an_obsolete_transfer_are_removed() -> None:
     store.load(disk)
     needed = ["snapshot-000000000030.note", "snapshot-000000000030.part"]
     assert disk.list() == sorted([*files_of(OLD, NEW), *needed])
-    make(disk, snapshot_of(29))  # nor does a node have to be restarted for that
+    make(disk, snapshot_of(29))  # publishing removes them too, without a restart
     assert disk.list() == sorted([*files_of(OLD, NEW, snapshot_of(29)), *needed])
     make(disk, snapshot_of(31))
     assert disk.list() == files_of(OLD, NEW, snapshot_of(29), snapshot_of(31))
@@ -266,7 +267,7 @@ def test_without_snapshots_a_node_starts_from_the_beginning_of_its_log() -> None
     assert store.open_store(new_disk()[1], log_of(1, 0), CLUSTER, SHARD) == store.Opened([], None, False)
 
 
-def test_a_rotten_newest_gives_way_to_the_one_before() -> None:
+def test_corrupt_newest_snapshot_falls_back_to_the_previous_one() -> None:
     disk = with_two()
     disk.names[NEW.name + ".rdb"].rot(1234, 5)
     opened = store.open_store(disk, log_of(11, 30), CLUSTER, SHARD)
@@ -275,7 +276,7 @@ def test_a_rotten_newest_gives_way_to_the_one_before() -> None:
 
 
 @pytest.mark.parametrize("suffix", [".rdb", ".json"])
-def test_one_that_the_disk_cannot_read_gives_way_too(suffix: str) -> None:
+def test_unreadable_newest_snapshot_falls_back_to_the_previous_one(suffix: str) -> None:
     disk = with_two()
     file = disk.names[NEW.name + suffix]
 
@@ -301,7 +302,7 @@ class Events(NullLog):
         self.quarantined.append(fields["name"])
 
 
-def test_whatever_goes_into_quarantine_is_reported() -> None:
+def test_every_quarantined_snapshot_is_logged() -> None:
     world, disk = new_disk()
     for snapshot in (OLD, NEW, snapshot_of(30, cluster_id="c2")):
         make(disk, snapshot)
@@ -313,16 +314,16 @@ def test_whatever_goes_into_quarantine_is_reported() -> None:
     assert events.quarantined == [OLD.name, "snapshot-000000000030", NEW.name]
 
 
-def test_a_log_that_begins_behind_all_that_is_left_is_corrupt() -> None:
+def test_log_that_starts_after_all_usable_snapshots_is_corrupt() -> None:
     disk = with_two()
     disk.names[NEW.name + ".rdb"].rot(7, 0)
     with pytest.raises(WalCorrupt, match="the log begins at 12, and no snapshot covers what was before"):
         store.open_store(disk, log_of(12, 30), CLUSTER, SHARD)
-    assert loaded(disk) == [OLD]  # and stays: once the log is set aside, it is all there is
+    assert loaded(disk) == [OLD]  # kept, because it is the only data left once the log is set aside
     assert store.open_store(disk, log_of(1, 0), CLUSTER, SHARD) == store.Opened([OLD], OLD, install=True)
 
 
-def test_all_rotten_and_the_whole_log_is_there() -> None:
+def test_node_starts_from_a_complete_log_if_all_snapshots_are_corrupt() -> None:
     disk = with_two()
     for snapshot in (OLD, NEW):
         disk.names[snapshot.name + ".rdb"].rot(7, 0)
@@ -346,8 +347,8 @@ def test_a_foreign_snapshot_is_never_used(changed: dict[str, Any]) -> None:
         (log_of(1, 19), True),  # the installation was interrupted
         (log_of(1, 20), False),
         (log_of(1, 25), False),
-        (log_of(1, 25, term=2), True),  # what the log holds there was never committed
-        (log_of(21, 25), False),  # begins right behind it
+        (log_of(1, 25, term=2), True),  # the log's entry at that index was never committed
+        (log_of(21, 25), False),  # the log starts right after the snapshot
         (log_of(11, 19), True),
     ],
     ids=["lost", "short", "to it", "beyond", "conflicting", "behind", "cut and short"],
@@ -356,10 +357,10 @@ def test_a_snapshot_that_the_log_does_not_hold_is_to_be_installed(log: MemorySto
     assert store.open_store(with_two(), log, CLUSTER, SHARD) == store.Opened([OLD, NEW], NEW, install)
 
 
-# -- parts -------------------------------------------------------------------------------------------------
+# -- partial transfers --
 
 
-def test_what_was_received_and_is_not_what_was_offered_is_gone() -> None:
+def test_received_file_that_does_not_match_its_manifest_is_deleted() -> None:
     disk = with_two()
     wanted = snapshot_of(30)
     assert store.begin_part(disk, wanted) == 0
@@ -371,7 +372,7 @@ def test_what_was_received_and_is_not_what_was_offered_is_gone() -> None:
     assert store.begin_part(disk, wanted) == 0
 
 
-def test_a_note_is_believed_for_the_very_same_file_only() -> None:
+def test_progress_note_is_used_only_for_the_same_file() -> None:
     disk = with_two()
     first, same_index, other = snapshot_of(30), snapshot_of(30, data_of(98)), snapshot_of(31)
     for note in (b"", b"[]", b'{"sha256": 1}', b'{"position": -1}', b"\xff"):

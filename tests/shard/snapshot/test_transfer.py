@@ -1,4 +1,4 @@
-"""A snapshot's way to a follower, over a network that loses, doubles, damages and reorders."""
+"""Tests of snapshot transfer over a network that drops, duplicates, corrupts and reorders messages."""
 
 import random
 from collections.abc import Callable
@@ -46,7 +46,8 @@ SNAPSHOT = big()
 
 
 class Network:
-    """What is done to a message: `fate` gives the delays of its copies, none if it is lost."""
+    """A simulated network. `fate` returns the delay of each copy of a message, or an empty list to drop
+    it."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -107,13 +108,13 @@ class Host:
 
 
 class Leader:
-    """Has snapshots and answers for them."""
+    """A leader that holds snapshots and answers fetch requests."""
 
     def __init__(self, network: Network, node: NodeId, *indexes: int) -> None:
         self.files = Files(network.world, Disk(network.world, random.Random(node)))
         self.sender = SnapshotSender(Host(network, node), self.files)
         self.has = {index: big(index) for index in indexes}
-        self.troubles = 0
+        self.read_errors = 0
         for index in indexes:
             make(self.files.disk, self.has[index], data_of(index, SIZE))
         settle(network.world, self.files.disk)
@@ -124,7 +125,7 @@ class Leader:
         self.sender.answer(sender, message, self.has.get(message.index), self.on_read_error)
 
     def on_read_error(self) -> None:
-        self.troubles += 1
+        self.read_errors += 1
 
 
 class Bench:
@@ -139,7 +140,7 @@ class Bench:
         self.start()
 
     def start(self) -> None:
-        """The follower's (next) life."""
+        """Start a new incarnation of the follower."""
         self.files = Files(self.world, self.disk)
         self.host = Host(self.network, FOLLOWER)
         self.receiver = SnapshotReceiver(
@@ -162,7 +163,7 @@ class Bench:
         self.receiver.on_offer(leader, snapshot)
 
     def offering(self, leader: NodeId = LEADER, snapshot: Snapshot = SNAPSHOT) -> None:
-        """Again and again, as a leader does."""
+        """Repeat the offer until the snapshot is received, as a leader does."""
         if not self.host.received:
             self.offer(leader, snapshot)
             self.world.after(200_000, lambda: self.offering(leader, snapshot))
@@ -179,7 +180,7 @@ class Bench:
         self.whole(snapshot)
 
     def whole(self, snapshot: Snapshot = SNAPSHOT) -> None:
-        """It is here, and nothing else; also after a power cut."""
+        """Assert that after a power cut the disk holds exactly this snapshot, intact."""
         settle(self.world, self.disk)
         self.disk.on_power_cut()
         self.disk.begin()
@@ -189,14 +190,14 @@ class Bench:
         assert not self.receiver.busy and not self.receiver._waiting
 
     def idle(self) -> None:
-        """Nothing more is asked for. Answers to what was asked before may still be on their way."""
+        """Assert that the receiver sends no more requests. Replies to earlier ones may still be in flight."""
         asked = len(self.network.fetches())
         self.world.run_until(self.world.now + 10 * GIVE_UP_US)
         assert len(self.network.fetches()) == asked
         assert not self.receiver.busy and self.host.timers == 0
 
 
-def test_it_arrives_whole_and_every_byte_is_asked_for_once() -> None:
+def test_snapshot_arrives_intact_and_each_byte_is_requested_once() -> None:
     bench = Bench()
     bench.offer()
     bench.until_received()
@@ -205,7 +206,7 @@ def test_it_arrives_whole_and_every_byte_is_asked_for_once() -> None:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_it_arrives_over_a_network_that_loses_doubles_damages_and_reorders(seed: int) -> None:
+def test_snapshot_arrives_over_a_faulty_network(seed: int) -> None:
     bench = Bench(seed)
     rng = bench.rng
 
@@ -226,7 +227,7 @@ def test_it_arrives_over_a_network_that_loses_doubles_damages_and_reorders(seed:
     bench.idle()
 
 
-def test_a_damaged_piece_is_asked_for_again() -> None:
+def test_damaged_chunk_is_requested_again() -> None:
     bench = Bench()
     left = 3
 
@@ -241,10 +242,10 @@ def test_a_damaged_piece_is_asked_for_again() -> None:
     bench.offer()
     bench.until_received()
     assert [fetch.position for fetch in bench.network.fetches()].count(7000) == 4
-    assert bench.network.fetched_bytes() == SIZE + 3 * CHUNK  # what came meanwhile was not thrown away
+    assert bench.network.fetched_bytes() == SIZE + 3 * CHUNK  # the other chunks were kept
 
 
-def test_without_an_answer_it_asks_less_and_less_often_and_then_gives_up() -> None:
+def test_receiver_backs_off_and_then_gives_up_without_replies() -> None:
     bench = Bench()
     bench.network.fate = lambda message: [500] if message_position(message) < 9000 else []
     bench.offer()
@@ -256,7 +257,8 @@ def test_without_an_answer_it_asks_less_and_less_often_and_then_gives_up() -> No
     before = len(bench.network.fetches())
     bench.offer()
     bench.until_received()
-    assert min(fetch.position for fetch in bench.network.fetches()[before:]) == NOTE  # it went on from there
+    # Resumed from the noted position
+    assert min(fetch.position for fetch in bench.network.fetches()[before:]) == NOTE
 
 
 def message_position(message: SnapshotMessage) -> int:
@@ -264,7 +266,7 @@ def message_position(message: SnapshotMessage) -> int:
     return message.position
 
 
-def test_damage_that_never_ends_is_as_good_as_silence() -> None:
+def test_persistent_corruption_times_out_like_silence() -> None:
     bench = Bench()
     bench.network.damage = lambda message: (
         replace(message, crc=0) if isinstance(message, SnapshotChunk) else message
@@ -274,8 +276,8 @@ def test_damage_that_never_ends_is_as_good_as_silence() -> None:
     assert bench.receiver.position == 0
 
 
-def test_a_slow_link_is_not_filled_with_what_came_already() -> None:
-    """A piece takes two seconds, four times the first patience."""
+def test_slow_link_is_not_flooded_with_duplicates() -> None:
+    """A chunk takes two seconds, four times the initial timeout."""
     bench = Bench()
     free_us = 0
 
@@ -292,7 +294,7 @@ def test_a_slow_link_is_not_filled_with_what_came_already() -> None:
     assert bench.network.fetched_bytes() < 2 * SIZE
 
 
-def test_a_leader_that_has_it_no_longer_says_so() -> None:
+def test_transfer_ends_when_the_leader_no_longer_has_the_snapshot() -> None:
     bench = Bench()
     bench.offer()
     bench.until_position(20_000)
@@ -302,18 +304,18 @@ def test_a_leader_that_has_it_no_longer_says_so() -> None:
     bench.idle()
 
 
-def test_a_leader_whose_file_is_gone_or_too_short_says_so_and_knows() -> None:
+def test_missing_or_truncated_file_ends_the_transfer_and_is_reported_on_the_leader() -> None:
     for spoil in (lambda disk: disk.unlink, lambda disk: lambda name: disk.put(name, b"short")):
         bench = Bench()
         bench.offer()
         bench.until_position(20_000)
         spoil(bench.leader.files.disk)(SNAPSHOT.name + ".rdb")
         bench.until(lambda bench=bench: not bench.receiver.busy)  # type: ignore[misc]
-        assert bench.leader.troubles > 0
+        assert bench.leader.read_errors > 0
         bench.idle()
 
 
-def test_another_leader_with_the_same_file_goes_on_with_it() -> None:
+def test_transfer_resumes_from_a_new_leader_with_the_same_file() -> None:
     bench = Bench()
     Leader(bench.network, OTHER, 20)
     bench.offer()
@@ -325,7 +327,7 @@ def test_another_leader_with_the_same_file_goes_on_with_it() -> None:
 
 
 @pytest.mark.parametrize("index", [15, 20, 30])
-def test_another_leader_with_another_file_begins_anew(index: int) -> None:
+def test_transfer_restarts_for_a_new_leader_with_another_file(index: int) -> None:
     bench = Bench()
     other = Leader(bench.network, OTHER)
     theirs = snapshot_of(index, data_of(index + 100, SIZE))
@@ -343,7 +345,7 @@ def test_another_leader_with_another_file_begins_anew(index: int) -> None:
     bench.idle()
 
 
-def test_a_newer_offer_of_the_same_leader_waits_until_it_is_silent() -> None:
+def test_newer_offer_from_the_same_leader_does_not_interrupt_a_transfer() -> None:
     bench = Bench()
     bench.leader = Leader(bench.network, LEADER, 20, 30)
     bench.offer()
@@ -356,7 +358,7 @@ def test_a_newer_offer_of_the_same_leader_waits_until_it_is_silent() -> None:
     bench.until_received(big(30))
 
 
-def test_an_old_leader_is_not_heard_after_another_took_over() -> None:
+def test_chunks_from_a_former_leader_are_ignored() -> None:
     bench = Bench()
     Leader(bench.network, OTHER, 20)
     bench.network.fate = lambda message: [50_000]
@@ -370,7 +372,7 @@ def test_an_old_leader_is_not_heard_after_another_took_over() -> None:
     bench.until_received()
 
 
-def test_a_new_leader_while_the_file_is_being_opened_asks_for_nothing_yet() -> None:
+def test_nothing_is_requested_while_the_partial_file_is_being_opened() -> None:
     bench = Bench()
     Leader(bench.network, OTHER, 20, 30)
     bench.offer()
@@ -384,7 +386,7 @@ def test_a_new_leader_while_the_file_is_being_opened_asks_for_nothing_yet() -> N
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_restart_at_any_time_goes_on_from_the_note(power: bool) -> None:
+def test_transfer_resumes_from_the_noted_position_after_a_restart(power: bool) -> None:
     for position in range(0, SIZE, 3_300):
         bench = Bench(position + 1)
         bench.offer()
@@ -398,8 +400,8 @@ def test_a_restart_at_any_time_goes_on_from_the_note(power: bool) -> None:
         assert again <= SIZE - position + NOTE + CHUNK
 
 
-def test_killed_at_each_step_it_arrives_in_the_end() -> None:
-    """At whatever time each of many lives ends, nothing half-made is ever there."""
+def test_transfer_completes_despite_repeated_crashes() -> None:
+    """No crash, at whatever time, leaves a partial snapshot published."""
     for seed in range(8):
         bench = Bench(seed)
         for _ in range(12):
@@ -412,7 +414,7 @@ def test_killed_at_each_step_it_arrives_in_the_end() -> None:
             found = store.load(bench.disk)
             for snapshot in found:
                 store.verify(bench.disk, snapshot)
-            if found:  # published, and the node was not told: a starting node finds it
+            if found:  # published just before the crash, so the restarted node finds it
                 break
         else:
             bench.offer()
@@ -420,7 +422,7 @@ def test_killed_at_each_step_it_arrives_in_the_end() -> None:
         bench.whole()
 
 
-def test_what_is_not_what_its_manifest_says_is_dropped_and_not_fetched_over_and_over() -> None:
+def test_corrupt_snapshot_is_dropped_and_not_refetched_at_once() -> None:
     bench = Bench()
     bench.leader.files.disk.names[SNAPSHOT.name + ".rdb"].rot(33_333, 2)
     bench.offering()
@@ -434,7 +436,7 @@ def test_what_is_not_what_its_manifest_says_is_dropped_and_not_fetched_over_and_
     bench.until_received()
 
 
-def test_on_a_full_disk_it_waits_a_while_and_succeeds_when_there_is_room() -> None:
+def test_receiver_pauses_on_a_full_disk_and_succeeds_once_there_is_space() -> None:
     bench = Bench()
     bench.disk.full = True
     bench.offering()
@@ -445,7 +447,7 @@ def test_on_a_full_disk_it_waits_a_while_and_succeeds_when_there_is_room() -> No
     bench.until_received()
 
 
-def test_it_leaves_the_log_the_room_that_it_needs() -> None:
+def test_transfer_does_not_use_the_space_reserved_for_the_log() -> None:
     bench = Bench()
     bench.host.free_bytes = lambda: bench.disk.free_bytes
     bench.host.reserve_bytes = 10_000
@@ -458,7 +460,7 @@ def test_it_leaves_the_log_the_room_that_it_needs() -> None:
 
 
 @pytest.mark.parametrize("number", range(1, 20))
-def test_a_sync_that_fails_does_not_make_anything_count_that_is_not_on_the_disk(number: int) -> None:
+def test_failed_sync_never_publishes_data_that_is_not_durable(number: int) -> None:
     bench = Bench(number)
     bench.disk.fail_syncs_at = number
     bench.offering()
@@ -471,7 +473,7 @@ def test_a_sync_that_fails_does_not_make_anything_count_that_is_not_on_the_disk(
     store.verify(bench.disk, SNAPSHOT)
 
 
-def test_no_more_is_asked_for_than_the_rate_allows_and_timers_do_not_pile_up() -> None:
+def test_requests_respect_the_rate_limit_and_timers_do_not_pile_up() -> None:
     rate = 20_000
     bench = Bench(rate_bytes_s=rate)
     began = bench.world.now
@@ -482,11 +484,11 @@ def test_no_more_is_asked_for_than_the_rate_allows_and_timers_do_not_pile_up() -
         if isinstance(message, SnapshotFetch):
             asked += message.size
             assert asked <= (when - began) * rate // 1_000_000 + CHUNK
-    assert bench.network.fetched_bytes() == SIZE  # and nothing twice, although pieces come slowly
+    assert bench.network.fetched_bytes() == SIZE  # no duplicates, although chunks arrive slowly
     assert bench.host.timers_most <= 2
 
 
-def test_timers_that_are_late_cost_none_of_the_rate() -> None:
+def test_late_timers_do_not_reduce_the_rate() -> None:
     rate = 20_000
     bench = Bench(rate_bytes_s=rate)
     call_later = bench.host.call_later
@@ -535,7 +537,7 @@ def test_two_followers_at_once() -> None:
     bench.until_received()
 
 
-def test_what_is_no_longer_needed_is_dropped_with_its_file() -> None:
+def test_dropped_transfer_deletes_its_partial_file() -> None:
     bench = Bench()
     bench.offer()
     bench.until_position(20_000)
@@ -544,7 +546,7 @@ def test_what_is_no_longer_needed_is_dropped_with_its_file() -> None:
     assert bench.disk.list() == []
     bench.offer()
     bench.until(lambda: bench.receiver._checking)
-    bench.receiver.drop()  # too late: it is nearly there
+    bench.receiver.drop()  # ignored, because the file is being verified
     bench.until_received()
 
 
@@ -559,13 +561,13 @@ def test_what_is_no_longer_needed_is_dropped_with_its_file() -> None:
         SnapshotFetch(Index(21), SNAPSHOT.sha256, 0, 1),
     ],
 )
-def test_whatever_it_is_asked_for_a_sender_gives_little_or_nothing(fetch: SnapshotFetch) -> None:
+def test_sender_bounds_its_reply_to_any_request(fetch: SnapshotFetch) -> None:
     bench = Bench()
     bench.leader.on_message(FOLLOWER, fetch)
     bench.world.run_until(bench.world.now + 1_000_000)
     sent = [message for _, _, _, message in bench.network.log if isinstance(message, SnapshotChunk)]
     assert all(len(chunk.data) <= transfer.ANSWER_BYTES_MAX for chunk in sent)
-    assert bench.leader.troubles == 0
+    assert bench.leader.read_errors == 0
 
 
 def test_a_foreign_or_invalid_offer_is_refused() -> None:
@@ -576,8 +578,8 @@ def test_a_foreign_or_invalid_offer_is_refused() -> None:
     assert decoded_offer(SnapshotOffer(Term(1), b"{"), CLUSTER, SHARD, NullLog()) is None
 
 
-def test_an_aborted_transfer_says_nothing_later() -> None:
-    """Not from the disk, not from the wire, not from a timer."""
+def test_aborted_transfer_never_reports_a_snapshot() -> None:
+    """Late disk callbacks, chunks and timers must all be ignored."""
     for position in (0, 1, 30_000, SIZE):
         bench = Bench()
         bench.offer()

@@ -1,4 +1,5 @@
-"""A cluster that runs gets data files instead of writes. Real nodes; small files count as large."""
+"""Tests of bulk loads into running clusters of real nodes. The size threshold is lowered so that small files
+qualify."""
 
 import random
 import re
@@ -43,7 +44,7 @@ def small_is_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def loads(launcher: Launcher) -> dict[str, int]:
-    """How many files each shard has taken; its members must agree."""
+    """Return how many files each shard has loaded, and assert that its members agree."""
     found: dict[str, int] = {}
     for node in launcher.topology.nodes:
         count = (launcher.node_directory(node.id) / "node.log").read_text().count('"loading_file"')
@@ -75,9 +76,7 @@ def size_of(cluster: RunningCluster) -> int:
         return int(client.dbsize(target_nodes="primaries"))
 
 
-def test_the_shards_take_files_and_keep_them_when_all_nodes_are_killed(
-    foreign: Valkey, make_cluster: MakeCluster
-) -> None:
+def test_loaded_files_survive_a_kill_of_all_nodes(foreign: Valkey, make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=2, replicas=1)
     assert fill(cluster, foreign).keys == KEYS
     assert loads(cluster.launcher) == {"0001": 1, "0002": 1}
@@ -92,7 +91,7 @@ def test_the_shards_take_files_and_keep_them_when_all_nodes_are_killed(
 
 
 def slow_engine(directory: Path) -> tuple[Path, Path]:
-    """A program, and the file that makes it start later than commands usually wait."""
+    """Return an engine wrapper, and a flag file that delays its start beyond the usual command timeout."""
     engine, flag = directory / "valkey-server", directory / "slow"
     engine.write_text(
         f'#!/bin/sh\n[ -e "{flag}" ] && sleep {1.5 * slowness()}\nexec "{find_engine(None)}" "$@"\n'
@@ -106,7 +105,7 @@ def slow_engine(directory: Path) -> tuple[Path, Path]:
 def test_clients_wait_while_the_shards_load_and_get_no_error(
     plain: bool, foreign: Valkey, make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """None of them tries again. The worker takes its job from the restored data at once."""
+    """No client retries. The blocked client gets its job from the restored data at once."""
     foreign.client.rpush("jobs", "restored")
     foreign.client.save()
     engine, flag = slow_engine(tmp_path)
@@ -136,11 +135,13 @@ def test_clients_wait_while_the_shards_load_and_get_no_error(
                 heard = partial(listener.get_message, timeout=0.2)
                 wait_until(lambda: clients[0].publish("news", "back") >= 0 and heard(), "a message")  # noqa: B023
         finally:
-            cluster.close()  # and with it the threads
+            cluster.close()  # this also ends the threads
 
 
 @pytest.mark.nightly
-def test_without_a_pause_all_is_written(foreign: Valkey, make_cluster: MakeCluster) -> None:
+def test_no_pause_option_writes_keys_instead_of_loading_files(
+    foreign: Valkey, make_cluster: MakeCluster
+) -> None:
     cluster, rng = make_cluster(), random.Random(1)
     foreign.client.mset({f"large:{number}": rng.randbytes(1 << 20) for number in range(17)})
     foreign.client.save()
@@ -154,7 +155,7 @@ def test_without_a_pause_all_is_written(foreign: Valkey, make_cluster: MakeClust
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("step", ["verifying", "sending the data"])
-def test_a_write_meanwhile_is_not_lost(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
+def test_concurrent_client_write_is_not_lost(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     with pytest.raises(RestoreFailed, match="another client may have written"):
         fill(cluster, foreign, once_at(step, lambda: cluster.client().set("mine", 1)))
@@ -162,7 +163,7 @@ def test_a_write_meanwhile_is_not_lost(step: str, foreign: Valkey, make_cluster:
 
 
 @pytest.mark.nightly
-def test_a_shard_whose_primary_dies_is_written_to(foreign: Valkey, make_cluster: MakeCluster) -> None:
+def test_shard_whose_primary_dies_falls_back_to_writes(foreign: Valkey, make_cluster: MakeCluster) -> None:
     cluster = make_cluster()
     kill = once_at("sending the data", lambda: cluster.kill_az(cluster.az_of(cluster.primary())))
     assert fill(cluster, foreign, kill).keys == KEYS
@@ -171,7 +172,7 @@ def test_a_shard_whose_primary_dies_is_written_to(foreign: Valkey, make_cluster:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("is_done", [True, False], ids=["answer lost", "call lost"])
-def test_the_last_step_for_one_shard_is_in_doubt(
+def test_restore_succeeds_if_the_final_call_or_its_reply_is_lost(
     is_done: bool, foreign: Valkey, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, step = make_cluster(shards=2), bulk_load.Loading._step
@@ -188,7 +189,9 @@ def test_the_last_step_for_one_shard_is_in_doubt(
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("step", ["sending the data", "the nodes load the data"])
-def test_an_interruption_leaves_it_empty(step: str, foreign: Valkey, make_cluster: MakeCluster) -> None:
+def test_interrupted_load_leaves_the_cluster_empty(
+    step: str, foreign: Valkey, make_cluster: MakeCluster
+) -> None:
     cluster = make_cluster(shards=2)
     with pytest.raises(KeyboardInterrupt):
         fill(cluster, foreign, once_at(step, interrupt))
@@ -198,7 +201,7 @@ def test_an_interruption_leaves_it_empty(step: str, foreign: Valkey, make_cluste
 
 
 @pytest.mark.nightly
-def test_an_interruption_takes_back_both_files_and_writes(
+def test_interruption_undoes_both_loaded_files_and_written_keys(
     foreign: Valkey, make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster, step = make_cluster(shards=2), bulk_load.Loading._step
@@ -214,7 +217,7 @@ def test_an_interruption_takes_back_both_files_and_writes(
 
 
 @pytest.mark.nightly
-def test_a_snapshot_that_was_cut_is_written_if_a_client_publishes(
+def test_resharded_snapshot_falls_back_to_writes_if_a_client_publishes(
     store: DirectoryRepository, valkey: Callable[..., Valkey], make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     make_set(store, "it", valkey(), tmp_path, fill=lambda client: client.mset(dict.fromkeys("abcd", 1)))
@@ -238,7 +241,7 @@ def after_the_load(monkeypatch: pytest.MonkeyPatch, act: Callable[[], None]) -> 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("is_undone", [False, True], ids=["finished", "undone"])
-def test_what_clients_write_to_a_loaded_shard_stays(
+def test_client_writes_to_a_loaded_shard_are_kept(
     is_undone: bool, valkey: Callable[..., Valkey], make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def library(name: str, version: int) -> str:
@@ -279,7 +282,7 @@ def test_what_clients_write_to_a_loaded_shard_stays(
 
 
 @pytest.mark.nightly
-def test_a_write_as_long_as_the_file_is_not_taken_for_it(
+def test_write_as_long_as_the_file_is_not_mistaken_for_the_load(
     valkey: Callable[..., Valkey], make_cluster: MakeCluster
 ) -> None:
     server, cluster = valkey(), make_cluster()
@@ -293,7 +296,9 @@ def test_a_write_as_long_as_the_file_is_not_taken_for_it(
 
 
 @pytest.mark.nightly
-def test_a_hash_may_end_with_its_last_field(valkey: Callable[..., Valkey], make_cluster: MakeCluster) -> None:
+def test_hash_may_expire_with_its_last_field(
+    valkey: Callable[..., Valkey], make_cluster: MakeCluster
+) -> None:
     server, cluster = valkey(), make_cluster()
     server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
     server.client.set("stays", 1)
@@ -325,8 +330,8 @@ def test_an_encrypted_plain_cluster_with_tls_takes_several_databases(
 
 
 @pytest.mark.nightly
-def test_a_cluster_of_format_1_opens_and_its_log_takes_a_file(tmp_path: Path) -> None:
-    """The archive has the files of a cluster that version 0.1 ran, with a snapshot between its writes."""
+def test_cluster_of_format_1_starts_and_accepts_a_bulk_load(tmp_path: Path) -> None:
+    """The archive holds a cluster written by version 0.1, with a snapshot taken between its writes."""
     directory, port = tmp_path / "old", free_base_port(1, 2, DEFAULT_AZS)
     with tarfile.open(Path(__file__).with_name("format-1.tar.gz")) as archive:
         archive.extractall(directory, filter="data")

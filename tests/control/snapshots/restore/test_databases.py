@@ -1,4 +1,4 @@
-"""Keys of several databases go into a plain cluster, each to its own. The cluster is a stock server."""
+"""Tests of restoring several databases into a plain cluster. A stock server stands in for the cluster."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -49,7 +49,7 @@ def fill(target: Valkey, source: Valkey, tmp_path: Path, monkeypatch: pytest.Mon
     assert done.keys == sum(said["keys"] for said in source.client.info("keyspace").values())
 
 
-def test_every_key_comes_to_its_database(
+def test_every_key_is_restored_to_its_database(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = valkey("target")
@@ -61,7 +61,7 @@ def test_every_key_comes_to_its_database(
         fill(target, source, tmp_path, monkeypatch)
 
 
-def test_after_an_error_it_is_removed_from_all_of_them(
+def test_failed_restore_removes_its_keys_from_all_databases(
     source: Valkey, valkey: Callable[..., Valkey], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = valkey("target")
@@ -71,7 +71,7 @@ def test_after_an_error_it_is_removed_from_all_of_them(
     assert target.client.info("keyspace") == {}
 
 
-def test_a_cluster_that_has_one_database_takes_no_others(source: Valkey) -> None:
+def test_sharded_cluster_refuses_a_file_with_other_databases(source: Valkey) -> None:
     rdb = DataFile(source.directory / "dump.rdb")
     with (
         loaded(find_engine(None), rdb, "it") as scratch,

@@ -16,7 +16,7 @@ COMMAND_BYTES_MAX = 2000  # every type has a key that is larger
 
 @pytest.fixture
 def source(valkey: Callable[..., Valkey]) -> Valkey:
-    """Has saved what it holds."""
+    """Return a server that holds large values of every type and has saved them."""
     server = valkey("source")
     fill_with_everything(server.client)
     client = server.client
@@ -46,7 +46,7 @@ def fill(server: Valkey, source: Valkey, tmp_path: Path, monkeypatch: Any) -> No
     assert {b"bytes", b"list", b"set", b"hash", b"ranks", b"stream", b"passing"} <= in_parts
 
 
-def test_what_is_too_large_for_one_command_is_restored_in_parts(
+def test_values_too_large_for_one_command_are_restored_in_parts(
     source: Valkey,
     valkey: Callable[..., Valkey],
     tmp_path: Path,

@@ -1,4 +1,4 @@
-"""What the nodes of a restored cluster find at their first start. No node runs here."""
+"""Tests of the initial snapshots that a restore writes for a new cluster. No node runs here."""
 
 import shutil
 from collections.abc import Callable
@@ -40,7 +40,8 @@ def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> list[ShardF
 
 
 def stock_server(launcher: Launcher, shard: str, valkey: MakeValkey) -> Valkey:
-    """One that has loaded what all members of the shard have."""
+    """Assert that all members of the shard have the same file, and return a stock server that has loaded
+    it."""
     files = list(launcher.directory.glob(f"nodes/{shard}-*/snapshots/*.rdb"))
     assert len(files) == 3 and len({file.read_bytes() for file in files}) == 1
     (launcher.directory.parent / shard).mkdir()
@@ -80,7 +81,7 @@ def test_each_shard_begins_with_the_keys_of_its_slots(
         assert contents(stock_server(launcher, shard.id, valkey)) == own
 
 
-def test_databases_and_times_to_live_come_along_also_when_they_are_over(
+def test_databases_and_expiry_times_are_preserved_even_if_already_expired(
     valkey: MakeValkey, tmp_path: Path
 ) -> None:
     server, launcher = valkey(), Launcher(tmp_path / "new")
@@ -112,7 +113,7 @@ def test_no_file_of_an_encrypted_cluster_shows_the_data(rdb: Path, tmp_path: Pat
 
 
 @pytest.mark.parametrize("shards", [2, 3])
-def test_data_that_another_engine_saw_otherwise_make_no_cluster(
+def test_digest_mismatch_with_another_engine_version_creates_no_cluster(
     shards: int, store: DirectoryRepository, valkey: MakeValkey, tmp_path: Path
 ) -> None:
     made = make_set(store, "it", valkey(), tmp_path, fill=lambda client: client.mset({"a": 1, "b": 2}))
@@ -124,7 +125,7 @@ def test_data_that_another_engine_saw_otherwise_make_no_cluster(
     assert not (tmp_path / "new").exists()
 
 
-def test_a_value_that_changes_on_the_way_makes_no_cluster(
+def test_value_corrupted_during_the_build_creates_no_cluster(
     rdb: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     record = new_cluster._record
@@ -145,6 +146,6 @@ def test_an_interruption_leaves_nothing(rdb: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_an_engine_may_take_long_over_a_command_as_over_the_digest_of_much_data(rdb: Path) -> None:
+def test_scratch_engine_client_does_not_time_out_on_a_slow_command(rdb: Path) -> None:
     with loaded(find_engine(None), DataFile(rdb), "it") as scratch:
         assert scratch.client.execute_command("DEBUG", "SLEEP", 5.5) == b"OK"

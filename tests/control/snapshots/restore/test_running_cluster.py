@@ -1,4 +1,5 @@
-"""A snapshot of several shards goes into a cluster that runs. The cluster is a stock server."""
+"""Tests of restoring a multi-shard snapshot into a running cluster. A stock server stands in for the
+cluster."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,7 +27,7 @@ PASSING = ("soon", "set", "hash", "small")  # each engine dumps a large set or h
 
 
 @pytest.mark.parametrize("free_bytes", [0, 1 << 40], ids=["one by one", "side by side"])
-def test_all_of_it_arrives_or_nothing(
+def test_restore_writes_all_keys_or_none(
     free_bytes: int,
     valkey: Callable[..., Valkey],
     store: DirectoryRepository,
