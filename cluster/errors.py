@@ -1,7 +1,8 @@
-"""One error tree. Every leaf a client can see says whether the command certainly took no effect.
+"""The exception hierarchy. Every error that a client can see states whether the command certainly had no
+effect.
 
-`Outcome.DEFINITE`: the command was not executed and never will be; a retry is safe.
-`Outcome.INDEFINITE`: it may or may not have been executed. When in doubt, indefinite is always safe.
+* `Outcome.DEFINITE`: the command was not executed and never will be, so a retry is safe.
+* `Outcome.INDEFINITE`: it may or may not have been executed. Reporting this is always safe.
 """
 
 from enum import Enum
@@ -15,12 +16,12 @@ class Outcome(Enum):
 
 
 def one_line(text: str) -> str:
-    """Without line ends and other characters that would move the cursor."""
+    """Return `text` as one line, with whitespace collapsed and control characters replaced by spaces."""
     return "".join(char if char.isprintable() else " " for char in " ".join(text.split()))
 
 
 def shown(value: object) -> str:
-    """A value as a message may quote it: short, and on one line."""
+    """Format a value for quoting in an error message: shortened and on one line."""
     if isinstance(value, int) and abs(value) > 1 << 64:
         return "a number that large"
     if isinstance(value, bool):
@@ -33,35 +34,37 @@ def clipped(text: str, most: int = SHOWN_CHARS_MAX) -> str:
 
 
 class AzimuthError(Exception):
-    """Root of everything we raise on purpose."""
+    """The base class of all errors that Azimuth raises deliberately."""
 
 
 class ConfigError(AzimuthError):
-    """The user's configuration or command line cannot be carried out. The text is one clear line."""
+    """The user's configuration or command line is invalid or cannot be carried out. The message is one clear
+    line."""
 
 
 class EngineError(AzimuthError):
-    """The engine is missing, too old, or did not behave as a Redis engine must."""
+    """The engine is missing, too old, or behaves unlike a Redis engine."""
 
 
 class WalCorrupt(AzimuthError):
-    """A bad record stands before valid ones: the log cannot be trusted, the node must not vote."""
+    """The WAL is damaged beyond a torn last write. It cannot be trusted, so the node must not vote."""
 
 
 class WalFailed(AzimuthError):
-    """A write or fsync failed once. Final: the node stops acknowledging and exits."""
+    """A WAL write or fsync failed. This is fatal: the node stops acknowledging and exits."""
 
 
 class SnapshotInvalid(AzimuthError):
-    """A snapshot that must not be used: damaged, incomplete, or not of this cluster. Nothing was changed."""
+    """A snapshot is damaged, incomplete or from another cluster, and must not be used. Nothing was
+    changed."""
 
 
 class NotLeader(AzimuthError):
-    """Proposed to a Raft node that is not (or no longer) the leader."""
+    """A request that needs the Raft leader was made to a node that is not the leader."""
 
 
 class ReplyError(AzimuthError):
-    """An error as a Redis client sees it. `outcome` tells what the client may conclude."""
+    """An error reply to a Redis client. `outcome` states whether the command may have been executed."""
 
     outcome = Outcome.DEFINITE
     code = "ERR"
@@ -71,14 +74,15 @@ class ReplyError(AzimuthError):
         self.text = text
 
     def resp(self) -> bytes:
-        """The RESP error line, CR/LF in the text removed so that it cannot smuggle a second reply."""
+        """Return the RESP error line. CR and LF in the text are replaced, so that it cannot inject a second
+        reply."""
         clean = self.text.replace("\r", " ").replace("\n", " ")
         # surrogateescape: the text may quote what a client sent, which need not be UTF-8
         return f"-{self.code} {clean}\r\n".encode("utf-8", "surrogateescape")
 
 
 class Err(ReplyError):
-    """A plain refusal (-ERR …)."""
+    """A generic error reply (-ERR …)."""
 
 
 class Moved(ReplyError):
@@ -134,7 +138,7 @@ class NoAuth(ReplyError):
 
 
 class InDoubt(ReplyError):
-    """The fate of the write is unknown: it may be read later, or never (-INDOUBT …)."""
+    """The outcome of a write is unknown: it may or may not take effect (-INDOUBT …)."""
 
     outcome = Outcome.INDEFINITE
     code = "INDOUBT"

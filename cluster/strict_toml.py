@@ -1,17 +1,16 @@
-"""A strict TOML reader. It reads key by key, and reports the line of each mistake.
+"""A strict TOML reader that validates key by key and reports the line of each mistake.
 
-`read_file` gives the text of a user's file, `read_toml` its root `Table`. `only` complains about keys that
-mean nothing, so that a typing mistake is not silently a default; the other methods take one key each and
-complain about the wrong type, range or word. Every complaint is a ConfigError of one line, `FILE:LINE: what
-is wrong and what is allowed`. Checks of values that know no file end in `blame`, which finds their line.
+`read_file` returns the text of a user's file, and `read_toml` its root `Table`. `Table.only` rejects unknown
+keys, so that a typo does not silently select a default. The other methods each read one key and check its
+type, range or allowed values. Every error is a one-line ConfigError: `FILE:LINE: what is wrong and what is
+allowed`. `Table.blame` adds the line to errors from checks that know nothing of the file.
 
-tomllib does not report the line of a key. So `line_numbers` walks a text that tomllib has accepted, and only
-when a line is needed: a large file without mistakes costs nothing. It checks nothing and only has to know
-where keys, strings and brackets begin and end. A path is what leads to a value in tomllib's result: keys are
-str, positions in arrays are int, `("steps", 2, "when")`. Every path of the result is found, that of a table
-at its header or, if it has none, where a dotted key first mentions it.
+tomllib does not report the lines of keys, so `line_numbers` scans text that tomllib has accepted. It runs
+only when a line is needed, validates nothing, and only finds where keys, strings and brackets begin and end.
+A path locates a value in tomllib's result, with str for keys and int for array positions: `("steps", 2,
+"when")`. A table's line is that of its header or, without one, of the first dotted key that mentions it.
 
-Left out: columns, and where a value ends.
+Columns and the ends of values are not tracked.
 """
 
 import pathlib
@@ -34,7 +33,8 @@ _Word = TypeVar("_Word", bound=str)
 
 
 def read_file(path: pathlib.Path, bytes_max: int, what: str) -> str:
-    """The text of a user's file. ConfigError, one line, if there is none; `what` it would be then."""
+    """Return the text of a user's file. Raises ConfigError if it is unreadable, not UTF-8 or larger than
+    `bytes_max`. `what` names the expected kind of file in the message."""
     file = one_line(str(path))
     try:
         with path.open("rb") as opened:
@@ -51,13 +51,14 @@ def read_file(path: pathlib.Path, bytes_max: int, what: str) -> str:
 
 
 def read_toml(text: str, file: str) -> "Table":
-    """The text's root table. ConfigError if it is not TOML; its line is tomllib's."""
+    """Parse `text` and return its root table. Raises ConfigError, with the file and line, if it is not valid
+    TOML."""
     file = one_line(file)
     try:
         values = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{file}:{_not_toml(str(error), text)}") from None
-    except ValueError as error:  # a whole number of more digits than Python converts
+    except ValueError as error:  # an integer with more digits than Python converts
         raise ConfigError(f"{file}:1: not TOML: {one_line(str(error))}") from None
     except RecursionError:
         raise ConfigError(f"{file}:1: nested too deeply") from None
@@ -65,7 +66,7 @@ def read_toml(text: str, file: str) -> "Table":
 
 
 def _not_toml(message: str, text: str) -> str:
-    """tomllib's message with its line in front."""
+    """Reformat a tomllib error message to start with its line number."""
     match = re.fullmatch(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", message, re.DOTALL)
     what, line = (match[1], match[2]) if match else (message, None)
     return f"{line or text.count(chr(10), 0, len(text) - 1) + 1}: not TOML: {one_line(what)}"
@@ -90,22 +91,22 @@ class _Source:
     def _lines(self) -> Mapping[Path, int]:
         try:
             return line_numbers(self._text)
-        except RecursionError:  # what tomllib takes may be too deep for us
+        except RecursionError:  # tomllib may accept deeper nesting than the scanner
             return {(): 1}
 
     def line(self, path: Path) -> int:
-        """Of the nearest thing around it if it is not there itself."""
+        """Return the line of `path`, or of its nearest existing parent."""
         while path not in self._lines:
             path = path[:-1]
         return self._lines[path]
 
 
 class TomlError(ConfigError):
-    """It names file and line."""
+    """A ConfigError whose message already names the file and line."""
 
 
 class Table:
-    """One TOML table. `None` as a default: the key must be there."""
+    """One TOML table with validating accessors. A default of None makes a key required."""
 
     def __init__(self, source: _Source, path: Path, values: dict[str, Any]) -> None:
         self._source = source
@@ -117,13 +118,15 @@ class Table:
         return self._source.line(self._path)
 
     def fail(self, text: str, key: str | None = None, index: int | None = None) -> NoReturn:
-        """ConfigError at the line of the key (of the element, of the table)."""
+        """Raise ConfigError with `text` at the line of this table, of its `key`, or of element `index` of
+        that key."""
         path = self._path if key is None else (*self._path, key)
         where = f"{clipped(key)}: " if key is not None else ""
         self._fail_at(path if index is None else (*path, index), where + text)
 
     def blame(self, error: ConfigError) -> NoReturn:
-        """With the line of what it speaks of: `raft: lease_ms must …`, `limits.sessions_max: …`."""
+        """Raise `error` again with the line of the key that its message names, as in `raft: lease_ms must …`
+        or `limits.sessions_max: …`."""
         name, _, rest = str(error).partition(": ")
         keys = name.split(".")
         within = keys if keys[0] in self.values else []
@@ -137,7 +140,7 @@ class Table:
         return key in self.values
 
     def only(self, *keys: str) -> None:
-        """There are no other keys than these."""
+        """Raise ConfigError if the table has a key that is not in `keys`."""
         for key in self.values:
             if key not in keys:
                 self.fail(f"is unknown here; there are {', '.join(keys)}", key)
@@ -171,7 +174,7 @@ class Table:
         return self._known(key, value, words)
 
     def words(self, key: str, words: Sequence[_Word], default: list[str]) -> list[_Word]:
-        """A list of different words."""
+        """Return the list at `key`, whose elements must be distinct and among `words`."""
         found: list[_Word] = []
         for index, value in enumerate(self.take_list(key, str, default)):
             word = self._known(key, value, words, index)
@@ -181,7 +184,7 @@ class Table:
         return found
 
     def table(self, key: str) -> "Table":
-        """A table within this one; one that is not there is empty."""
+        """Return the subtable at `key`, or an empty table if it is missing."""
         return Table(self._source, (*self._path, key), self.take(key, dict, {}))
 
     def tables(self, key: str) -> list["Table"]:
@@ -191,10 +194,10 @@ class Table:
     def _typed(self, key: str, value: Any, kind: type[_Value], index: int | None = None) -> _Value:
         if kind is float and type(value) is int and abs(value) < 1 << 53:
             value = float(value)
-        if type(value) is not kind:  # bool is an int, but not here
+        if type(value) is not kind:  # not isinstance, which would accept a bool as an int
             quoted = type(value) in (str, int, float, bool)
-            said = shown(value) if quoted else _NAMES.get(type(value), "a time")
-            self.fail(f"must be {_NAMES[kind]}, not {said}", key, index)
+            actual = shown(value) if quoted else _NAMES.get(type(value), "a time")
+            self.fail(f"must be {_NAMES[kind]}, not {actual}", key, index)
         return value
 
     def _known(self, key: str, value: str, words: Sequence[_Word], index: int | None = None) -> _Word:
@@ -215,19 +218,18 @@ _STRING: Final = "|".join(
         r"'[^']*'",
     )
 )
-# A comment, a bracket, or a whole key or simple value. Commas and equals signs only stand between them.
+# A comment, a bracket, or a whole key or simple value. Commas and equals signs are only separators.
 _TOKEN: Final = re.compile(r"#[^\n]*|[][{}]|(?:" + _STRING + r"""|[^][{}=,#"'\n])+""", re.DOTALL)
 
 
 def line_numbers(text: str) -> dict[Path, int]:
-    """Line, from 1, of every key, table and array element. `text` must be valid TOML. RecursionError if it is
-    nested as deeply as only nonsense is.
-    """
+    """Return the 1-based line of every key, table and array element in `text`, which must be valid TOML.
+    Raises RecursionError on extreme nesting."""
     return _Scanner(text.replace("\r\n", "\n")).scan()
 
 
 def _tokens(text: str) -> Iterator[tuple[str, int]]:
-    """Brackets, keys and simple values, each with the line on which it begins."""
+    """Yield the brackets, keys and simple values in `text`, each with the line on which it starts."""
     line, at = 1, 0
     for match in _TOKEN.finditer(text):
         line += text.count("\n", at, match.start())
@@ -240,7 +242,7 @@ class _Scanner:
     def __init__(self, text: str) -> None:
         self._tokens = deque(_tokens(text))
         self._lines: dict[Path, int] = {(): 1}
-        self._sizes = Counter[Path]()  # of arrays of tables, so far
+        self._sizes = Counter[Path]()  # the length so far of each array of tables
 
     def scan(self) -> dict[Path, int]:
         table: Path = ()
@@ -252,7 +254,7 @@ class _Scanner:
         return self._lines
 
     def _skip(self, bracket: str) -> bool:
-        """Step over it if it comes next."""
+        """Consume `bracket` if it is the next token, and return whether it was."""
         comes = self._tokens[0][0] == bracket
         if comes:
             self._tokens.popleft()
@@ -270,8 +272,9 @@ class _Scanner:
         return path
 
     def _key(self, path: Path) -> Path:
-        """Where a dotted key leads from a table. An array of tables on the way means its last one so far."""
-        nested = tomllib.loads(self._tokens[0][0] + "= {}")  # it knows quotes and escapes
+        """Consume a dotted key and return its full path below `path`. An array of tables along the way stands
+        for its latest element."""
+        nested = tomllib.loads(self._tokens[0][0] + "= {}")  # tomllib handles quotes and escapes
         while nested:
             [(key, nested)] = nested.items()
             path = (*path, self._sizes[path] - 1, key) if path in self._sizes else (*path, key)
@@ -293,5 +296,5 @@ class _Scanner:
             self._tokens.popleft()
 
     def _note(self, path: Path) -> None:
-        """It stands on the line of the next token, unless it was mentioned before."""
+        """Record the next token's line for `path`, unless the path was seen before."""
         self._lines.setdefault(path, self._tokens[0][1])

@@ -1,8 +1,9 @@
-"""When a node ticks: every tick length while anything is under way, else as often as heartbeats come.
+"""Tick scheduling: a node ticks at the normal interval while it has work, and only as often as heartbeats
+when idle.
 
-A tick costs little, but a hundred a second on each node of a laptop are most of what an idle cluster does.
-What a node that rests would not notice in time ends the rest: a message, anything it has to persist, a
-client that begins to wait, and a log that comes back from the core in C.
+A tick is cheap, but a hundred per second on every node would be most of an idle cluster's CPU use. Quiescence
+ends on any event that the node would otherwise handle too late: a message, a write to persist, a client that
+starts to wait, or the native path returning the log.
 """
 
 from collections.abc import Callable
@@ -10,14 +11,15 @@ from typing import Protocol
 
 
 class Ticking(Protocol):
-    """The part of a node that this is about."""
+    """The part of a node's interface that `Ticks` drives."""
 
     def on_tick(self, quiesced_us: int = 0) -> None:
-        """Time has passed; `quiesced_us`: so much more than usual was meant to."""
+        """Advance the node's timers. `quiesced_us` is how long this tick was deliberately delayed."""
         ...
 
     def quiesce_us(self) -> int:
-        """How long the next tick may wait, if nothing is heard and nothing persisted; 0: as long as usual."""
+        """Return how long the next tick may be delayed if no message arrives and nothing is persisted, or 0
+        to tick as usual."""
         ...
 
 
@@ -26,6 +28,8 @@ class Timer(Protocol):
 
 
 class Ticks:
+    """The timer that calls a node's `on_tick`, less often while the node is quiescent."""
+
     def __init__(
         self,
         node: Ticking,
@@ -33,14 +37,14 @@ class Ticks:
         now_us: Callable[[], int],
         call_later: Callable[[int, Callable[[], None]], Timer],
     ) -> None:
-        """The first tick comes with the first call of `tick`."""
+        """Prepare the timer. Ticking starts with the first call to `tick`."""
         self._node = node
         self._tick_us = tick_us
         self._now_us = now_us
         self._call_later = call_later
         self._last_us = now_us()
-        self._quiesce_us = 0  # that was granted at the last tick
-        self._rests = False
+        self._quiesce_us = 0  # the delay that the node allowed at the last tick
+        self._is_quiescent = False
         self._timer: Timer | None = None
 
     def tick(self) -> None:
@@ -50,12 +54,14 @@ class Ticks:
         self._wait(self._quiesce_us)
 
     def before_message(self) -> None:
-        """Call before a node hears something: what is said now was not known all the time before."""
-        if self._rests and self._now_us() - self._last_us >= self._tick_us:
+        """Tick now if the node is quiescent. Call this before delivering a message, so that the idle time is
+        counted before the message and not after it."""
+        if self._is_quiescent and self._now_us() - self._last_us >= self._tick_us:
             self.tick()
 
     def end_quiescence(self) -> None:
-        if self._rests:
+        """Return to the normal tick interval if the node is quiescent."""
+        if self._is_quiescent:
             self._quiesce_us = min(self._quiesce_us, self._now_us() - self._last_us)
             self._wait(0)
 
@@ -65,5 +71,5 @@ class Ticks:
 
     def _wait(self, quiesce_us: int) -> None:
         self.stop()
-        self._rests = quiesce_us > self._tick_us
+        self._is_quiescent = quiesce_us > self._tick_us
         self._timer = self._call_later(max(self._tick_us, quiesce_us), self.tick)

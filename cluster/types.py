@@ -14,15 +14,15 @@ SLOT_COUNT = 16384
 
 
 class Clock(Protocol):
-    """A monotonic clock that goes on while the process is stopped or the machine is suspended."""
+    """A monotonic clock that advances while the process is stopped or the machine is suspended."""
 
     def now_us(self) -> int:
-        """Microseconds since some fixed point; never goes back."""
+        """Return the microseconds since an arbitrary fixed point. The value never decreases."""
         ...
 
 
 class Log(Protocol):
-    """Structured events: a constant snake_case name, then fields."""
+    """A structured logger. Each event has a constant snake_case name and keyword fields."""
 
     def debug(self, event: str, **fields: object) -> object: ...
     def info(self, event: str, **fields: object) -> object: ...
@@ -31,7 +31,7 @@ class Log(Protocol):
 
 
 class NullLog:
-    """A `Log` that keeps nothing."""
+    """A `Log` that discards all events."""
 
     def debug(self, event: str, **fields: object) -> None: ...
     def info(self, event: str, **fields: object) -> None: ...

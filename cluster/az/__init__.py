@@ -1,5 +1,5 @@
-"""Availability zones: which node is where, and whether the loss of one of them can be survived. Pure.
+"""Availability zones: where nodes are placed, and whether a shard survives the loss of a zone. Pure.
 
-`topology` describes a cluster (shards, nodes, AZs, slots), plans a new one and judges a given one.
-Left out: the health of AZs and failover plans.
+`topology` describes, plans and checks a cluster's layout. `replicas` plans adding or removing a replica,
+`balance` spreads primaries over zones, and `auto_replace` chooses a dead node to replace.
 """

@@ -1,10 +1,10 @@
-"""Which node of a shard another one should take the place of: the rule behind `auto_replace_after_s`.
+"""The rule behind `auto_replace_after_s`: which unreachable node of a shard to replace.
 
-1. Only one at a time: while two members are away, or another node is joining, the shard has no member to
-   spare for a change.
-2. Never when its zone is away as a whole: that comes back, or is a matter for people. So a node that is alone
-   in its zone is never replaced; it is unknown which of the two is lost.
-3. A replacement that was begun is finished.
+1. Replace only one node at a time. While two members are unreachable, or an unrelated node is joining, the
+   shard cannot afford a change.
+2. Never replace a node whose whole zone is unreachable: the zone comes back, or needs an operator. So a node
+   that is alone in its zone is never replaced, because its failure looks like the zone's.
+3. Finish a replacement that was started.
 """
 
 from collections.abc import Collection
@@ -14,7 +14,8 @@ from azimuth.cluster.types import NodeId, ShardId
 
 
 def node_to_replace(topology: Topology, shard: ShardId, silent: Collection[NodeId]) -> NodeId | None:
-    """`silent`: all nodes of the cluster that do not answer."""
+    """Return the member of `shard` that should be replaced, or None. `silent` holds all unresponsive nodes of
+    the cluster."""
     nodes = topology.shard(shard).nodes
     joining = [node for node in nodes if node.joining]
     away = [node for node in nodes if node.id in silent and not node.joining]

@@ -1,8 +1,8 @@
-"""Where a shard's primary had better be, so that no zone has many more than another: the one rule for nodes
-(cluster/node/balancing.py), for `azimuth az undrain`, and for the simulator.
+"""The rule that balances primaries across zones, shared by nodes (cluster/node/balancing.py), `azimuth az
+undrain` and the simulator.
 
-A primary moves only if its zone has at least two more than the one it goes to. So each move brings zones
-nearer to each other, no primary can be sent back by the same rule, and it comes to an end.
+A primary moves only if its zone has at least two more primaries than the target zone. So every move reduces
+the imbalance, no move is undone by the same rule, and balancing terminates.
 """
 
 from collections import Counter
@@ -15,7 +15,8 @@ from azimuth.cluster.types import NodeId, ShardId
 def better_place(
     topology: Topology, shard: ShardId, primaries: Mapping[ShardId, NodeId], able: Collection[NodeId]
 ) -> NodeId | None:
-    """The node that should take over `shard`; None: leave it. `able`: nodes that could do so at once."""
+    """Return the node that should become the primary of `shard` to balance the zones, or None. `able` holds
+    the nodes that could take over immediately."""
     leading = [topology.find(node) for node in primaries.values()]
     load = Counter(node.az for node in leading if node is not None)
     now = topology.find(primaries.get(shard))

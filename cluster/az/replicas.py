@@ -1,12 +1,11 @@
-"""What has to come and go so that a shard has one replica more, or one less, and is as durable as before.
+"""Plan which members to add and remove so that a shard gains or loses one replica and stays equally durable.
 
-Journal-only members follow from the others: so many that the number of voters is odd and at least three, each
-in the zone that has fewest members. So they come and go by themselves, and with three zones no single one
-ever holds a majority.
+Journal-only members are added and removed automatically to keep the number of voters odd and at least three,
+each in the zone with the fewest members. So with three zones, no zone ever holds a majority.
 
-The rule knows only the present members. After an interruption it finds what is left to do: first that the
-members are right for the number of engines, then, asked again, the next replica. A node that is `joining` is
-taken if such a one is wanted, and else has to go.
+The plan depends only on the current members. After an interruption, the first plan makes the journal-only
+members fit the number of engines, and the next plan changes a replica. A `joining` node is reused if the plan
+needs such a node, and is removed otherwise.
 """
 
 from collections import Counter
@@ -21,7 +20,7 @@ from azimuth.cluster.types import Az, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """For a member that is to come. `taken`: the node that is already joining there, if any."""
+    """The zone and kind of a member to add. `taken` is a matching node that is already joining, if any."""
 
     az: Az
     journal_only: bool
@@ -30,6 +29,8 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
+    """The members to add to a shard (`comes`) and to remove from it (`goes`)."""
+
     comes: tuple[Place, ...]
     goes: tuple[NodeSpec, ...]
 
@@ -42,7 +43,8 @@ def plan_replicas(
     primary: NodeId,
     az: Az | None = None,
 ) -> Plan:
-    """`nodes` of one shard; `az`: where the replica is to come or to go. ConfigError if it cannot be."""
+    """Plan adding (`change` = 1) or removing (-1) a replica of the shard with `nodes`, in zone `az` if given.
+    Raises ConfigError if that is impossible."""
     there = [node for node in nodes if not node.joining]
     engines = [node for node in there if not node.journal_only]
     journals = [node for node in there if node.journal_only]
@@ -51,7 +53,7 @@ def plan_replicas(
     is_settled = len(there) == voters_needed(len(engines))
     if is_settled and change > 0:
         if len(engines) > REPLICAS_MAX:
-            raise ConfigError(f"shard {nodes[0].shard} has {REPLICAS_MAX} replicas, which is the most")
+            raise ConfigError(f"shard {nodes[0].shard} has {REPLICAS_MAX} replicas, which is the maximum")
         where = az or min(azs, key=lambda az: (load[az], azs.index(az)))
         coming.append(Place(where, journal_only=False))
         load[where] += 1
@@ -73,7 +75,8 @@ def plan_replicas(
 
 
 def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
-    """A member that was to join on another host than those now named for its zone is given up."""
+    """Return `plan` with every joining node replaced whose host is not among those that `hosts` lists for its
+    zone."""
     waiting = [place.taken for place in plan.comes if place.taken is not None]
     misplaced = [node for node in waiting if node.host not in hosts.get(node.az, [node.host])]
     comes = [Place(it.az, it.journal_only) if it.taken in misplaced else it for it in plan.comes]
@@ -81,7 +84,8 @@ def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
 
 
 def check_plan(nodes: Sequence[NodeSpec], plan: Plan) -> None:
-    """ConfigError if the shard would stop with one zone afterwards: a zone that was asked for can do that."""
+    """Raise ConfigError if after `plan` one zone would hold a majority of the shard's voters. A zone chosen
+    by the user can cause that."""
     stay = [node for node in nodes if not node.joining and node not in plan.goes]
     members: list[NodeSpec | Place] = [*stay, *plan.comes]
     ((az, voters),) = Counter(member.az for member in members).most_common(1)
@@ -97,7 +101,7 @@ def _replica_to_remove(
     replicas = [node for node in engines if node.id != primary and az in (None, node.az)]
     if not replicas:
         where = f" in {az}" if az else ""
-        raise ConfigError(f"shard {engines[0].shard} has no replica{where} that could go")
+        raise ConfigError(f"shard {engines[0].shard} has no replica{where} that can be removed")
     return max(replicas, key=lambda node: (load[node.az], node.id))
 
 

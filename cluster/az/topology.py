@@ -1,17 +1,17 @@
-"""A cluster's description: its shards, their slots, their nodes, and the AZ of each.
+"""A cluster's topology: its shards, their slots, their nodes, and each node's AZ.
 
-Everything is frozen and checked when it is made, so code that holds a `Topology` need not ask again whether
-ids are unique or every slot has one owner. A layout can be *valid* and still be unsafe (one AZ holds a
-majority of a shard); that is for `check_placement` to say and for the command line to refuse.
+All types are immutable and validated on creation, so in a `Topology` ids are unique and every slot has one
+owner. A *valid* layout can still be unsafe if one AZ holds a majority of a shard. `check_placement` reports
+that, and the command line refuses it.
 
-Placement: shard i begins in AZ i mod n, its further members follow round-robin. So the preferred leaders,
+Placement: shard i starts in AZ i mod n, and its other members follow round-robin. So the preferred leaders,
 which are the first members, are spread over the AZs, and no AZ holds more than ⌈voters / n⌉ members of a
-shard. With three AZs or more that always leaves a majority elsewhere. With fewer it never does: of two AZs
-one holds at least half.
+shard. With three or more AZs, a majority always survives the loss of one. With two AZs, one holds at least
+half.
 
-Every member votes, the journal-only ones too: they make the log durable in a third AZ without an engine.
+Every member votes. Journal-only members make the log durable in a third AZ without running an engine.
 
-Left out: hosts as failure domains of their own, weights, more than one node of a shard being preferred.
+Not modelled: hosts as failure domains, weights, and more than one preferred node per shard.
 """
 
 import hashlib
@@ -52,10 +52,10 @@ class NodeSpec:
     shard: ShardId
     az: Az
     host: str  # name or address that clients and peers connect to
-    port: int  # clients; a journal-only node does not listen there
-    peer_port: int  # other nodes, and the admin service
+    port: int  # for clients; a journal-only node does not listen on it
+    peer_port: int  # for other nodes and the admin service
     journal_only: bool = False  # votes and keeps the log, has no engine and no clients
-    joining: bool = False  # it learns, and does not vote or serve clients yet
+    joining: bool = False  # a Raft learner that does not vote or serve clients yet
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class ShardSpec:
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """A whole cluster. `ConfigError` (one line, naming shard or node) if it contradicts itself."""
+    """The layout of a whole cluster. Raises ConfigError, naming the shard or node, if it is inconsistent."""
 
     cluster_id: str
     name: str
@@ -94,29 +94,31 @@ class Topology:
         return tuple(self._nodes.values())
 
     def node(self, node_id: NodeId) -> NodeSpec:
-        """KeyError if there is none."""
+        """Return the node with this id. Raises KeyError if there is none."""
         return self._nodes[node_id]
 
     def find(self, node_id: NodeId | None) -> NodeSpec | None:
-        """None if there is none."""
+        """Return the node with this id, or None if there is none."""
         return None if node_id is None else self._nodes.get(node_id)
 
     def shard(self, shard_id: ShardId) -> ShardSpec:
-        """KeyError if there is none."""
+        """Return the shard with this id. Raises KeyError if there is none."""
         return self._shards[shard_id]
 
     def with_nodes(self, shard_id: ShardId, nodes: Sequence[NodeSpec]) -> "Topology":
-        """The same with other members of one shard. ConfigError, KeyError."""
+        """Return a copy in which the shard has `nodes` as its members. Raises KeyError for an unknown shard,
+        and ConfigError if the result is invalid."""
         changed = replace(self.shard(shard_id), nodes=tuple(sorted(nodes, key=lambda node: node.id)))
         shards = tuple(changed if shard.id == shard_id else shard for shard in self.shards)
         return replace(self, shards=shards)
 
     def nodes_in(self, az: Az) -> tuple[NodeSpec, ...]:
-        """The nodes of one AZ, in the order of their ids."""
+        """Return the nodes of one AZ, ordered by id."""
         return tuple(node for node in self._nodes.values() if node.az == az)
 
     def shard_of_slot(self, slot: Slot) -> ShardSpec:
-        """The shard that owns the slot according to the description. IndexError outside 0 … 16383."""
+        """Return the shard that owns `slot` in the configuration, ignoring later moves. Raises IndexError
+        outside 0 … 16383."""
         return self._owners[slot]
 
 
@@ -132,7 +134,7 @@ def _check_names(topology: Topology) -> None:
 
 
 def check_azs(azs: Sequence[Az]) -> None:
-    """ConfigError unless the AZs are at least one, well named, and distinct."""
+    """Raise ConfigError unless there is at least one AZ and all names are valid and distinct."""
     if not azs:
         raise ConfigError("azs: at least one availability zone is needed")
     for az in azs:
@@ -183,7 +185,7 @@ def _check_nodes(nodes: Sequence[NodeSpec], azs: Sequence[Az]) -> None:
 
 
 def _owners(shards: Sequence[ShardSpec]) -> list[ShardSpec]:
-    """Shard of each slot; ConfigError unless every slot has exactly one."""
+    """Return the owning shard of each slot. Raises ConfigError unless every slot has exactly one owner."""
     ranges = sorted((slots, place) for place, shard in enumerate(shards) for slots in shard.slots)
     owners: list[ShardSpec] = []
     for (first, last), place in ranges:
@@ -201,7 +203,7 @@ def _owners(shards: Sequence[ShardSpec]) -> list[ShardSpec]:
 
 
 def check_placement(topology: Topology) -> list[str]:
-    """One sentence for each shard that would have no majority of voters after the loss of some one AZ."""
+    """Return a message for each shard that would lose its majority if a single AZ failed."""
     found: list[str] = []
     for shard in topology.shards:
         members = Counter(node.az for node in shard.nodes if not node.joining)
@@ -220,14 +222,16 @@ def check_placement(topology: Topology) -> list[str]:
 
 
 def even_slot_ranges(shards: int) -> list[SlotRange]:
-    """All slots in so many contiguous ranges whose sizes differ by one at most; 1 ≤ shards ≤ 16384."""
+    """Split all slots into `shards` contiguous ranges whose sizes differ by at most one. Requires 1 ≤ shards
+    ≤ 16384."""
     assert 1 <= shards <= SLOT_COUNT, "every shard needs a slot"
     bounds = [index * SLOT_COUNT // shards for index in range(shards + 1)]
     return [SlotRange(Slot(bounds[i]), Slot(bounds[i + 1] - 1)) for i in range(shards)]
 
 
 def voters_needed(full_nodes: int) -> int:
-    """The next odd number, at least 3: then any AZ of three can go (see the module)."""
+    """Return the number of voters for a shard with `full_nodes` engines: rounded up to an odd number, and at
+    least 3, so that any one of three AZs can fail."""
     return max(3, full_nodes | 1)
 
 
@@ -241,11 +245,12 @@ def plan_topology(
     host: str,
     base_port: int,
 ) -> Topology:
-    """Lay out a new cluster: replicas + 1 full nodes a shard, journal-only ones up to an odd number of
-    voters.
+    """Plan a new cluster. Each shard gets `replicas` + 1 nodes with an engine, plus journal-only nodes up to
+    an odd number of voters.
 
-    Ports count up from `base_port` in the order of the node ids, peer ports 10,000 above. ConfigError when it
-    cannot be done. Whether the layout survives the loss of an AZ, ask `check_placement`.
+    Ports count up from `base_port` in the order of the node ids, and peer ports are 10,000 higher. Raises
+    ConfigError if the arguments are out of range. Use `check_placement` to find out whether the layout
+    survives the loss of an AZ.
     """
     if not 1 <= shards <= SHARDS_MAX:
         raise ConfigError(f"shards: {shards} is not between 1 and {SHARDS_MAX}")
@@ -280,8 +285,8 @@ def plan_topology(
 def plan_nodes(
     *, shard: ShardId, first_az: int, members: int, full_nodes: int, azs: Sequence[Az], host: str, port: int
 ) -> tuple[NodeSpec, ...]:
-    """The nodes of one shard. The first is in AZ `first_az` modulo their number, the others follow
-    round-robin; behind `full_nodes` with an engine come journal-only ones."""
+    """Plan the nodes of one shard, placed round-robin over `azs` from index `first_az`. The first
+    `full_nodes` have an engine, and the rest are journal-only."""
     return tuple(
         NodeSpec(
             id=NodeId(f"{shard}-{member + 1:03}"),
@@ -296,14 +301,15 @@ def plan_nodes(
     )
 
 
-# -- the names that Redis clients know ---------------------------------------------------------------------
+# -- ids shown to Redis clients ----------------------------------------------------------------------------
 
 
 def redis_node_id(cluster_id: str, node_id: NodeId) -> str:
-    """The node's 40 hex digits in CLUSTER NODES. Stable as long as the description is."""
+    """Return the node's 40-digit hex id for CLUSTER NODES. It depends only on the cluster id and the node
+    id."""
     return hashlib.sha1(f"{cluster_id}/node/{node_id}".encode(), usedforsecurity=False).hexdigest()
 
 
 def redis_shard_id(cluster_id: str, shard_id: ShardId) -> str:
-    """The shard's 40 hex digits in CLUSTER MYSHARDID."""
+    """Return the shard's 40-digit hex id for CLUSTER MYSHARDID."""
     return hashlib.sha1(f"{cluster_id}/shard/{shard_id}".encode(), usedforsecurity=False).hexdigest()

@@ -1,6 +1,6 @@
-"""What we need of a Redis engine: `protocol` has the interfaces (`Engine`, `EngineEvents`, `Lane`) with their
-states and promises.
+"""The interface to a Redis engine. `protocol` defines `Engine`, `EngineEvents` and `Lane`, with their states
+and guarantees.
 
-Two things fill the need: `azimuth.cluster.runtime.valkey.engine.ValkeyEngine` drives a real engine, and
-`azimuth.cluster.sim.model.engine.ModelEngine` is one in memory.
+There are two implementations: `azimuth.cluster.runtime.valkey.engine.ValkeyEngine` drives a real engine, and
+`azimuth.cluster.sim.model.engine.ModelEngine` is an in-memory model.
 """

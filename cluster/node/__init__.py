@@ -1,19 +1,23 @@
-"""One node without I/O: where the layers meet.
+"""One node without I/O, which joins the Raft, shard and front layers.
 
 | module | owns |
 |---|---|
-| `node` | the loop round the Raft core, members, what a committed entry means |
-| `clients` | sessions, where a command of theirs goes, what each waits for |
-| `passing` | a plain cluster: clients whose commands another node executes |
-| `replicas` | what the shard's replicas hold, for WAIT and INFO |
-| `lanes` | the connections to the engine that carry commands |
+| `node` | the loop around the Raft core, membership, and applying committed entries |
+| `clients` | sessions, routing, waiting, forwarding and lanes |
+| `auto_replace` | detecting members that should be replaced |
+| `balancing` | moving primaries back to a recovered zone |
+| `bootstrap` | evidence on whether the shard has formed before |
 | `cross_shard` | committed effects that concern other shards |
-| `gossip` | what nodes tell each other all the time |
-| `parameters` | settings of the engines, as clients have changed them |
+| `gossip` | periodic exchange of leaders, health and record versions |
+| `grace` | grace periods for large commands |
+| `native_handoff` | handing the log to the native path and reclaiming it |
+| `parameters` | engine settings, including CONFIG SET |
+| `script_replication` | replication of the script cache |
+| `shard_memory` | the automatic `maxmemory` of the shard's members |
 | `users` | logins |
-| `shard_host` | what functions and moves of slots ask of the node |
-| `context` | what all of these share |
-| `host` | what the node asks of the shell around it |
+| `shard_host` | the node's services for functions and slot migration |
+| `context` | state shared by all of these |
+| `host` | the node's interface to its shell |
 """
 
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell

@@ -1,8 +1,8 @@
-"""A shard's primary notices that a member stays away, and says which member another node should replace.
+"""Detect, on a shard's primary, a member that has been unreachable long enough to be replaced.
 
-It sees which of its own members are silent, and learns of other shards from their leaders
-(cluster/shard/routing/health.py). The rule is cluster/az/auto_replace.py. The runtime starts the newcomer,
-since only that is I/O. A new primary begins to count anew.
+The primary sees which of its own members are silent, and learns about other shards from their leaders
+(cluster/shard/routing/health.py). The rule is in cluster/az/auto_replace.py. The runtime starts the new node,
+since that needs I/O. A new primary restarts the timer.
 """
 
 from azimuth.cluster.az.auto_replace import node_to_replace
@@ -16,10 +16,10 @@ class AutoReplace:
         self._context = context
         self._away: NodeId | None = None
         self._since_us = 0
-        self.lost: NodeId | None = None  # away for so long that it should be replaced
+        self.lost: NodeId | None = None  # the member that is due for replacement
 
-    def look(self, now_us: int) -> None:
-        """Twice a second."""
+    def poll(self, now_us: int) -> None:
+        """Update `lost` from the nodes' current health. Called twice a second."""
         context, after_us = self._context, self._context.settings.auto_replace_after_us
         if not after_us:
             return

@@ -1,9 +1,9 @@
-"""A zone that comes back gets its share of the primaries back.
+"""Move primaries back to a zone that has recovered.
 
-Only a loss starts this: a primary that was elected because the one before it had gone looks, once its shard
-has been whole for a while, whether another zone has too few (cluster/az/balance.py). A node that was made
-primary on purpose stays. It looks until it has moved or there is nothing to gain, and then not again. So
-nothing goes to and fro, and nothing comes between an operator and a zone that is to be empty.
+Only a primary that was elected after a failure takes part. Once its shard has been healthy for a while, it
+checks whether another zone has too few primaries (cluster/az/balance.py). A primary chosen by a planned
+failover stays. Checking ends for the term as soon as there is nothing to gain. So primaries do not oscillate,
+and balancing does not undo an operator's draining of a zone.
 """
 
 import random
@@ -24,19 +24,20 @@ class Balancing:
         self._context = context
         self._rng = rng
         self._transfer = transfer
-        self._settled_term: Term | None = None  # in which there is no more to do
-        self._whole_since_us = 0
+        self._settled_term: Term | None = None  # the term in which balancing is finished
+        self._healthy_since_us = 0
 
-    def look(self, now_us: int) -> None:
-        """Twice a second."""
+    def poll(self, now_us: int) -> None:
+        """Transfer leadership if that would balance the zones and the shard has been healthy long enough.
+        Called twice a second."""
         context, after_us = self._context, self._context.settings.primaries_return_after_us
         term = context.served_term()
-        if term is None or not after_us or not self._is_whole():
-            self._whole_since_us = now_us
+        if term is None or not after_us or not self._is_healthy():
+            self._healthy_since_us = now_us
             return
         if context.raft.campaigned_by_transfer or term == self._settled_term:
             return
-        if now_us - self._whole_since_us < after_us:
+        if now_us - self._healthy_since_us < after_us:
             return
         led = {shard.id: context.primary_of(shard.id) for shard in context.topology.shards}
         primaries = {shard: node for shard, node in led.items() if node is not None}
@@ -44,15 +45,15 @@ class Balancing:
         if to is None:
             self._settled_term = term
             return
-        # One at a time, as a rule: the others hear of it, and count again.
+        # Randomize so that usually one primary moves at a time, and the others then recount.
         zones = Counter(context.topology.node(node).az for node in primaries.values())
         if self._rng.randrange(zones[context.spec.az]) == 0:
             context.log.info("primary_returns", to=to, az=context.topology.node(to).az)
-            with suppress(ValueError):  # not now
+            with suppress(ValueError):  # retried on a later call
                 self._transfer(to)
 
-    def _is_whole(self) -> bool:
-        """Does every member of our shard answer, with an engine that has everything?"""
+    def _is_healthy(self) -> bool:
+        """Return whether every member of this shard is responsive and online."""
         health, shard = self._context.shard_map.health, self._context.shard
         answering = {self._context.node_id, *self._context.raft.answering()}
         return all(

@@ -47,8 +47,9 @@ class ShardBootstrap:
         history.complete |= now_us >= self._deadline_us
         if now_us >= self._next_question_us:
             self._next_question_us = now_us + WITNESS_RETRY_US
-            for witness in _witnesses(self._context):  # also those that have answered: they may wait for us
-                self._gossip.tell(witness)
+            # Including those that answered: they may be waiting for this node
+            for witness in _witnesses(self._context):
+                self._gossip.send(witness)
 
     def on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
         """Answer a node that knows no leader of its own shard, and take evidence from the shard map."""
@@ -56,8 +57,8 @@ class ShardBootstrap:
         if history is None:
             return
         asks = all(shard != shard_of(sender) for shard, _, _ in gossip.leaderships)
-        if asks and context.raft.leader is not None:  # then our answer is no question
-            self._gossip.tell(sender)
+        if asks and context.raft.leader is not None:  # an answer that names a leader does not trigger another
+            self._gossip.send(sender)
         if self.phase not in NOT_STARTED:
             return
         history.term = context.shard_map.term(context.shard.id)
@@ -77,7 +78,8 @@ class ShardBootstrap:
             self._context.log.warning("data_loss_accepted")
 
     def counters(self) -> dict[str, int]:
-        """Return what cluster/control/local/bootstrap.py needs to explain a shard that does not form."""
+        """Return the status counters with which cluster/control/local/bootstrap.py explains a shard that does
+        not form."""
         bootstrap, phase = self._context.raft.bootstrap, self.phase
         if bootstrap is None or phase is BootstrapPhase.NONE:
             return {"bootstrap_phase": BootstrapPhase.NONE.value}

@@ -1,4 +1,4 @@
-"""What the parts of a node share. `Node` is one, and alone writes to it."""
+"""The state shared by the parts of a node. `Node` extends `NodeContext` and is its only writer."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -20,7 +20,7 @@ from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 
 class HandoffManager(Protocol):
-    """Lends the log to the core in C: `LogHandoff`, which the shell sets."""
+    """The interface of `LogHandoff`, which hands the log to the native path. The shell installs it."""
 
     def on_quiescent(self) -> bool: ...
     def on_boundary(self, offset: Offset) -> None: ...
@@ -28,7 +28,7 @@ class HandoffManager(Protocol):
 
 
 class NodeContext(ABC):
-    raft: RaftNode  # this one and `replica` are made anew when a snapshot is installed
+    raft: RaftNode  # `raft` and `replica` are recreated when a snapshot is installed
     replica: ShardReplica
     users: Admission
     moves: SlotMoves
@@ -44,17 +44,17 @@ class NodeContext(ABC):
         self.spec = topology.node(node_id)
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
-        self.gossip_heard_us: dict[NodeId, int] = {}  # when each peer last sent gossip
+        self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
         self.script_cache = ScriptCache()
-        self.installing = False  # a snapshot, in place of log and data: nothing is handled meanwhile
+        self.installing = False  # a snapshot is replacing the log and data, and all input is ignored
         self.file_due_us = 0  # see `awaits_file`
-        self._generation = 0  # how often one was: tells timers of what was before
+        self._generation = 0  # counts installed snapshots, to cancel timers set before one
         self.handoff_manager: HandoffManager | None = None
-        self.end_quiescence: Callable[[], None] = lambda: None  # ticks are needed again (cluster/ticks.py)
+        self.end_quiescence: Callable[[], None] = lambda: None  # resumes normal ticking (cluster/ticks.py)
         self._use(topology)
 
     def refresh(self) -> None:
-        """Know what the core knows that has our log (native_handoff.py)."""
+        """Merge the native path's progress into the node's state, if the log is handed off."""
         if self.handoff_manager is not None:
             self.handoff_manager.refresh()
 
@@ -69,27 +69,29 @@ class NodeContext(ABC):
 
     @property
     def awaits_file(self) -> bool:
-        """The shard loads one, and commands wait for that (shard/snapshot/bulk_load.py, rule 6)."""
+        """Whether commands should wait because the shard is loading a data file
+        (shard/snapshot/bulk_load.py)."""
         return self.host.now_us() < self.file_due_us
 
     def served_term(self) -> Term | None:
-        """The term in which we are our shard's primary; None if we aren't, or hand over."""
+        """Return the current term if this node is the serving primary, or None if it is not or is handing
+        over."""
         serves = self.is_primary and self.replica.draining_to is None
         return self.raft.term if serves and self.raft.is_leader else None
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        """As far as we know."""
+        """Return the last known leader of `shard`, or None."""
         leader = self.shard_map.leader(shard)
         return None if leader is None else leader.id
 
     @abstractmethod
     def touch(self) -> None:
-        """Raft may have something to hand out: look at the end of this turn."""
+        """Schedule the processing of Raft's pending output for the end of this turn of the event loop."""
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
-        """Not if the node has installed a snapshot by then."""
-        self.host.call_later(delay_us, partial(self._if_still, self._generation, callback))
+        """Run `callback` after `delay_us`, unless the node has begun to install a snapshot by then."""
+        self.host.call_later(delay_us, partial(self._call_if_current, self._generation, callback))
 
-    def _if_still(self, generation: int, callback: Callable[[], None]) -> None:
+    def _call_if_current(self, generation: int, callback: Callable[[], None]) -> None:
         if generation == self._generation and not self.installing:
             callback()

@@ -1,4 +1,5 @@
-"""Committed effects of our engine that concern other shards: publications, and keys that are not ours."""
+"""Handle committed effects that concern other shards: forward publications, and remove keys written to other
+shards' slots."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -28,22 +29,24 @@ class CrossShardEffects:
         self._sessions = sessions
         self._lanes = lanes
         self._strays = CrossShardWrites(keys_of, self._is_ours, self._remove)
-        self._told: Counter[tuple[bytes, bytes]] = Counter()  # messages of other shards, for our engine
+        # Other shards' messages published on this engine
+        self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
 
     def forget(self) -> None:
-        """The lanes are gone, and with them what was asked on them."""
-        self._told.clear()
+        """Discard the state of pending commands after the lanes were closed."""
+        self._forwarded.clear()
         self._strays.forget()
 
     def on_committed(self, payload: bytes) -> None:
-        """An EFFECTS entry of ours."""
+        """Check a committed EFFECTS entry of this primary for other shards' keys, and forward its
+        publications."""
         context = self._context
         if len(context.topology.shards) == 1:
             return
         self._strays.on_committed(payload)
         for publication in publications_in(payload):
-            if self._take_told(publication):
-                continue  # we have it from another shard, and need not tell
+            if self._take_forwarded(publication):
+                continue  # it came from another shard, so do not send it back
             for shard in context.topology.shards:
                 leader = context.primary_of(shard.id)
                 if shard.id != context.shard.id and leader is not None:
@@ -54,8 +57,11 @@ class CrossShardEffects:
     def publish_from_replica(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """Its shard's primary tells the subscribers here, too. As in Redis Cluster, the reply counts only
-        those of this node; ours leaves patterns out."""
+        """Handle PUBLISH on a replica by sending it to every shard's primary, including this shard's.
+
+        As in Redis Cluster, the reply counts only this node's subscribers. Unlike Redis, it omits pattern
+        subscribers.
+        """
         context = self._context
         channel, message = words[1:]
 
@@ -70,28 +76,30 @@ class CrossShardEffects:
             known = (one.subscriptions for one in self._sessions.values())
             on_done(encode_integer(sum(each is not None and each.hears(channel) for each in known)))
 
-        if context.users.is_open:  # not at once: a pipeline of them would nest
+        if context.users.is_open:  # deferred, or a pipeline of these would recurse
             context.host.call_soon(partial(answered, b"+OK\r\n"))
         else:
             assert context.users.engine is not None
             context.users.engine.ask_whether(session.user, words, answered)
 
     def on_publication(self, publication: Publication) -> None:
-        """From another shard: our engine tells our subscribers, on all nodes of the shard."""
+        """Publish a forwarded message on this primary's engine, which delivers it to subscribers on all nodes
+        of the shard."""
         if self._context.is_primary and self._context.replica.draining_to is None:
-            told = publication.channel, publication.message
-            self._told[told] += 1
-            self._lanes.execute((b"PUBLISH", *told), partial(self._on_told, told))
+            forwarded = publication.channel, publication.message
+            self._forwarded[forwarded] += 1
+            self._lanes.execute((b"PUBLISH", *forwarded), partial(self._on_published, forwarded))
 
-    def _on_told(self, told: tuple[bytes, bytes], reply: bytes) -> None:
-        if reply[:1] == b"-":  # a script keeps it busy: so there will be no effect
-            self._take_told(told)
+    def _on_published(self, forwarded: tuple[bytes, bytes], reply: bytes) -> None:
+        if reply[:1] == b"-":  # the engine is busy with a script, so no effect will follow
+            self._take_forwarded(forwarded)
 
-    def _take_told(self, told: tuple[bytes, bytes]) -> bool:
-        """Was it another shard's? Then one fewer is awaited."""
-        count = self._told.pop(told, 0)
+    def _take_forwarded(self, forwarded: tuple[bytes, bytes]) -> bool:
+        """Return whether the publication was forwarded from another node, and if so remove it from the
+        pending ones."""
+        count = self._forwarded.pop(forwarded, 0)
         if count > 1:
-            self._told[told] = count - 1
+            self._forwarded[forwarded] = count - 1
         return count > 0
 
     # -- scripts ---------------------------------------------------------------------------------------
@@ -103,7 +111,8 @@ class CrossShardEffects:
         return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:
-        """Or is that command one of shard/migration/manager.py, for a slot on its way, here or from here?"""
+        """Return whether `command` may write `key` on this shard: the shard owns the slot, or the command is
+        part of a slot migration (shard/migration/manager.py)."""
         moves = self._context.moves
         slot, record, export = key_slot(key), moves.record, moves.export
         if command in DELETING and slot in record.leftovers:
@@ -117,11 +126,12 @@ class CrossShardEffects:
     def _remove(self, keys: Sequence[bytes]) -> None:
         incoming = self._context.moves.record.incoming
         coming = frozenset[Slot]() if incoming is None else incoming.slots
-        strays = [key for key in keys if key_slot(key) not in coming]  # there it may be what was copied
+        # Keep keys that a migration may have copied
+        strays = [key for key in keys if key_slot(key) not in coming]
         if strays:
             self._lanes.execute((b"UNLINK", *strays), lambda reply: None)
 
 
 def _text_of(bulk: bytes) -> str:
-    """What ACL DRYRUN says: a bulk string."""
+    """Return the text of the bulk string with which ACL DRYRUN explains a refusal."""
     return bulk.partition(b"\r\n")[2].strip().decode("utf-8", "replace")

@@ -1,5 +1,5 @@
-"""What nodes tell each other twice a second: each shard's leader, which nodes clients had better avoid, and
-how new their records of users, slots and members are."""
+"""Gossip between nodes, twice a second: each shard's leader, nodes that clients should avoid, and the
+versions of the user, slot and member records."""
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.parameters import Parameters
@@ -14,15 +14,16 @@ class Gossiping:
     def __init__(self, context: NodeContext, parameters: Parameters) -> None:
         self._context = context
         self._parameters = parameters
-        parameters.on_said = self.tell_all
-        parameters.memory.send_to_members = self._tell_members
+        parameters.on_local_change = self.send_to_all
+        parameters.memory.send_to_members = self._send_to_members
         self._roll = Roll()
-        self._scripts = ScriptReplication(context, self.tell)
-        self._loading = False  # as the others were told
+        self._scripts = ScriptReplication(context, self.send)
+        self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
 
-    def tell(self, peer: NodeId, grace_us: int = 0) -> None:
-        """Also if we know nothing: the peer says what is newer."""
+    def send(self, peer: NodeId, grace_us: int = 0) -> None:
+        """Send this node's gossip to `peer`. That is useful even without updates, because the peer replies
+        with any newer records."""
         context, shard_map = self._context, self._context.shard_map
         memory = self._parameters.memory.for_gossip() if shard_of(peer) == shard_of(context.node_id) else ()
         gossip = Gossip(
@@ -38,32 +39,34 @@ class Gossiping:
         )
         context.host.send(peer, gossip)
 
-    def tell_all(self) -> None:
+    def send_to_all(self) -> None:
         for peer in self._context.peers:
-            self.tell(peer)
+            self.send(peer)
 
-    def _tell_members(self) -> None:
+    def _send_to_members(self) -> None:
         for peer in self._context.peers:
             if shard_of(peer) == shard_of(self._context.node_id):
-                self.tell(peer)
+                self.send(peer)
 
     def ask_for_grace(self, grace_us: int) -> None:
-        """A leader that has stepped down asks no member: they may still follow it, and would wait."""
+        """Request a grace period: a leader from all members, a follower from its leader. A former leader asks
+        no followers, because they would delay the election."""
         raft = self._context.raft
         raft.grant_grace(raft.node_id, grace_us, self._context.host.now_us())
         for peer in raft.peers:
             if raft.is_leader or peer == raft.leader:
-                self.tell(peer, grace_us)
+                self.send(peer, grace_us)
 
-    def hear(self, sender: NodeId, gossip: Gossip) -> None:
+    def receive(self, sender: NodeId, gossip: Gossip) -> None:
+        """Merge a peer's gossip, and send it the records that are newer here."""
         context, shard_map = self._context, self._context.shard_map
-        context.gossip_heard_us[sender] = context.host.now_us()
+        context.gossip_received_us[sender] = context.host.now_us()
         if gossip.grace_us:
             context.raft.grant_grace(sender, gossip.grace_us, context.host.now_us())
         for shard, term, leader in gossip.leaderships:
-            is_news = shard_map.learn(shard, term, leader)
-            if is_news and self._loading and shard == context.shard.id and leader != context.node_id:
-                self.tell(leader)  # it may hand over to us, and not have been there when we said it
+            is_new = shard_map.learn(shard, term, leader)
+            if is_new and self._loading and shard == context.shard.id and leader != context.node_id:
+                self.send(leader)  # a new leader may have missed that this node is loading
         shard_map.health.hear_loading(sender, gossip.loading)
         if context.primary_of(shard_of(sender)) == sender:
             shard_map.health.hear_silent(shard_of(sender), gossip.silent)
@@ -75,11 +78,12 @@ class Gossiping:
             context.host.send(sender, AccessRecord(context.users.access.encode()))
         for record in context.roster.newer_than(gossip.members):
             context.host.send(sender, record)
-        if context.roster.is_behind(gossip.members):  # we may know no other member that is still there
-            self.tell(sender)
+        if context.roster.is_behind(gossip.members):  # the sender may be the only remaining member known here
+            self.send(sender)
 
-    def look_after_health(self, now_us: int) -> None:
-        """Twice a second: what is to be said of this node and, by a leader, of its shard (health.py)."""
+    def update_health(self, now_us: int) -> None:
+        """Update whether this node is loading and, on a leader, which members are silent. Gossip any change
+        to all peers."""
         context, health = self._context, self._context.shard_map.health
         silent: tuple[NodeId, ...] = ()
         if context.raft.is_leader:
@@ -97,4 +101,4 @@ class Gossiping:
         health.hear_loading(context.node_id, loading)
         if (loading, silent) != (self._loading, self._silent):
             self._loading, self._silent = loading, silent
-            self.tell_all()
+            self.send_to_all()

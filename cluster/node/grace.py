@@ -1,9 +1,10 @@
-"""Work that cannot be divided into turns is announced to the shard's members, so that it costs no election.
+"""Announce large indivisible work to the shard's members, so that it does not cause an election.
 
-A large command, reply or log entry is copied in one piece, and heartbeats wait behind it on the loop and on
-the stream. No size is safe: on a busy virtual machine, fresh pages for 8 MB have taken 0.3 s. So before a
-node begins, it asks for a grace in proportion to the size (`RaftNode.grant_grace`). The price: a primary that
-falls silent just then is replaced so much later. Safety does not depend on it, for no lease grows longer.
+A large command, reply or log entry is copied in one piece, which delays heartbeats on the event loop and on
+the stream. No size is safe: on a busy virtual machine, allocating 8 MB of fresh pages has taken 0.3 s. So
+before it starts, a node requests a grace period proportional to the size (`RaftNode.grant_grace`). The cost
+is that a primary that fails just then is replaced that much later. Safety is unaffected, because no lease is
+extended.
 """
 
 from collections.abc import Callable
@@ -17,17 +18,19 @@ BYTES_A_US: Final = 8  # 8 MB a second, for copies, network and disk together
 
 class Grace:
     def __init__(self, now_us: Callable[[], int], ask: Callable[[int], None]) -> None:
-        """`ask`: tells the members at once, for how many microseconds."""
+        """Take `ask`, a callback that immediately requests a grace period of the given microseconds from the
+        members."""
         self._now_us = now_us
         self._ask = ask
         self._until_us = 0
 
     def forget(self) -> None:
-        """What was granted has ended with its term or its leader."""
+        """Forget the current grace period, which ends when the term or the leader changes."""
         self._until_us = 0
 
     def expect(self, size: int) -> None:
-        """So many bytes may be handled in one piece from now on. To be said again while that lasts."""
+        """Request a grace period if `size` bytes may be handled in one piece from now on. Call this
+        repeatedly while the work lasts."""
         if size < LARGE_BYTES:
             return
         now_us, grace_us = self._now_us(), min(size // BYTES_A_US, GRACE_US_MAX)

@@ -1,4 +1,4 @@
-"""What a node asks of the shell around it, and how it is set up."""
+"""A node's interfaces to its shell, and its settings."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -18,61 +18,62 @@ from azimuth.cluster.types import Index, NodeId
 
 
 class Host(Protocol):
-    """What a node asks of the shell around it. Every method returns at once."""
+    """The time, network, disk and timer services that the shell gives a node. No method blocks."""
 
     def now_us(self) -> int: ...
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
-        """Best effort, in order per peer."""
+        """Send a message on a best-effort basis. Messages to one peer keep their order."""
         ...
 
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
     ) -> None:
-        """Make durable, in the order of the calls; then call back, in the same order."""
+        """Make the hard state and entries durable, then call `on_durable`. Writes and callbacks keep the
+        order of the calls."""
         ...
 
     def call_soon(self, callback: Callable[[], None]) -> None:
-        """At the end of this turn of the loop."""
+        """Run `callback` at the end of this turn of the event loop."""
         ...
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
     def on_topology(self, topology: Topology) -> None:
-        """Nodes have come or gone: from now on messages go to, and come from, these."""
+        """Switch to a new topology: from now on, exchange messages only with its nodes."""
         ...
 
 
 class SnapshotShell(Protocol):
-    """What a node asks besides, if it keeps snapshots. Every method returns at once."""
+    """The additional services that the shell gives a node that keeps snapshots. No method blocks."""
 
     @property
     def files(self) -> SnapshotFiles: ...
 
     def wall_ms(self) -> int:
-        """Since 1970, for people."""
+        """Return the Unix time in milliseconds, for display."""
         ...
 
     def free_bytes(self) -> int:
-        """Of the disk on which the log is, and the snapshots."""
+        """Return the free space on the disk that holds the log and the snapshots."""
         ...
 
     def make_snapshot_engine(self, events: EngineEvents) -> Engine:
-        """A short-lived engine beside the node's own, which has the same snapshot directory."""
+        """Create a short-lived second engine that uses the node's snapshot directory."""
         ...
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """In the log, behind what was appended; see `Wal`."""
+        """Write a snapshot mark to the WAL after all earlier appends, then call `on_durable`."""
         ...
 
     def compact(self, up_to: Index) -> None: ...
 
     def on_snapshot_installed(self) -> None:
-        """The node's Raft core and replica are others now: it has installed a snapshot."""
+        """Handle the node having installed a snapshot, which replaced its Raft core and replica objects."""
         ...
 
     def on_recovery_finished(self) -> None:
-        """A node that was started as `recovering` need not be again."""
+        """Record that recovery from disk loss is complete, so that the next start need not repeat it."""
         ...
 
 
@@ -81,23 +82,24 @@ class HistoryStore(Protocol):
 
     @property
     def history(self) -> ShardHistory:
-        """What was recorded when the node started."""
+        """The history that was on record when the node started."""
         ...
 
     def record_formed(self, *, as_founder: bool) -> None:
-        """Record that the shard has a leader. `as_founder`: this node has just taken part in forming it."""
+        """Record that the shard has a leader. `as_founder` is whether this node has just taken part in
+        forming it."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSetup:
-    """A node that keeps snapshots: with what, when, and what it found when it started."""
+    """A node's snapshot services and policy, and the state that it found on disk at startup."""
 
     shell: SnapshotShell
     policy: SnapshotPolicy
     found: Opened
     recovering: bool = False  # its disk was lost: cluster/raft/recovery.py
-    history_store: HistoryStore | None = None  # None: the shell has formed the shard itself
+    history_store: HistoryStore | None = None  # None if the shell has formed the shard itself
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,4 +111,4 @@ class NodeSettings:
     command_bytes_max: int = COMMAND_BYTES_MAX
     primaries_return_after_us: int = 30_000_000  # see balancing.py; 0: never
     auto_replace_after_us: int = 0  # see auto_replace.py; 0: never
-    needs_users: bool = False  # others than this machine can reach us: only users may come in
+    needs_users: bool = False  # reachable from other machines, so clients must log in

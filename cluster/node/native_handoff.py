@@ -1,16 +1,16 @@
-"""Lends the log to the core in C (cluster/native/c/log.c) while a term is stable, and takes it back.
+"""Hand the log off to the native path (cluster/native/c/log.c) while a term is stable, and reclaim it.
 
-There the engine's effects become entries, are written, sent, acknowledged and counted without the
-interpreter. What that needs goes out of the node's hands together: Raft's term
-(cluster/raft/native_handoff.py), the end of the stream that the cutter holds, the place in the journal, and
-the links to the shard's other members. Each owner knows `reclaim`, and calls it before it does anything else
-with what it lent: so there is one writer at any time.
+During a handoff, C turns the engine's effects into entries and writes, sends, acknowledges and commits them
+without the interpreter. Four things are handed off together: the Raft state (cluster/raft/native_handoff.py),
+the batcher's end of the effect stream, the WAL position, and the links to the shard's other members. The
+owner of each gets the `reclaim` callback and calls it before touching its part, so there is always only one
+writer.
 
-It is lent whenever nothing special is under way, busy or idle: the core sends and answers heartbeats as well,
-so an idle node hardly needs the interpreter. It calls (`on_called`) when something cannot wait for the next
-tick.
+The log is handed off whenever nothing unusual is in progress, whether the node is busy or idle. C also sends
+and answers heartbeats, so an idle node hardly uses the interpreter. C wakes Python (`on_called`) for work
+that cannot wait for the next tick.
 
-Where bytes come from and go to is the shell's: sockets of a thread (cluster/runtime), or a simulation.
+The shell supplies the I/O: a thread with sockets (cluster/runtime), or a simulation.
 """
 
 import struct
@@ -28,30 +28,31 @@ from azimuth.cluster.types import Index, NodeId, Offset, Term
 from azimuth.cluster.wal.format import ENTRY_KINDS
 from azimuth.cluster.wal.writer import Place
 
-AGAIN_US = 2_000  # after it could not be lent
-PAUSE_MIN_US, PAUSE_MAX_US = 10_000, 1_000_000  # until it is lent again
-GOOD_US = 100_000  # a loan that lasted so long was worth it
+RETRY_US = 2_000  # retry delay after a failed handoff
+PAUSE_MIN_US, PAUSE_MAX_US = 10_000, 1_000_000  # backoff between a reclaim and the next handoff
+LONG_HANDOFF_US = 100_000  # a handoff that lasts this long resets the backoff
 NO_STREAM = StreamEnd(Offset(0), 0, bytes(3), b"", Offset(0))  # of a follower
 _PASSED = struct.Struct("<II")
 
 
 class HandedOffLink(NamedTuple):
-    """What a borrower needs to go on with a stream of messages between nodes."""
+    """The state that the native path needs to continue a gRPC stream to a peer."""
 
-    socket: int  # its owner closes it
-    tls: object  # None: it is not encrypted
-    call: int  # of HTTP/2
+    socket: int  # still closed by its Python owner
+    tls: object  # None if unencrypted
+    call: int  # the HTTP/2 stream id
     session: int
-    said: int  # frames
+    said: int  # frames sent; `heard` counts frames received
     heard: int
-    call_window: int  # how much the other side takes …
+    call_window: int  # flow control windows for sending
     connection_window: int
-    taken: int = 0  # … and how much of its own it has got no credit for
+    taken: int = 0  # received bytes whose credit has not been returned
 
 
 class Link(Protocol):
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        """None while anything is under way. What is to be sent until `resume` goes to `say`."""
+        """Hand the connection off and return its state, or None if it has I/O in progress. Until `resume`,
+        outgoing messages are passed to `say`."""
         ...
 
     def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None: ...
@@ -62,22 +63,26 @@ class Tap(Protocol):
     def offset(self) -> Offset: ...
 
     def hand_off(self) -> int | None:
-        """A socket on which the effects go on to come."""
+        """Hand the tap off and return the socket on which effects arrive, or None if that is not possible
+        now."""
         ...
 
     def resume(self, offset: Offset) -> None: ...
 
 
 class HandoffLog(Protocol):
-    """The node's log on the disk: `Wal`."""
+    """The part of `Wal` that takes part in a handoff."""
 
     reclaim: Callable[[], None] | None
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None: ...
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]: ...
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """`let_go` waits until no borrower writes, and says up to where there are zeros. `unfinished`: bytes
-        behind what was adopted."""
+        """Resume writing after a handoff.
+
+        `let_go` waits until the native disk thread is idle and returns the offset up to which the segment is
+        zero-filled. `unfinished` bytes may have been written after the adopted records.
+        """
         ...
 
 
@@ -85,18 +90,18 @@ class LinksOf(Protocol):
     def link(self, peer: NodeId) -> Link | None: ...
 
     def count(self, sent: int, received: int) -> None:
-        """So many bytes more went over links that are lent."""
+        """Add the bytes that the native path sent and received to the traffic counters."""
         ...
 
     def deliver(self, peer: NodeId, message: bytes) -> None:
-        """It came over a link that is lent, and has nothing to do with the log."""
+        """Deliver a message that arrived on a handed-off link and does not concern the log."""
         ...
 
 
-class _Told(NamedTuple):
-    """By `fetch_log` of native/log_binding.py."""
+class _Report(NamedTuple):
+    """The result of `fetch_log` in native/log_binding.py."""
 
-    stops: str | None  # why
+    stops: str | None  # why the log must be reclaimed
     committed: int
     round: int
     leader_contact_us: int
@@ -108,7 +113,7 @@ class _Told(NamedTuple):
     tapped: int
     boundary: int
     crc: int
-    passed: bytes  # messages for us: which peer, size, message
+    passed: bytes  # messages for Python, each as peer number, size, bytes
     bytes_sent: int
     bytes_received: int
     batches: int  # written to the disk
@@ -118,14 +123,15 @@ class _Told(NamedTuple):
 
 class _Handoff(NamedTuple):
     since_us: int
-    place: Place  # in the journal
-    links: dict[NodeId, tuple[Link, HandedOffLink] | None]  # None: it is away
+    place: Place  # in the WAL
+    links: dict[NodeId, tuple[Link, HandedOffLink] | None]  # None for an unreachable peer
     tap: Tap | None
     major_minor: bytes
 
 
 class LogHandoff:
-    """What one node has lent to the core, when it lends, and how it takes it back."""
+    """The manager of one node's handoffs: it decides when to hand the log off, merges progress, and reclaims
+    the log."""
 
     def __init__(
         self,
@@ -144,15 +150,16 @@ class LogHandoff:
         self._handoff: _Handoff | None = None
         self._next_us, self._pause_us = 0, PAUSE_MIN_US
 
-    # -- when ------------------------------------------------------------------------------------------
+    # -- triggers --------------------------------------------------------------------------------------------
 
     @property
     def leads(self) -> bool:
-        """The core has the effects of our engine."""
+        """Whether the log is handed off on a leader, so that the native path reads the engine's effects."""
         return self._handoff is not None and self._handoff.tap is not None
 
     def on_quiescent(self) -> bool:
-        """Maybe nothing is under way, or an entry is due and nothing else. True: the core goes on."""
+        """Try to hand the log off, and return whether that succeeded. Call this when the node may be idle or
+        has only a new entry to propose."""
         if self._handoff is not None or self._now_us() < self._next_us:
             return False
         with ExitStack() as undo:
@@ -160,18 +167,18 @@ class LogHandoff:
             if self._handoff is not None:
                 undo.pop_all()
         if self._handoff is None:
-            self._next_us = self._now_us() + AGAIN_US
+            self._next_us = self._now_us() + RETRY_US
             return False
         self._node.log.debug("log_lent", leads=self.leads, index=self._node.raft.last_index)
         return True
 
     def on_linked(self, peer: NodeId) -> None:
-        """It came back, or has a new connection."""
+        """Reclaim the log when a shard member reconnects, so that the next handoff uses its new link."""
         if self._handoff is not None and peer in self._handoff.links:
             self.reclaim()
 
     def refresh(self) -> None:
-        """The node knows all that the core knows now."""
+        """Merge the native path's progress into the node's state, if the log is handed off."""
         if self._handoff is not None:
             self._fetch(self._handoff)
 
@@ -179,14 +186,15 @@ class LogHandoff:
         self._core.note_boundary(offset)
 
     def on_called(self) -> None:
-        """The core may have something that cannot wait."""
+        """Handle a wakeup from the native path by fetching its progress if it has urgent work."""
         if self._handoff is not None and self._core.log_calls():
             self._fetch(self._handoff)
 
-    # -- giving and taking -----------------------------------------------------------------------------
+    # -- handing off and reclaiming --------------------------------------------------------------------------
 
     def _hand_off(self, undo: ExitStack) -> _Handoff | None:
-        """All of it, or None: then `undo` gives back what was collected."""
+        """Hand off Raft, the WAL, the links and the tap. Returns None if one of them refuses; `undo` then
+        restores the others."""
         raft, reclaim = self._node.raft, self.reclaim
         links = {node.id: self._links.link(node.id) for node in self._node.shard.nodes}
         present = [peer for peer, link in links.items() if link is not None]
@@ -199,7 +207,7 @@ class LogHandoff:
             return None
         undo.callback(setattr, self._log, "reclaim", None)
         if not self._core.use_key(place.key, place.seed):
-            return None  # it is encrypted, and the core has found no cipher
+            return None  # the log is encrypted, and C has no cipher
         handed_off: dict[NodeId, tuple[Link, HandedOffLink] | None] = {}
         for number, peer in enumerate(terms.peers):
             link = links[peer]
@@ -223,62 +231,71 @@ class LogHandoff:
             if end is None:
                 return None
             stream = end
-        peers = [_for_core(handed_off[peer], standing) for peer, standing in terms.peers.items()]
+        peers = [_for_core(handed_off[peer], peer_progress) for peer, peer_progress in terms.peers.items()]
         self._core.hand_off_log(*terms[:-1], *place[:-1], peers, effects, *stream)
         return _Handoff(self._now_us(), place, handed_off, tap, stream.major_minor)
 
     def reclaim(self) -> None:
-        """From now on all of it is the node's."""
+        """End the handoff and return the Raft state, the WAL, the links and the tap to Python."""
         handed_off, self._handoff = self._handoff, None
         assert handed_off is not None
         now_us = self._now_us()
-        is_good = now_us - handed_off.since_us > GOOD_US
+        is_good = now_us - handed_off.since_us > LONG_HANDOFF_US
         self._pause_us = PAUSE_MIN_US if is_good else min(2 * self._pause_us, PAUSE_MAX_US)
         self._next_us = now_us + self._pause_us
-        told = self._merge_progress(handed_off, is_over=True)
-        self._log.resume(self._core.let_disk_go, len(told.others))
-        for link, one in zip(handed_off.links.values(), told.peers, strict=True):
+        report = self._merge_progress(handed_off, is_over=True)
+        self._log.resume(self._core.let_disk_go, len(report.others))
+        for link, one in zip(handed_off.links.values(), report.peers, strict=True):
             if link is not None:
                 owner, before = link
                 said, heard, call_window, connection_window, taken, unread, unsent = one[3:]
                 numbers = said, heard, call_window, connection_window, taken
                 owner.resume(HandedOffLink(*before[:4], *numbers), unread, unsent)
         if handed_off.tap is not None:
-            handed_off.tap.resume(Offset(told.tapped))
-            proposed = Offset(told.tapped - len(told.effects))
-            end = StreamEnd(proposed, told.crc, handed_off.major_minor, told.effects, Offset(told.boundary))
+            handed_off.tap.resume(Offset(report.tapped))
+            proposed = Offset(report.tapped - len(report.effects))
+            end = StreamEnd(
+                proposed, report.crc, handed_off.major_minor, report.effects, Offset(report.boundary)
+            )
             self._node.replica.resume_stream(end)
         self._node.end_quiescence()
-        self._pass_on(told.passed, list(handed_off.links))
+        self._pass_on(report.passed, list(handed_off.links))
         self._node.touch()
 
     def _fetch(self, handed_off: _Handoff) -> None:
-        told = self._merge_progress(handed_off, is_over=False)
-        if told.stops:
-            self._node.log.debug("log_recalled", reason=told.stops)
+        report = self._merge_progress(handed_off, is_over=False)
+        if report.stops:
+            self._node.log.debug("log_recalled", reason=report.stops)
             self.reclaim()
-        self._pass_on(told.passed, list(handed_off.links))
+        self._pass_on(report.passed, list(handed_off.links))
         self._node.touch()
 
-    def _merge_progress(self, handed_off: _Handoff, *, is_over: bool) -> _Told:
-        """Bring Raft, and the log's readers, up to date."""
-        told = _Told(*self._core.fetch_log(is_over, self._now_us()))
-        self._links.count(told.bytes_sent, told.bytes_received)
+    def _merge_progress(self, handed_off: _Handoff, *, is_over: bool) -> _Report:
+        """Fetch the native path's report, apply it to the WAL's index and to Raft, and return it."""
+        report = _Report(*self._core.fetch_log(is_over, self._now_us()))
+        self._links.count(report.bytes_sent, report.bytes_received)
         peers = {
             peer: native_handoff.PeerProgress(Index(one[0]), one[1], one[2])
-            for peer, one in zip(handed_off.links, told.peers, strict=True)
+            for peer, one in zip(handed_off.links, report.peers, strict=True)
         }
         others = [
             Entry(Index(record.entry_index), Term(record.term), ENTRY_KINDS[record.kind], record.payload)
-            for record in handed_off.place.decode(told.others, told.position + len(told.records))
+            for record in handed_off.place.decode(report.others, report.position + len(report.records))
         ]
-        committed = Index(told.committed)
-        entries = self._log.adopt(told.records, told.batches, told.write_us)
-        news = native_handoff.HandoffProgress(
-            entries, others, committed, told.round, told.leader_contact_us, peers, is_over, told.quiet_us
+        committed = Index(report.committed)
+        entries = self._log.adopt(report.records, report.batches, report.write_us)
+        progress = native_handoff.HandoffProgress(
+            entries,
+            others,
+            committed,
+            report.round,
+            report.leader_contact_us,
+            peers,
+            is_over,
+            report.quiet_us,
         )
-        native_handoff.merge_progress(self._node.raft, news, self._now_us())
-        return told
+        native_handoff.merge_progress(self._node.raft, progress, self._now_us())
+        return report
 
     def _pass_on(self, passed: bytes, peers: list[NodeId]) -> None:
         at = 0
@@ -289,7 +306,7 @@ class LogHandoff:
 
 
 def _for_core(
-    handed_off: tuple[Link, HandedOffLink] | None, standing: native_handoff.PeerProgress
+    handed_off: tuple[Link, HandedOffLink] | None, peer_progress: native_handoff.PeerProgress
 ) -> tuple[object, ...]:
-    """As `hand_off_log` of native/log_binding.py reads it."""
-    return (*((-1, None, 0, 0, 0, 0, 0, 0) if handed_off is None else handed_off[1][:-1]), *standing)
+    """Return a peer's link and progress as the tuple that `hand_off_log` in native/log_binding.py expects."""
+    return (*((-1, None, 0, 0, 0, 0, 0, 0) if handed_off is None else handed_off[1][:-1]), *peer_progress)

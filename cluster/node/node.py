@@ -1,16 +1,14 @@
-"""One node, sans-IO: what arrives is a method call, what must happen is a call on `Host`.
+"""One node without I/O: inputs are method calls, and outputs are calls on `Host`.
 
-The simulator and the runtime drive exactly this object. It joins the layers:
+The simulator and the runtime drive this same object. It is responsible for:
 
-* the loop around the Raft core (`_drive`): hand out what to persist, send and apply, in that order;
-* what peers say, and what a committed entry means to the parts of the node;
-* which members the cluster has, and which user records hold.
+* the loop around the Raft core (`_drive`), which sends, persists and applies each Ready;
+* dispatching peer messages and committed entries to the node's parts;
+* the cluster's current members and user record.
 
-Nothing here blocks, and nothing reads a clock, a file or a socket. The order of one turn is: everything
-that has arrived changes state; then, once, `_drive` and the lanes' flushes run (`Host.call_soon`). That is
-where batches come from.
-
-The file is long because it is where all parts of a node meet; what one part does is in a file of its own.
+Nothing here blocks or touches a clock, file or socket directly. In each turn of the event loop, all inputs
+first update the state; then `_drive` and the lanes' flushes run once (`Host.call_soon`). This is how work is
+batched.
 """
 
 import random
@@ -66,16 +64,14 @@ from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 
 GOSSIP_INTERVAL_US = 500_000
-TIMER_SLACK_US = 2_000  # by which a timer may come early
-HANDOFF_QUIESCE_US = (
-    150_000  # while the log is lent (native_handoff.py), which calls if something cannot wait
-)
-HAND_OFF_AFTER_US = 2_000  # a tick comes with a heartbeat, which needs the log until it is answered
-MAKE_WAY_US = 500_000
+TIMER_SLACK_US = 2_000  # how early a timer may fire
+HANDOFF_QUIESCE_US = 150_000  # tick interval during a handoff; the native path wakes Python for urgent work
+HAND_OFF_AFTER_US = 2_000  # a tick sends a heartbeat, which blocks a handoff until it is answered
+TRANSFER_RETRY_US = 500_000
 FAREWELL_US = 1_000_000
-ENGINE_RESTART_DELAY_US = 50_000  # for the old engine process to be gone
+ENGINE_RESTART_DELAY_US = 50_000  # lets the old engine process exit
 SWEEP_INTERVAL_US = 1_000_000
-UNWRITTEN_BYTES_MAX = 64 << 20  # of the log, by a primary's own disk: if that lasts, another had better lead
+UNWRITTEN_BYTES_MAX = 64 << 20  # a primary whose disk stays this far behind transfers leadership
 UNWRITTEN_US_MAX = 2_000_000
 
 
@@ -95,8 +91,9 @@ class Node(NodeContext):
         make_native_path: Callable[[NativePathHost], NativePath] | None = None,
         connect: Connect | None = None,
     ) -> None:
-        """Without `snapshot_setup` the log is kept from its beginning. Without `make_native_path` all
-        commands are Python's. With `connect` the cluster is a plain one (front/engine/forwarding.py)."""
+        """Create the node. Without `snapshot_setup` the log is never compacted. Without `make_native_path`
+        Python handles all commands. With `connect` the cluster is a plain one
+        (front/engine/forwarding.py)."""
         super().__init__(node_id, topology, settings, host, log)
         self._rng = rng
         self._storage = storage
@@ -104,9 +101,9 @@ class Node(NodeContext):
         self._recovering = snapshot_setup is not None and snapshot_setup.recovering
         self._unwritten_since_us = 0
         self._spread = rng.random()
-        self._access_proposed = (Term(0), 0)  # the term in which we last did, and the record's version
+        self._access_proposed = (Term(0), 0)  # term and version of the last user record proposed
         engine = make_engine(self) if make_engine is not None else None
-        engine_users = None if engine is None else EngineUsers(engine, log, self._on_users_told)
+        engine_users = None if engine is None else EngineUsers(engine, log, self._on_users_synced)
         self.users = Admission(engine_users, log, needs_users=settings.needs_users)
         self.clients = Clients(self, connect)
         if snapshot_setup is not None:
@@ -128,16 +125,17 @@ class Node(NodeContext):
             self.clients.native_path = make_native_path(self.clients)
         self._drive_scheduled = False
         self._led_term: Term | None = None
-        self._noticed: tuple[Role, Term, NodeId | None] | None = None  # what `_notice_role` last saw
-        self._next_gossip_us = self._next_way_us = 0
+        self._noticed: tuple[Role, Term, NodeId | None] | None = None  # as of the last `_notice_role`
+        self._next_gossip_us = self._next_transfer_us = 0
         self._is_idle, self._ticked_index = (
             False,
             Index(0),
-        )  # nothing was committed between the last two ticks
+        )  # idle: nothing was committed between the last two ticks
         self._next_sweep_us = host.now_us() + SWEEP_INTERVAL_US
 
     def _build(self, engine: Engine | None, found: list[Snapshot]) -> None:
-        """The Raft core and the replica, from the log and the newest of `found`."""
+        """Create the Raft core, the replica and the snapshot manager from the log and the newest snapshot in
+        `found`."""
         host, log = self.host, self.log
         start = found[-1] if found else None
         if start is not None and start.access:
@@ -190,11 +188,12 @@ class Node(NodeContext):
         self._follow_members()
 
     def _origin(self) -> Origin:
-        """Of a snapshot of what is committed here now."""
+        """Return the cluster, shard and slot ownership to record in a snapshot of the currently committed
+        state."""
         moves = self.moves.record.encode().hex() if self.moves.record.version else ""
         return Origin(self.topology.cluster_id, self.shard.id, tuple(self.moves.owned()), moves)
 
-    # -- life ------------------------------------------------------------------------------------------
+    # -- lifecycle -------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         self.replica.start()
@@ -206,8 +205,8 @@ class Node(NodeContext):
         self.replica.stop()
 
     def quiesce_us(self) -> int:
-        """How long no tick is needed, if nothing is heard and nothing has to be persisted meanwhile; 0: as
-        long as usual (cluster/ticks.py)."""
+        """Return how long ticks may be skipped if no message arrives and nothing is persisted, or 0 to tick
+        as usual (cluster/ticks.py)."""
         replica, moves, snapshots = self.replica, self.moves, self.snapshots
         is_busy = (
             self.installing
@@ -227,7 +226,8 @@ class Node(NodeContext):
         return max(0, until_gossip_us) if self._is_idle else HANDOFF_QUIESCE_US
 
     def on_tick(self, quiesced_us: int = 0) -> None:
-        """Call about every `RaftConfig.tick_ms`, or after a rest as long as `quiesce_us` said."""
+        """Run all periodic work. Call this about every `RaftConfig.tick_ms`, or after the idle time that
+        `quiesce_us` allowed."""
         if self.installing:
             return
         now_us = self.host.now_us()
@@ -240,12 +240,12 @@ class Node(NodeContext):
         self.raft.tick(now_us, quiesced_us)
         self.bootstrap.on_tick(now_us)
         self.replica.on_tick()
-        self._maybe_make_way(now_us)
+        self._transfer_if_removed(now_us)
         if self.snapshots is not None:
             self.snapshots.on_tick()
         if self.is_primary:
             self._tick_as_primary(now_us)
-        self._tell_engine_users()
+        self._sync_engine_users()
         self.clients.on_tick(now_us)
         self.moves.on_tick()
         if now_us >= self._next_sweep_us:
@@ -253,18 +253,18 @@ class Node(NodeContext):
             self.clients.sweep()
         if now_us >= self._next_gossip_us:
             self._next_gossip_us = now_us + GOSSIP_INTERVAL_US
-            self._gossip.look_after_health(now_us)
-            self._balancing.look(now_us)
-            self.auto_replace.look(now_us)
+            self._gossip.update_health(now_us)
+            self._balancing.poll(now_us)
+            self.auto_replace.poll(now_us)
             if self.peers:
-                self._gossip.tell(self._rng.choice(self.peers))
+                self._gossip.send(self._rng.choice(self.peers))
             self.functions.on_tick()
         if self.handoff_manager is not None and self.raft.reclaim is None:
             self.host.call_later(HAND_OFF_AFTER_US, self._hand_off_if_quiescent)
         self._touch_if_needed()
 
     def _tick_as_primary(self, now_us: int) -> None:
-        self._mind_own_disk(now_us)
+        self._transfer_if_disk_is_slow(now_us)
         lanes, engine = self.clients.lanes, self.replica.engine
         lanes.ask_boundaries()
         if self.clients.native_path is not None:
@@ -272,17 +272,17 @@ class Node(NodeContext):
         if engine is not None and engine.busy_reply:
             lanes.refuse_gathered(engine.busy_reply)
         if self.replica.draining_to is not None:
-            self.clients.unblock_for_failover()  # also clients that were only about to block
+            self.clients.unblock_for_failover()  # repeated for clients that were only about to block
 
-    def _mind_own_disk(self, now_us: int) -> None:
-        """With the others' disks alone a shard goes on committing, and what ours has not taken stays in
-        memory."""
+    def _transfer_if_disk_is_slow(self, now_us: int) -> None:
+        """Transfer leadership if the local disk stays too far behind. The shard keeps committing on the other
+        members' disks, while the unwritten entries pile up in this node's memory."""
         if self.raft.memory_bytes <= self.settings.raft.cache_bytes_max + UNWRITTEN_BYTES_MAX:
             self._unwritten_since_us = now_us
         elif now_us - self._unwritten_since_us > UNWRITTEN_US_MAX and self.replica.draining_to is None:
             self._unwritten_since_us = now_us
             self.log.warning("disk_too_slow", unwritten_bytes=self.raft.memory_bytes)
-            with suppress(ValueError):  # no other member can lead
+            with suppress(ValueError):  # no other member can take over
                 self.transfer(None)
 
     # -- snapshots (`SnapshotsHost`) -------------------------------------------------------------------
@@ -318,30 +318,37 @@ class Node(NodeContext):
         return self._snapshot_setup.shell
 
     def install_snapshot(self, snapshot: Snapshot) -> None:
-        """A received snapshot takes the place of log and data. That is a restart in place: once the log says
-        so durably, Raft core and replica are made anew, with all the rules of a start. Until then nothing is
-        handled, so that nothing is appended behind the mark. What was written before still counts."""
-        self._stand_still()
+        """Replace the log and data with a received snapshot.
+
+        This is a restart in place: once the snapshot mark is durable, the Raft core and the replica are
+        recreated as at startup. Until then all input is ignored, so that nothing is appended after the mark.
+        Earlier writes remain valid.
+        """
+        self._stop_for_install()
         self._mark_installed(snapshot)
 
     def begin_upload(self, manifest: Snapshot, seen: Offset) -> Upload:
-        """Of a file that is to replace the data as they were at `seen` (shard/snapshot/bulk_load.py).
-        ValueError says why not. `touch` is due after each of its steps."""
+        """Start uploading a file that replaces the shard's data as of offset `seen`
+        (shard/snapshot/bulk_load.py).
+
+        Call `touch` after each step of the upload. Raises ValueError if it cannot start.
+        """
         if self.snapshots is None or self.moves.busy:
-            raise ValueError("this node keeps no snapshots, or slots are moving")
+            raise ValueError("snapshots are disabled on this node, or slots are moving")
         return Upload(self.raft, self.replica, self.snapshots.adopt(manifest), seen)
 
     def _load(self, entry: Entry) -> None:
-        """As `install_snapshot`, with one that is in the log."""
+        """Apply a LOAD entry: assemble its data file from the log and install it like a received snapshot."""
         self.log.info("loading_file", index=entry.index)
         self.raft.reclaim_log()
         for to, message in self.raft.final_heartbeats():
             self.host.send(to, message)
         self.file_due_us = self.host.now_us() + patience_us(decode_load(entry.payload)[1].size)
-        self._stand_still()
+        self._stop_for_install()
         Assembly(entry, self.raft, self._shell.files, self._mark_installed).start()
 
-    def _stand_still(self) -> None:
+    def _stop_for_install(self) -> None:
+        """Stop the replica, snapshot work and client lanes until a snapshot is installed."""
         assert self.snapshots is not None
         self.installing = True
         self.snapshots.stop()
@@ -375,7 +382,7 @@ class Node(NodeContext):
         now_us = self.host.now_us()
         for message in messages:
             if isinstance(message, Gossip):
-                self._gossip.hear(sender, message)
+                self._gossip.receive(sender, message)
                 self.bootstrap.on_gossip(sender, message)
             elif isinstance(message, Publication):
                 self.clients.cross_shard.on_publication(message)
@@ -395,13 +402,14 @@ class Node(NodeContext):
         self._touch_if_needed()
 
     def touch(self) -> None:
+        """Schedule `_drive` for the end of this turn of the event loop."""
         if not self._drive_scheduled:
             self._drive_scheduled = True
             self.host.call_soon(self._drive)
 
     def _touch_if_needed(self) -> None:
-        """Most ticks, and most answers to heartbeats, leave nothing to do: then no turn is spent on finding
-        that out."""
+        """Propagate role changes, and schedule `_drive` only if there is work. Most ticks and heartbeat
+        responses leave none."""
         self._notice_role()
         self.clients.update_native_path()
         if self.raft.has_ready() or self.replica.awaits_progress:
@@ -414,15 +422,15 @@ class Node(NodeContext):
         raft = self.raft
         if raft.has_ready():
             self.grace.expect(self.replica.waiting_bytes)
-            self._hand_out(raft.ready())
+            self._process_ready(raft.ready())
         self._notice_role()
         self.replica.on_progress()
         self.clients.update_native_path()
         if raft.has_ready():
-            self.touch()  # in the next turn: a long replay must not keep heartbeats waiting
+            self.touch()  # in the next turn, so that a long replay does not delay heartbeats
 
-    def _hand_out(self, ready: Ready) -> None:
-        """The steps that `Ready` numbers."""
+    def _process_ready(self, ready: Ready) -> None:
+        """Carry out a Ready: send its messages, start its write and apply its committed entries."""
         self.clients.update_native_path()
         send = self.host.send
         for to, message in ready.messages:
@@ -430,11 +438,11 @@ class Node(NodeContext):
         if ready.persist is not None:
             self.host.persist(ready.hard_state, ready.entries, partial(self._on_durable, ready))
         self._follow_members()
-        self._notice_role()  # before commits: what commits in a new term is not the old service's
+        self._notice_role()  # before applying, so that a new term's commits are not credited to the old term
         for place, entry in enumerate(ready.committed):
             if entry.kind is EntryKind.LOAD:
                 self._apply(ready.committed[:place])
-                self._load(entry)  # what follows is handed out again
+                self._load(entry)  # later entries are delivered again after the install
                 return
         self._apply(ready.committed)
 
@@ -469,11 +477,12 @@ class Node(NodeContext):
             self._recovering = False
             self._shell.on_recovery_finished()
         if not self.raft.is_leader and ready.entries:
-            self.host.call_soon(self._hand_off_if_quiescent)  # once the acknowledgement has left
+            self.host.call_soon(self._hand_off_if_quiescent)  # after the acknowledgement is sent
         self._touch_if_needed()
 
     def _notice_role(self) -> None:
-        """Tell the replica about elections and step-downs, also when both happened since we last looked."""
+        """Propagate changes of role, term or leader to the replica, the shard map and waiting clients. This
+        also detects a step-down and re-election between two calls."""
         raft = self.raft
         seen = (raft.role, raft.term, raft.leader)
         if seen == self._noticed:
@@ -494,39 +503,40 @@ class Node(NodeContext):
         self.bootstrap.on_leader_known()
         if self.shard_map.learn(self.shard.id, raft.term, leader):
             if leader == self.node_id:
-                self._gossip.tell_all()
+                self._gossip.send_to_all()
             elif self.is_loading(self.node_id):
-                self._gossip.tell(leader)  # it may be about to hand over to us
-        self.clients.retry_waiting()  # also if gossip was faster: they are sent where Raft's leader is
+                self._gossip.send(leader)  # it may be about to transfer leadership to this node
+        self.clients.retry_waiting()  # even if gossip was first: routing uses Raft's leader
 
-    # -- members (cluster/shard/routing/members.py, shard/routing/member_directory.py)
-    # -------------------------------------------------
+    # -- members (shard/routing/members.py, shard/routing/member_directory.py) -------------------------------
 
     def _follow_members(self) -> None:
         self.roster.follow(self.raft.membership, self.raft.membership_index)
         self._use_topology()
 
     def _settle_members(self, entry: Entry) -> None:
-        """A membership is committed: the other shards, and removed members, hear of it."""
+        """Apply a committed membership. The leader also sends it to all other nodes, including removed
+        members."""
         membership = decode_membership(entry.payload)
         record = self.roster.on_committed(entry.index, membership)
         self._use_topology()
         if record is not None and self.raft.is_leader:
             self.log.info("members_changed", members=sorted(membership.members))
-            # Also members that have just left.
+            # Include members that have just been removed.
             named = {node.id for node in self.roster.members(membership).nodes}
             for peer in sorted({*named, *self.peers} - {self.node_id}):
                 self.host.send(peer, record)
 
     def hear_members(self, record: MembersRecord) -> None:
-        """Committed in that shard, or from the command that adds or removes it."""
+        """Apply a shard's member record, received from a peer or from the command that adds or removes that
+        shard."""
         self.roster.hear(record)
         self._relearn_members()
         self._use_topology()
 
     def _relearn_members(self) -> None:
-        """A member that has lost its log asks them. A description, and a snapshot, may name members that are
-        gone."""
+        """Pass the newest known voters to a recovering Raft core. The configuration and the snapshot may name
+        members that are gone."""
         if self.raft.recovering and (known := self.roster.voters()) is not None:
             self.raft.learn_membership(*known)
 
@@ -539,19 +549,23 @@ class Node(NodeContext):
         self.functions.set_shards([shard.id for shard in self.topology.shards])
         self.moves.update_held()
         self.host.on_topology(self.topology)
-        self._noticed = None  # a leader that we did not know may be known now
+        self._noticed = None  # the leader may be a node that was unknown until now
         self.clients.on_topology()
         if self.roster.was_removed:
-            self.log.warning("removed", reason="the shard's other members go on without this node")
+            self.log.warning("removed", reason="this node was removed from its shard")
             self.clients.dismiss_all()
-            self.host.call_later(FAREWELL_US, self.clients.disconnect_all)  # sent on by now
+            # Clients have been redirected by then
+            self.host.call_later(FAREWELL_US, self.clients.disconnect_all)
 
     def change_members(
         self, comes: Sequence[NodeSpec], goes: Sequence[NodeId], *, can_serve: bool = True
     ) -> str:
-        """Take the next step towards a shard with `comes` and without `goes`. Returns what it waits for, in
-        words; "" once it is so. To be asked again until then, of the current leader. `can_serve`: so say
-        `comes` of themselves. NotLeader; ConfigError, ValueError if it cannot be."""
+        """Take the next step in adding `comes` to the shard and removing `goes`.
+
+        Returns a description of what the change is waiting for, or "" once it is complete. Call this
+        repeatedly on the current leader until then. `can_serve` is whether the new members report that they
+        are ready. Raises NotLeader, or ConfigError or ValueError if the change is impossible.
+        """
         raft = self.raft
         if not raft.is_leader:
             raise NotLeader(f"{self.node_id} does not lead shard {self.shard.id}")
@@ -565,27 +579,35 @@ class Node(NodeContext):
         )
         if step.wanted is not None:
             if new := [node for node in comes if node.id not in raft.membership.members]:
-                # Raises if it contradicts what there is. A leader that was deposed may have heard of them.
-                heard = {(node.id, node.host, node.port) for node in new}
-                others = [node for node in self.shard.nodes if (node.id, node.host, node.port) not in heard]
+                # Raises ConfigError on a conflict. The topology may already list the new nodes, from a
+                # deposed leader's attempt.
+                addresses = {(node.id, node.host, node.port) for node in new}
+                others = [
+                    node for node in self.shard.nodes if (node.id, node.host, node.port) not in addresses
+                ]
                 self.topology.with_nodes(self.shard.id, [*others, *new])
             raft.change_membership(step.wanted)
             self.touch()
         return step.waits_for
 
-    def _maybe_make_way(self, now_us: int) -> None:
-        """We lead, and are not to belong to the shard any more: another has to finish the change."""
-        if self.raft.must_hand_over and now_us >= self._next_way_us and self.raft.transferring_to is None:
-            self._next_way_us = now_us + MAKE_WAY_US
-            with suppress(ValueError):  # no member that could lead answers
+    def _transfer_if_removed(self, now_us: int) -> None:
+        """Transfer leadership if this leader is being removed from the shard, because another member must
+        finish the change."""
+        if (
+            self.raft.must_hand_over
+            and now_us >= self._next_transfer_us
+            and self.raft.transferring_to is None
+        ):
+            self._next_transfer_us = now_us + TRANSFER_RETRY_US
+            with suppress(ValueError):  # no suitable member is responding
                 if self.is_primary:
                     self.transfer(None)
                 else:
                     self.raft.transfer(None, now_us, self.replica.leader_transfer.journals)
 
     def transfer(self, to: NodeId | None) -> NodeId:
-        """Planned failover to `to`, or to the most caught-up member with an engine. ValueError says why
-        not."""
+        """Start a planned failover to `to`, or by default to the most caught-up member with an engine, and
+        return the target. Raises ValueError if it cannot start."""
         candidates = [
             node.id
             for node in self.shard.nodes
@@ -596,7 +618,7 @@ class Node(NodeContext):
             able = sorted((node for node in able if node in candidates), key=self.is_loading)
             to = next(iter(able), None)
             if to is None:
-                raise ValueError("the shard has no other member that answers and could serve")
+                raise ValueError("the shard has no other responsive member with an engine")
         elif to not in candidates:
             raise ValueError(f"{to} is not another member of shard {self.shard.id} with an engine")
         self.replica.drain_and_transfer(to)
@@ -605,30 +627,32 @@ class Node(NodeContext):
     # -- users (cluster/shard/acl.py) ---------------------------------------------------------------
 
     def _learn_access(self, data: bytes) -> None:
-        """A committed record."""
+        """Apply a committed user record, and disconnect the clients that it no longer admits."""
         was_open = self.users.is_open
         if self.users.learn(data):
             self.clients.update_native_path()
-            self.clients.disconnect_strangers(all_clients=was_open != self.users.is_open)
-            self._tell_engine_users()
+            self.clients.disconnect_unauthorized(all_clients=was_open != self.users.is_open)
+            self._sync_engine_users()
 
-    def _tell_engine_users(self) -> None:
+    def _sync_engine_users(self) -> None:
         if self.clients.table is not None:
             self.users.tell_engine()
 
-    def _on_users_told(self) -> None:
+    def _on_users_synced(self) -> None:
         self.clients.retry_waiting()
 
     def _take_over_access(self, message: AccessRecord) -> None:
-        """Another shard has a newer record: as leader of ours we put it into our log, once."""
+        """Propose a newer user record from another shard to this shard's log, once per term, if this node is
+        the leader."""
         access = decode_access(message.data)
         proposed = (self.raft.term, access.version)
-        takes = self.raft.is_leader and self.raft.transferring_to is None  # else gossip brings it again
+        takes = self.raft.is_leader and self.raft.transferring_to is None  # otherwise gossip repeats it
         if takes and access.version > self.users.access.version and proposed > self._access_proposed:
             self.propose_access(access)
 
     def propose_access(self, access: Access) -> None:
-        """It holds once it is committed: see `users.access`. NotLeader if we are not, or hand over."""
+        """Propose a user record, which takes effect in `users.access` once committed. Raises NotLeader if
+        this node is not the leader or is transferring leadership."""
         self.raft.propose(EntryKind.CONTROL, access.encode())
         self._access_proposed = (self.raft.term, access.version)
         self.touch()
@@ -639,9 +663,11 @@ class Node(NodeContext):
         self.maybe_hand_off()
 
     def maybe_hand_off(self) -> bool:
+        """Hand the log off to the native path unless slots are moving or a snapshot is being installed.
+        Return whether it was handed off."""
         moves = self.moves
-        is_plain = moves.export is None and moves.record.incoming is None and not self.installing
-        return self.handoff_manager is not None and is_plain and self.handoff_manager.on_quiescent()
+        is_steady = moves.export is None and moves.record.incoming is None and not self.installing
+        return self.handoff_manager is not None and is_steady and self.handoff_manager.on_quiescent()
 
     def on_native_boundary(self, offset: Offset) -> None:
         assert self.handoff_manager is not None
@@ -658,19 +684,19 @@ class Node(NodeContext):
         self.clients.cross_shard.on_committed(payload)
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """Except for the start of service every change takes the lanes away."""
+        """React to a new serving state. Every state other than PRIMARY closes the lanes."""
         if serving is Serving.BOOTING:
             self.users.forget_engine()
         elif self.replica.draining_to == self.node_id:  # until the LOAD is committed
             self.file_due_us = self.host.now_us() + patience_us(0)
-        elif serving in (Serving.PRIMARY, Serving.REPLICA):  # one serves or is about to, here or elsewhere
+        elif serving in (Serving.PRIMARY, Serving.REPLICA):  # some node serves, or is about to
             self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
         if serving is not Serving.PRIMARY:
             self.clients.lose_lanes()
         elif self.replica.draining_to is not None:
             self.clients.unblock_for_failover()
         self.clients.update_native_path()
-        self._gossip.look_after_health(self.host.now_us())
+        self._gossip.update_health(self.host.now_us())
         self.clients.retry_soon()
 
     # -- from the engine (`EngineEvents`) --------------------------------------------------------------
@@ -684,7 +710,7 @@ class Node(NodeContext):
         if self.clients.native_path is not None:
             self.clients.native_path.learn(table)
         self.users.forget_engine()
-        self._tell_engine_users()
+        self._sync_engine_users()
         self.replica.on_booted(version, command_table)
 
     def on_died(self, reason: str) -> None:

@@ -1,8 +1,8 @@
-"""Settings of the engines: those of cluster.toml, and what clients have changed since with CONFIG SET.
+"""Engine settings: those in cluster.toml, overridden by clients' CONFIG SET.
 
-Such a change is meant for the whole cluster, or the next failover would undo it. So gossip carries it: every
-node has it within moments, and one that was restarted gets it again. It ends when cluster.toml says something
-else about the same parameter, or when all nodes have been down, as a restart ends it in Valkey.
+A CONFIG SET applies to the whole cluster, because the next failover would otherwise undo it. Gossip spreads
+it to every node, including restarted ones. An override ends when that parameter changes in cluster.toml, or
+when all nodes are down at once, just as a restart ends it in Valkey.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -17,8 +17,8 @@ OnChange = Callable[[Mapping[str, str], bool], None]
 class Parameters:
     def __init__(self) -> None:
         self.on_change: OnChange = lambda values, engine_knows: None
-        self.on_said: Callable[[], None] = lambda: None  # the others should hear of it
-        self.said: tuple[ParameterChange, ...] = ()  # at most one a name, sorted
+        self.on_local_change: Callable[[], None] = lambda: None  # gossips a local CONFIG SET
+        self.said: tuple[ParameterChange, ...] = ()  # overrides: at most one per name, sorted
         self.values: Mapping[str, str] = {}
         self.memory = ShardMemory()  # for `maxmemory` "auto"
         self._written: Mapping[str, str] = {}
@@ -29,7 +29,8 @@ class Parameters:
         return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
 
     def read(self, written: Mapping[str, str], fixed: Mapping[str, str]) -> None:
-        """`[engine.parameters]` with all defaults, and what is so for ever."""
+        """Apply the configured values, and end the overrides of parameters that changed. `written` is
+        `[engine.parameters]` with all defaults, and `fixed` holds the read-only settings."""
         changed = {name for name, value in written.items() if self._written.get(name) != value}
         ended = [one._replace(is_over=True) for one in self.said if one.name in changed]
         self._written, self._fixed = written, fixed
@@ -37,13 +38,14 @@ class Parameters:
         self._apply(engine_knows=False)
 
     def say(self, values: Mapping[str, str]) -> None:
-        """A client, and our engine has taken them."""
+        """Record and gossip a client's CONFIG SET, which the local engine has already accepted."""
         version = 1 + max((one.version for one in self.said), default=0)
         self._merge(ParameterChange(name, version, False, value) for name, value in values.items())
         self._apply(engine_knows=True)
-        self.on_said()
+        self.on_local_change()
 
     def hear(self, said: Iterable[ParameterChange]) -> None:
+        """Merge overrides received by gossip, and apply them if any is new."""
         before = self.said
         self._merge(one for one in said if one.name in self._written)
         if self.said != before:

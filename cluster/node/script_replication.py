@@ -29,13 +29,13 @@ class Update(NamedTuple):
     after: int  # `scripts` are the sender's changes after this position,
     last: int  # up to this one
     scripts: list[Script]
-    acked_incarnation: int  # of the receiver,
-    acked: int  # whose changes the sender has up to this position
+    acked_incarnation: int  # the receiver's incarnation, as known to the sender
+    acked: int  # the sender has the receiver's changes up to this position
     wants_reply: bool
 
 
 def decode_update(data: bytes) -> Update:
-    """Raises ValueError if the data are malformed."""
+    """Decode an update. Raises ValueError if `data` is malformed."""
     try:
         match msgpack.unpackb(data):
             case [
@@ -62,15 +62,15 @@ class _Peer:
     incarnation: int = -1  # not known yet
     flushed: int = 0
     received: int = 0  # a position in the peer's cache
-    sent: int = 0  # positions in our cache
+    sent: int = 0  # `sent` and `acked` are positions in the local cache
     acked: int = 0
     sent_us: int = 0
-    is_due: bool = False  # the next update carries our changes and asks for a reply
+    is_due: bool = False  # the next update carries local changes and asks for a reply
 
 
 class ScriptReplication:
     def __init__(self, context: NodeContext, send_gossip: Callable[[NodeId], None]) -> None:
-        """`send_gossip` sends a peer a message that contains `update_for(peer)`."""
+        """Take `send_gossip`, a callback that sends a peer a message containing `update_for(peer)`."""
         self._context = context
         self._cache = context.script_cache
         self._cache.on_local_change = self._push_soon
@@ -80,7 +80,7 @@ class ScriptReplication:
         self._push_scheduled = self._retry_scheduled = False
 
     def update_for(self, node: NodeId) -> bytes:
-        """Returns the encoded update for a peer, or b"" if the peer is not a member with an engine."""
+        """Return the encoded update for a peer, or b"" if the peer is not a member with an engine."""
         if node not in self._members():
             return b""
         peer, cache = self._peers[node], self._cache
@@ -126,7 +126,7 @@ class ScriptReplication:
         peer.acked = update.acked if update.acked_incarnation == self._incarnation else 0
         if peer.acked > peer.sent or self._context.host.now_us() - peer.sent_us >= RETRY_US:
             peer.sent = peer.acked
-        peer.is_due = (has_restarted or was_waiting) and self._has_news(peer)
+        peer.is_due = (has_restarted or was_waiting) and self._has_changes(peer)
         if peer.is_due or update.wants_reply:
             self._send_gossip(node)
         self._retry_later()
@@ -139,7 +139,7 @@ class ScriptReplication:
     def _can_send(self, peer: _Peer) -> bool:
         return peer.sent == peer.acked < self._cache.position
 
-    def _has_news(self, peer: _Peer) -> bool:
+    def _has_changes(self, peer: _Peer) -> bool:
         return self._can_send(peer) or peer.flushed < self._cache.flushed
 
     def _is_behind(self, peer: _Peer) -> bool:
@@ -152,7 +152,7 @@ class ScriptReplication:
 
     def _push(self) -> None:
         self._push_scheduled = False
-        self._send_where(self._has_news)
+        self._send_where(self._has_changes)
 
     def _retry_later(self) -> None:
         if not self._retry_scheduled and any(self._is_behind(self._peers[node]) for node in self._members()):
@@ -160,7 +160,7 @@ class ScriptReplication:
             self._context.host.call_later(RETRY_US, self._retry)
 
     def _retry(self) -> None:
-        """Passes on what came from other members, and asks for acknowledgements that are overdue."""
+        """Forward scripts received from other members, and request overdue acknowledgements."""
         self._retry_scheduled = False
         self._send_where(self._is_behind)
 

@@ -1,5 +1,5 @@
-"""The node as functions and moves of slots see it: other shards, our log, our engine (`FunctionsHost`,
-`SlotsHost`)."""
+"""The adapter that gives function replication and slot migration access to other shards, the log and the
+engine (`FunctionsHost`, `SlotsHost`)."""
 
 from functools import partial
 
@@ -38,10 +38,11 @@ class ShardHost:
         self._clients.retry_soon()
 
     def offsets(self) -> tuple[Offset, Offset]:
+        """Return the committed offset, and the offset up to which reads on this node reflect the stream."""
         replica = self._context.replica
         committed = replica.commit_offset
         if replica.serving in (Serving.JOURNAL, Serving.BOOTING, Serving.DEMOTING):
-            return committed, committed  # it shows nothing, nor will it before it has all this
+            return committed, committed  # no reads are served until all of this is applied
         replica.poll_offset()
         return committed, replica.applied_offset
 
@@ -52,9 +53,9 @@ class ShardHost:
     def send_slots(self, to: NodeId, message: SlotMessage) -> None:
         self._context.host.send(to, message)
 
-    def broadcast(self, news: SlotUpdate) -> None:
+    def broadcast(self, update: SlotUpdate) -> None:
         for peer in self._context.peers:
-            self._context.host.send(peer, news)
+            self._context.host.send(peer, update)
 
     def send_functions(self, to: NodeId, message: FunctionsMessage) -> None:
         if to == self._context.node_id:

@@ -24,7 +24,7 @@ class ShardMemory:
         self.send_to_members: Callable[[], None] = lambda: None
 
     def report(self, size: int) -> None:
-        """Sets this node's value and sends it to the members, which gossip alone reaches only by chance."""
+        """Set this node's value and send it to all members now, since periodic gossip picks random peers."""
         self.own_bytes = size
         self.send_to_members()
 
@@ -39,6 +39,7 @@ class ShardMemory:
                 self._reported[sender] = size
 
     def smallest_reported(self, members: Iterable[NodeId]) -> tuple[int, NodeId] | None:
-        """Returns the smallest value among `members` and who reported it, or None if none has reported."""
+        """Return the smallest value among `members` and the member that reported it, or None if none has
+        reported."""
         known = ((self._reported[member], member) for member in members if member in self._reported)
         return min(known, default=None)

@@ -1,4 +1,4 @@
-"""Logins: the users of the newest record that is committed here (cluster/shard/acl.py)."""
+"""Authentication and authorization by the newest committed user record (cluster/shard/acl.py)."""
 
 import hashlib
 import hmac
@@ -25,7 +25,7 @@ class Admission:
     def __init__(self, engine: EngineUsers | None, log: Log, *, needs_users: bool) -> None:
         self.engine = engine
         self.access = Access()
-        self.is_open = True  # no client needs a name: `access.is_open`, for the hot path
+        self.is_open = True  # no login is needed; caches `access.is_open` for the hot path
         self.logins_refused = 0
         self.checks_token: Callable[[str, str], bool] = lambda user, token: False
         self._admitted: dict[str, User] = {}
@@ -33,7 +33,8 @@ class Admission:
         self._log = log
 
     def learn(self, data: bytes) -> bool:
-        """A committed record. Was it news? ValueError, which ends the node, if a newer version wrote it."""
+        """Apply a committed user record and return whether it was newer. Raises ValueError, which stops the
+        node, if the record's format is from a newer release."""
         access = decode_access(data)
         if access.version <= self.access.version:
             return False
@@ -46,11 +47,12 @@ class Admission:
 
     @property
     def record(self) -> str:
-        """For a snapshot's manifest."""
+        """The user record in hex for a snapshot's manifest, or "" if there is none."""
         return self.access.encode().hex() if self.access.version else ""
 
     def first_user(self) -> str:
-        """A client's user before it has logged in: Redis' `default`, if that one needs no password."""
+        """Return the user of a client that has not logged in: `default` if that needs no password, otherwise
+        ""."""
         default = self._admitted.get(DEFAULT)
         if self.is_open:
             return "" if self._needs_users else DEFAULT
@@ -78,7 +80,8 @@ class Admission:
         return not name or self.is_open or name in self._admitted
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Has this user the right to a command that the front answers? None: the engine is being asked."""
+        """Return whether `user` may run a command that the front answers itself, or None while the engine is
+        being asked."""
         if self.is_open:
             return True
         return self.engine.may(user, spec) if self.engine is not None and self.lanes_open else None
@@ -87,22 +90,24 @@ class Admission:
 
     @property
     def lanes_open(self) -> bool:
-        """Users can have lanes: the engine knows them all, or needs not."""
+        """Whether lanes can be opened for users: the engine has the current user record, or no login is
+        needed."""
         return self.is_open or (self.engine is not None and self.engine.version == self.access.version)
 
     def engine_user(self, name: str) -> str | None:
-        """The name under which this user's lanes log in; None: they need none."""
+        """Return the engine user with which the lanes of user `name` log in, or None if they need no
+        login."""
         return None if self.is_open else engine_name(name)
 
     def engine_names(self) -> set[str]:
         return {engine_name(name) for name in self._admitted}
 
     def ping_engine(self, session: object, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        assert self.engine is not None, "something is under way there"
+        assert self.engine is not None, "only a node with an engine pings it"
         self.engine.ping(on_done)
 
     def ask_for_memory(self, session: object, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        assert self.engine is not None, "a primary has one"
+        assert self.engine is not None, "a primary has an engine"
         self.engine.ask_for_memory(on_done)
 
     def describe(
@@ -112,18 +117,19 @@ class Admission:
         words: list[bytes],
         on_done: OnReply,
     ) -> None:
-        """ACL GETUSER: as the cluster knows them, in the engine's words."""
+        """Answer ACL GETUSER with the cluster's record of the user, formatted by the engine."""
         user = known_users(self.access).get(words[2].decode("utf-8", "replace"))
-        if user is None or self.engine is None:  # not at once: a pipeline of them would nest
+        if user is None or self.engine is None:  # deferred, or a pipeline of these would recurse
             call_soon(partial(on_done, encode_null(session.protocol)))
         else:
             self.engine.describe(user, lambda reply: on_done(as_described(reply, session.protocol)))
 
     def tell_engine(self) -> None:
+        """Send the current users to the engine."""
         if self.engine is not None and self.access.version:
             self.engine.tell(self.access.version, self._admitted)
 
     def forget_engine(self) -> None:
-        """It is another process, or none."""
+        """Forget which users the engine has, because it died or restarted."""
         if self.engine is not None:
             self.engine.forget()

@@ -1,6 +1,7 @@
-"""The newest durable entries, in memory: what followers and the engine ask for most.
+"""An in-memory cache of the newest durable entries, which followers and the engine read most.
 
-Recovery reads the whole log once, and leaves its end here: a node that starts hands it to its engine next.
+Recovery reads the whole log once and leaves its tail here, because a starting node feeds that to its engine
+next.
 """
 
 from collections import deque
@@ -9,8 +10,8 @@ from azimuth.cluster.raft.messages import Entry
 
 
 class RecentEntries:
-    """A number of payload bytes, and the rest of the oldest entry: a large one is asked for right after it
-    was written, like any other. Without gaps."""
+    """The newest entries, without gaps, up to `bytes_max` payload bytes. The oldest entry may cross that
+    limit, so that a large entry is also cached right after it is written."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -18,6 +19,8 @@ class RecentEntries:
         self._entries: deque[Entry] = deque()
 
     def put(self, entry: Entry) -> None:
+        """Add an entry, replacing any at or after its index, and evict the oldest entries beyond the
+        limits."""
         entries = self._entries
         while entries and entries[-1].index >= entry.index:
             self._bytes -= len(entries.pop().payload)
@@ -32,7 +35,8 @@ class RecentEntries:
         self._bytes = 0
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry] | None:
-        """None if the oldest ones asked for are no longer here."""
+        """Return entries `low` to `high`, limited to `bytes_max` payload bytes. Returns None if `low` is not
+        cached."""
         if not self._entries or low < self._entries[0].index:
             return None
         first = low - self._entries[0].index

@@ -1,4 +1,4 @@
-"""A log written anew in another directory, entry by entry: so a plain one becomes an encrypted one."""
+"""Copy a WAL to another directory, entry by entry. Used to encrypt an unencrypted log."""
 
 from azimuth.cluster.types import Index
 from azimuth.cluster.wal.storage import DurableLog
@@ -8,7 +8,8 @@ SLICE_BYTES = 4 << 20
 
 
 def copy_log(source: DurableLog, target: WalWriter) -> None:
-    """Into an empty one. All that a node can have promised is in it when this returns, and durable."""
+    """Copy the hard state, entries and snapshot mark into the empty log `target`. They are durable on
+    return."""
     base = Index(source.first_index - 1)
     target.write([(source.hard_state, [])])
     if base:

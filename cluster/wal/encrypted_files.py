@@ -1,13 +1,13 @@
-"""A directory whose files are encrypted. Callers read and write them as if they were not. Pure.
+"""A directory that transparently encrypts its files. Pure.
 
-    file = head 64 | sealed block | sealed block | …        the last one may be short
+    file = header 64 | encrypted block | encrypted block | …        the last block may be short
 
-The head is the file's mark, the format, the size of a block and the file's key, wrapped, with a checksum.
-Blocks are sealed for their number (encryption.py). What was reserved and never written reads as zeros, as in
-any file.
+The header holds a magic number, the format, the block size, the file's wrapped key and a checksum. Each block
+is bound to its number (encryption.py). Space that was reserved but never written reads as zeros, as in any
+file.
 
-Not for the log: to write a part of a block is to write all of it, so a power cut could take what was synced
-before. What is not as it was written is an error of the disk (EIO), as a bad sector is.
+This is not suitable for the WAL: a partial write rewrites the whole block, so a power cut could destroy data
+that was already synced. Altered data raises EIO, like a bad sector.
 """
 
 import errno
@@ -29,18 +29,18 @@ _HEAD = struct.Struct(f"<8sII{WRAPPED_BYTES}sI4x")
 
 
 def encrypted_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
-    """What a file of `size` bytes takes on the disk."""
+    """Return the size on disk of an encrypted file with `size` bytes of content."""
     return HEAD_BYTES + size + ENCRYPTION_OVERHEAD_BYTES * -(-size // block_bytes)
 
 
 def opened_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
-    """The opposite."""
+    """Return the content size of an encrypted file that takes `size` bytes on disk."""
     size = max(0, size - HEAD_BYTES)
     return max(0, size - ENCRYPTION_OVERHEAD_BYTES * -(-size // (block_bytes + ENCRYPTION_OVERHEAD_BYTES)))
 
 
 class EncryptedFile:
-    """A `File`. Not for several writers at once."""
+    """A `File` that encrypts its content. Does not support concurrent writers."""
 
     def __init__(self, file: File, keys: FileKeys, block_bytes: int = BLOCK_BYTES) -> None:
         self.file = file
@@ -49,7 +49,7 @@ class EncryptedFile:
         self._known: Cipher | None = None
 
     def begin(self) -> None:
-        """Of a new file: write its head."""
+        """Generate a key for a new file and write its header."""
         self._known, wrapped = self._keys.make()
         head = _HEAD.pack(MARK, _FORMAT, self._block_bytes, wrapped, 0)[:-8]
         self.file.write(0, head + google_crc32c.value(head).to_bytes(8, "little"))
@@ -59,10 +59,10 @@ class EncryptedFile:
         if self._known is None:
             head = self.file.read(0, HEAD_BYTES)
             if len(head) < HEAD_BYTES:
-                raise _unreadable("its head is missing")
+                raise _unreadable("the file's encryption header is missing")
             mark, version, block_bytes, wrapped, crc = _HEAD.unpack(head)
             if mark != MARK or google_crc32c.value(head[:-8]) != crc:
-                raise _unreadable("its head is damaged")
+                raise _unreadable("the file's encryption header is damaged")
             if (version, block_bytes) != (_FORMAT, self._block_bytes):
                 raise _unreadable(f"encrypted in format {version}/{block_bytes}, unknown to this version")
             try:
@@ -106,7 +106,7 @@ class EncryptedFile:
         assert position <= size, "a gap in an encrypted file"
         first, last = position // self._block_bytes, (end - 1) // self._block_bytes
         begin, until = first * self._block_bytes, min((last + 1) * self._block_bytes, max(size, end))
-        # Of blocks that are written in part the rest stays.
+        # Keep the rest of partially written blocks.
         data = self.read(begin, position - begin) + data + self.read(end, until - end)
         blocks = [
             self._cipher.seal(number, data[at : at + self._block_bytes])
@@ -132,7 +132,7 @@ def _unreadable(why: str) -> OSError:
 
 
 class EncryptedDirectory:
-    """A `Directory`."""
+    """A `Directory` that wraps another one and encrypts all its files."""
 
     def __init__(self, directory: Directory, keys: FileKeys, block_bytes: int = BLOCK_BYTES) -> None:
         self.directory = directory
@@ -144,9 +144,9 @@ class EncryptedDirectory:
 
     def create(self, name: str, size: int) -> EncryptedFile:
         file = self.directory.create(name, encrypted_size(size, self._block_bytes))
-        sealed = EncryptedFile(file, self._keys, self._block_bytes)
-        sealed.begin()
-        return sealed
+        encrypted = EncryptedFile(file, self._keys, self._block_bytes)
+        encrypted.begin()
+        return encrypted
 
     def open(self, name: str) -> EncryptedFile:
         return EncryptedFile(self.directory.open(name), self._keys, self._block_bytes)
@@ -170,9 +170,10 @@ def is_encrypted(directory: Directory, name: str) -> bool:
 
 
 def encrypt_files(directory: EncryptedDirectory) -> list[str]:
-    """Encrypt what is not yet, file by file, each in its place. Returns their names."""
+    """Replace each unencrypted file in `directory` with an encrypted copy, and return the names of those
+    files."""
     for name in directory.list():
-        if name.endswith(_TEMPORARY):  # of one that was interrupted
+        if name.endswith(_TEMPORARY):  # left by an interrupted run
             directory.unlink(name)
     done = []
     for name in directory.list():

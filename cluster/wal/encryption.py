@@ -1,14 +1,14 @@
-"""Encryption of what lies on a disk: blocks of bytes, each bound to its file and to its place there. Pure.
+"""Encryption at rest for blocks of bytes, each bound to its file and its position in that file. Pure.
 
-Every file has a key of its own, which stands at its head, wrapped (RFC 3394) by the `FileKeys` of the party
-that owns the file: a node, or a user snapshot. That key is on the disk too, wrapped by a master key that is
-not (cluster/runtime/security/master_keys.py).
+Every file has its own key, stored in its header and wrapped (RFC 3394) by the `FileKeys` of the file's owner:
+a node or a user snapshot. The owner's key is also on disk, wrapped by a master key that is stored elsewhere
+(cluster/runtime/security/master_keys.py).
 
-    sealed block = salt 8 | ciphertext, as long as the block | tag 16        AES-256-GCM
+    encrypted block = salt 8 | ciphertext, as long as the block | tag 16        AES-256-GCM
 
-The nonce is the block's place in its file and the salt. The place alone would not do: what was torn by a
-power cut is written anew at the same place, and GCM must not see a nonce twice. A block that was moved,
-changed, or taken from another file does not open.
+The nonce is the block's position plus the salt. The position alone is not enough: a write torn by a power cut
+is repeated at the same position, and GCM must never reuse a nonce. Decryption fails for a block that was
+moved, changed or taken from another file.
 """
 
 from collections.abc import Callable
@@ -23,24 +23,25 @@ WRAPPED_BYTES: Final = KEY_BYTES + 8
 _SALT_BYTES: Final = 8
 _PLACE_BYTES: Final = 4
 _TAG_BYTES: Final = 16
-ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # that a sealed block is longer
+ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # added to each block by encryption
 
 
-def with_room(block: bytes) -> bytes:
+def with_overhead(block: bytes) -> bytes:
+    """Return `block` with zeroed space for the salt before it and the tag after it."""
     return bytes(_SALT_BYTES) + block + bytes(_TAG_BYTES)
 
 
-def without_room(block: bytes) -> bytes:
-    """Of a block that has room for a seal around it."""
+def without_overhead(block: bytes) -> bytes:
+    """Return `block` without the space reserved for the salt and the tag."""
     return block[_SALT_BYTES:-_TAG_BYTES]
 
 
 class Altered(Exception):
-    """Not what was sealed with this key for this place."""
+    """Decryption failed: the data was changed, or was encrypted with another key or for another position."""
 
 
 class Cipher:
-    """With the key of one file. `chance` gives so many random bytes."""
+    """AES-256-GCM with one file's key. `chance(n)` must return n random bytes."""
 
     def __init__(self, key: bytes, chance: Callable[[int], bytes]) -> None:
         self.key = key
@@ -48,12 +49,13 @@ class Cipher:
         self._chance = chance
 
     def seal(self, place: int, data: bytes, context: bytes = b"") -> bytes:
-        """`context` is not in the result, and must be the same to open it."""
+        """Encrypt `data` for the position `place`. `context` is authenticated but not stored, so `open` must
+        be given the same value."""
         salt = self._chance(_SALT_BYTES)
         return salt + self._cipher.encrypt(place.to_bytes(_PLACE_BYTES, "little") + salt, data, context)
 
     def open(self, place: int, block: bytes, context: bytes = b"") -> bytes:
-        """Raises Altered."""
+        """Decrypt a block made by `seal`. Raises Altered if authentication fails."""
         salt = block[:_SALT_BYTES]
         nonce = place.to_bytes(_PLACE_BYTES, "little") + salt
         try:
@@ -63,7 +65,7 @@ class Cipher:
 
 
 class FileKeys:
-    """Makes and opens the keys of files."""
+    """A key that wraps and unwraps the keys of one owner's files."""
 
     def __init__(self, key: bytes, chance: Callable[[int], bytes]) -> None:
         assert len(key) == KEY_BYTES
@@ -71,12 +73,14 @@ class FileKeys:
         self._chance = chance
 
     def make(self) -> tuple[Cipher, bytes]:
-        """For a new file, and what has to stand at its head."""
+        """Generate a key for a new file. Return its cipher, and the wrapped key to store in the file's
+        header."""
         key = self._chance(KEY_BYTES)
         return Cipher(key, self._chance), aes_key_wrap(self._key, key)
 
     def open(self, wrapped: bytes) -> Cipher:
-        """Raises Altered, also if it is the key of another owner's file."""
+        """Unwrap a file's key and return its cipher. Raises Altered if the key is damaged or belongs to
+        another owner."""
         try:
             return Cipher(aes_key_unwrap(self._key, wrapped), self._chance)
         except (InvalidUnwrap, ValueError):

@@ -1,32 +1,32 @@
-"""The files of the log: segments and records. Pure: `Directory` is real in
-`cluster/runtime/system/directory.py` and simulated in the simulator and in tests.
+"""The WAL's file format: segments and records. Pure: `Directory` is implemented by
+`cluster/runtime/system/directory.py`, and simulated in the simulator and in tests.
 
-**Segments.** The log is a row of files `00000001.wal`, `00000002.wal` …, each made under a temporary name,
-given its whole size, its header record and an fsync, and only then its name (rename, directory fsync). So a
-segment that has a name has a durable header and a known size; a spare one may stand ready behind the segment
-in use.
+**Segments.** The log is a sequence of files `00000001.wal`, `00000002.wal` …. Each is created under a
+temporary name at its full size, gets its header record and an fsync, and is then renamed (with a directory
+fsync). So a named segment has a durable header and a known size. A preallocated spare may follow the active
+segment.
 
-**Records.** 40 bytes, then the payload, then zeros up to a multiple of 8. Little endian.
+**Records.** A 40-byte header, the payload, then zeros up to a multiple of 8. Little endian.
 
     mark u32 | crc32c u32 | length u32 | kind u32 | position u32 | batch u32 | index u64 | term u64 | payload
 
-The crc covers everything behind itself, and is seeded with the log's identity and the segment's number;
-`position` is the record's own. A record that was written to the wrong place, or that a client smuggled in as
-a value, is therefore no record. `batch` is the position at which the record's batch began.
+The crc covers everything after itself and is seeded with the log's identity and the segment's number.
+`position` is the record's own offset. So a record that was written to the wrong place, or that a client
+embedded in a value, is invalid. `batch` is the offset at which the record's batch begins.
 
 | kind | index, term | payload |
 |---|---|---|
-| SEGMENT | 0 | first in each segment: format version, number, size, identity; crc seeded alike for all |
-| BASE | last entry before it | first in each segment's first batch: where the segment before it ended |
-| HARD_STATE | 0, term | the vote (3.8); repeated behind BASE, so that older segments may go |
-| SNAPSHOT | last entry it covers | see Compaction; the last one is repeated behind HARD_STATE |
-| ENTRY + EntryKind | the entry's | the entry's; replaces an entry of that index and all behind it (3.5) |
-| SEAL | 0 | none: proves that everything before it had reached the disk |
+| SEGMENT | 0 | the segment's header: format version, number, size, identity; its crc has a fixed seed |
+| BASE | the last entry before it | starts each segment's first batch: where the previous segment ended |
+| HARD_STATE | 0, term | the vote (3.8); repeated after BASE, so that older segments can be deleted |
+| SNAPSHOT | the last entry covered | see Compaction in writer.py; the newest is repeated after HARD_STATE |
+| ENTRY + EntryKind | the entry's | the entry's; replaces any entry at that index and all later ones (3.5) |
+| SYNC_MARKER | 0 | none; proves that everything before it was durable |
 
-**Encryption** (format 2). The payload of every record but the segment's header is sealed (encryption.py),
-with the record's other fields as context. The header says the segment's key, wrapped. All else is as in
-format 1: the crc is that of what stands on the disk, so what is torn or rotten is found as before, and
-without a key.
+**Encryption** (format 2). The payload of every record except the segment's header is encrypted
+(encryption.py), with the record's other fields as associated data. The header holds the segment's wrapped
+key. Everything else is as in format 1. The crc covers the bytes on disk, so torn and corrupt records are
+detected without the key.
 """
 
 import struct
@@ -44,7 +44,7 @@ from azimuth.cluster.wal.encryption import (
     Altered,
     Cipher,
     FileKeys,
-    without_room,
+    without_overhead,
 )
 
 UNENCRYPTED_VERSION, ENCRYPTED_VERSION = 1, 2
@@ -76,40 +76,42 @@ BLOCK_BYTES = 64 << 10
 
 
 class File(Protocol):
-    """One file of a `Directory`. Errors are OSError."""
+    """One file of a `Directory`. Methods raise OSError on failure."""
 
     def size(self) -> int: ...
 
     def data_end(self) -> int:
-        """All bytes from here to `size` are zero and cost nothing to skip. `size` if that is not known."""
+        """Return the offset from which the file is known to hold only zeros, or its size if that is
+        unknown."""
         ...
 
     def read(self, position: int, size: int) -> bytes:
-        """Up to `size` bytes; fewer only at the end of the file."""
+        """Read `size` bytes at `position`. Returns fewer only at the end of the file."""
         ...
 
     def write(self, position: int, data: bytes) -> None:
-        """All of `data`. Not durable before `sync`."""
+        """Write all of `data` at `position`. It is not durable until `sync`."""
         ...
 
     def write_durable(self, position: int, data: bytes) -> None:
-        """All of `data`, on the disk when this returns. Says nothing about earlier un-synced writes."""
+        """Write all of `data` at `position` and make it durable. Earlier unsynced writes may still not be
+        durable."""
         ...
 
     def sync(self) -> None:
-        """Everything written to this file, and its size, is on the disk when this returns."""
+        """Make all writes to this file, and its size, durable."""
         ...
 
     def close(self) -> None: ...
 
 
 class Directory(Protocol):
-    """A flat directory. Names are ours, never a peer's. Errors are OSError."""
+    """A flat directory. File names never come from a peer. Methods raise OSError on failure."""
 
     def list(self) -> Sequence[str]: ...
 
     def create(self, name: str, size: int) -> File:
-        """A new file of `size` zero bytes, its blocks reserved. Fails if the name exists."""
+        """Create a file of `size` zero bytes with its blocks reserved. Fails if the name exists."""
         ...
 
     def open(self, name: str) -> File: ...
@@ -117,7 +119,7 @@ class Directory(Protocol):
     def unlink(self, name: str) -> None: ...
 
     def sync_dir(self) -> None:
-        """Creations, renames and unlinks so far survive a power cut when this returns."""
+        """Make all earlier creations, renames and unlinks durable."""
         ...
 
 
@@ -136,20 +138,20 @@ def segment_name(number: int) -> str:
 
 
 def temporary_name(number: int) -> str:
-    """Of a segment whose header is not durable yet."""
+    """Return the file name that a segment has until its header is durable."""
     return f"{number:08d}.tmp"
 
 
 def segment_seed(identity: str, number: int) -> int:
-    """What the crc of every record but the header starts from."""
+    """Return the initial crc value for all records of a segment except its header."""
     return int(google_crc32c.value(b"%d %s" % (number, identity.encode())))
 
 
 def encode_record(
     seed: int, position: int, batch: int, kind: int, index: int, term: int, payload: bytes
 ) -> tuple[bytes, bytes, bytes]:
-    """Header, payload and padding: three pieces, so that a large payload is copied only when they are
-    joined."""
+    """Encode a record as (header, payload, padding). The pieces are separate so that a large payload is
+    copied only once, when they are joined."""
     size = len(payload)
     assert size <= PAYLOAD_BYTES_MAX, "payload too large for a record"
     body = _BODY.pack(size, kind, position, batch, index, term)
@@ -160,8 +162,8 @@ def encode_record(
 
 
 def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | None:
-    """The record at `data[at:]` if it is whole and was written to `position` of this segment; otherwise
-    None."""
+    """Decode the record at `data[at:]`. Returns None unless it is intact and was written at `position` of
+    this segment."""
     if at + RECORD_HEADER_BYTES > len(data):
         return None
     mark, crc = _PREFIX.unpack_from(data, at)
@@ -183,19 +185,21 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
 
 
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
-    """All that `data` consists of, which was written to `position`. `has_room`: each payload has some for a
-    seal, which it gets on the way to the disk. So does a borrower that writes an encrypted log in our
-    place."""
+    """Decode all records in `data`, which must be valid and start at file offset `position`.
+
+    With `has_room`, strip the space that the native path reserves in each payload for the encryption salt and
+    tag.
+    """
     at = 0
     while at < len(data):
         record = decode_record(seed, data, at, position + at)
         assert record is not None, "records that were written a moment ago"
-        yield record._replace(payload=without_room(record.payload)) if has_room else record
+        yield record._replace(payload=without_overhead(record.payload)) if has_room else record
         at = record.end - position
 
 
 class RecordCodec(NamedTuple):
-    """Of the records of one segment behind its header."""
+    """The checksum seed and cipher for the records of one segment, other than its header."""
 
     number: int
     seed: int  # of each record's crc
@@ -203,7 +207,7 @@ class RecordCodec(NamedTuple):
 
     @property
     def record_bytes(self) -> int:
-        """Of a record without payload."""
+        """The size of a record with an empty payload."""
         return RECORD_HEADER_BYTES + (0 if self.cipher is None else ENCRYPTION_OVERHEAD_BYTES)
 
     def encode(
@@ -214,7 +218,8 @@ class RecordCodec(NamedTuple):
         return encode_record(self.seed, position, batch, kind, index, term, payload)
 
     def opened(self, record: Record) -> Record:
-        """As it was before it was encoded. WalCorrupt if it was altered, checksum and all."""
+        """Return `record` with its payload decrypted. Raises WalCorrupt if it was altered despite a valid
+        checksum."""
         if self.cipher is None:
             return record
         context = _CONTEXT.pack(record.kind, record.batch, record.entry_index, record.term)
@@ -237,7 +242,7 @@ def up_to_page(position: int) -> int:
 
 
 def header_bytes(identity: str, keys: FileKeys | None = None) -> int:
-    """Where the first record behind a segment's header stands."""
+    """Return the size of a segment's header, which is the offset of the next record."""
     size = RECORD_HEADER_BYTES + SEGMENT_PAYLOAD.size + len(identity.encode())
     return size + (-size & 7) + (0 if keys is None else WRAPPED_BYTES)
 
@@ -251,7 +256,8 @@ class SegmentHeader(NamedTuple):
 
 
 def decode_header(name: str, data: bytes) -> SegmentHeader:
-    """Of the segment's file that begins with `data`. Raises WalCorrupt, ConfigError."""
+    """Decode the header at the start of `data`, read from the segment file `name`. Raises WalCorrupt if it is
+    damaged, and ConfigError for an unknown format."""
     header = decode_record(HEADER_SEED, data, 0, 0)
     if header is None or header.kind != KIND_SEGMENT or len(header.payload) < SEGMENT_PAYLOAD.size:
         raise WalCorrupt(f"{name} at 0: the segment's header is damaged")
@@ -264,12 +270,13 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
 
 
 def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> RecordCodec:
-    """Raises WalCorrupt, ConfigError."""
+    """Return the codec for a segment's records. Raises ConfigError if the segment and `keys` disagree about
+    encryption, and WalCorrupt if the key is wrong."""
     name = segment_name(header.number)
     if header.version == ENCRYPTED_VERSION and keys is None:
         raise ConfigError(f"{name} is encrypted, and no key was given ([encryption] in cluster.toml)")
     if header.version == UNENCRYPTED_VERSION and keys is not None:
-        raise ConfigError(f"{name} is not encrypted, and this log has to be")
+        raise ConfigError(f"{name} is not encrypted, but encryption is configured")
     seed = segment_seed(identity, header.number)
     try:
         return RecordCodec(header.number, seed, None if keys is None else keys.open(header.key))
@@ -280,7 +287,8 @@ def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> Rec
 def open_segment(
     directory: Directory, identity: str, number: int, keys: FileKeys | None
 ) -> tuple[File, RecordCodec]:
-    """One that recovery has seen, or that was made since."""
+    """Open a segment and return its file and codec. The segment must have passed recovery or been created
+    since."""
     file = directory.open(segment_name(number))
     if keys is None:
         return file, RecordCodec(number, segment_seed(identity, number), None)
@@ -289,8 +297,8 @@ def open_segment(
 
 
 def used_bytes(data: bytes) -> int:
-    """Length up to the trailing zeros. A block at a time: `rstrip` would copy a whole segment, and takes a
-    hundred times as long as a comparison."""
+    """Return the length of `data` without trailing zeros. Compares block by block, because `rstrip` would
+    copy a whole segment and is a hundred times slower."""
     end, zeros = len(data), bytes(BLOCK_BYTES)
     while end > 0:
         begin = max(0, end - BLOCK_BYTES)
@@ -301,7 +309,7 @@ def used_bytes(data: bytes) -> int:
 
 
 def segment_numbers(directory: Directory) -> list[int]:
-    """Numbers of the segments that exist, ascending, without a hole between them. Raises WalCorrupt."""
+    """Return the numbers of the existing segments, ascending. Raises WalCorrupt if there is a gap."""
     numbers = sorted(
         int(name[:8])
         for name in directory.list()
@@ -316,7 +324,7 @@ def segment_numbers(directory: Directory) -> list[int]:
 def create_segment(
     directory: Directory, identity: str, number: int, size: int, keys: FileKeys | None = None
 ) -> None:
-    """A segment that holds only its header. It gets its name when that is durable."""
+    """Create a segment that holds only its header. It gets its final name once the header is durable."""
     version, key = (UNENCRYPTED_VERSION, b"") if keys is None else (ENCRYPTED_VERSION, keys.make()[1])
     payload = SEGMENT_PAYLOAD.pack(version, number, size) + key + identity.encode()
     file = directory.create(temporary_name(number), size)

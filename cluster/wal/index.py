@@ -1,4 +1,4 @@
-"""Where the entries of the log are: term and segment of each, and the place of its record."""
+"""The in-memory index of the WAL: each entry's term, segment and position."""
 
 from array import array
 from bisect import bisect_right
@@ -9,23 +9,23 @@ from azimuth.cluster.wal.format import RECORD_HEADER_BYTES
 
 
 class LogOutline:
-    """Which entries there are, and the term and the segment of each: a little for each segment and term.
+    """The log's range of indexes, with the term and segment of each entry.
 
-    The segment rises with the index even after entries were replaced, because replacing removes all that
-    follow. So it is kept, like the term, once for each run of indexes.
+    Both are stored once per run of indexes, so memory grows only with the number of segments and terms.
+    Segment numbers never decrease along the log, because replacing an entry removes all later ones.
     """
 
     def __init__(self, first_index: int = 1, base_term: int | None = 0) -> None:
         self.first_index = Index(first_index)
         self.last_index = Index(first_index - 1)
-        self._base_term = None if base_term is None else Term(base_term)  # None: not known (in recovery)
+        self._base_term = None if base_term is None else Term(base_term)  # None if unknown during recovery
         self._segment_starts: list[int] = []  # first index of each run
         self._segments: list[int] = []
         self._term_starts: list[int] = []
         self._terms: list[int] = []
 
     def outline(self) -> "LogOutline":
-        """A copy, without positions."""
+        """Return a copy without the record positions."""
         copy = LogOutline(self.first_index, self._base_term)
         copy.last_index = self.last_index
         copy._segment_starts, copy._segments = self._segment_starts[:], self._segments[:]
@@ -33,7 +33,7 @@ class LogOutline:
         return copy
 
     def extend(self, index: int, term: int, segment: int) -> None:
-        """Entry `index` is now this one; whatever stood at it or behind it is gone."""
+        """Add the entry at `index`, dropping any existing entries at or after that index."""
         last = self.last_index
         assert self.first_index <= index <= last + 1, "entries must leave no gap"
         if index <= last:
@@ -53,14 +53,14 @@ class LogOutline:
             del self._term_starts[-1], self._terms[-1]
 
     def reset(self, index: int, term: int | None) -> None:
-        """Drop all entries: the log begins behind this one."""
+        """Drop all entries and restart the log after the entry (index, term)."""
         self._truncate(0)
         self.first_index = Index(index + 1)
         self.last_index = Index(index)
         self._base_term = None if term is None else Term(term)
 
     def compact(self, up_to: int) -> None:
-        """Forget the entries up to that one. No effect if they are forgotten."""
+        """Drop the entries up to and including `up_to`. Does nothing if they are already dropped."""
         if up_to < self.first_index:
             return
         assert up_to <= self.last_index, "compaction beyond the end of the log"
@@ -75,18 +75,18 @@ class LogOutline:
             starts[0] = up_to + 1
 
     def holds(self, mark: SnapshotMark) -> bool:
-        """Is that entry in the log, or does the log begin behind it?"""
+        """Return whether the log contains the entry `mark`, or starts after it."""
         if mark.index >= self.first_index:
             return mark.index <= self.last_index and self.term(mark.index) == mark.term
         return mark.index < self.first_index - 1 or self._base_term in (None, mark.term)
 
     def term(self, index: int) -> Term:
-        """KeyError outside [first_index - 1, last_index]."""
+        """Return the term of the entry at `index`. Raises KeyError outside [first_index - 1, last_index]."""
         if index == self.first_index - 1 and self._base_term is not None:
             return self._base_term
         if not self.first_index <= index <= self.last_index:
             raise KeyError(index)
-        if index >= self._term_starts[-1]:  # nearly always
+        if index >= self._term_starts[-1]:  # the usual case
             return Term(self._terms[-1])
         return Term(self._terms[bisect_right(self._term_starts, index) - 1])
 
@@ -95,29 +95,30 @@ class LogOutline:
         return self._base_term is not None
 
     def learn_base(self, mark: SnapshotMark) -> None:
-        """The log, whose base's term is not known, belongs to this snapshot, which ends at or behind the
-        base."""
+        """Take the term of the entry before the log from the snapshot `mark`, if it is unknown and the
+        snapshot ends there."""
         if self._base_term is None and mark.index == self.first_index - 1:
             self._base_term = mark.term
 
     def first_segment_above(self, index: int) -> int | None:
-        """The oldest segment that holds an entry above `index`; None if there is none."""
+        """Return the oldest segment that holds an entry after `index`, or None if there is no such entry."""
         if index >= self.last_index:
             return None
         return self._segments[max(0, bisect_right(self._segment_starts, index + 1) - 1)]
 
 
 class LogPositions(LogOutline):
-    """An outline, and where each entry lies: 4 bytes an entry more."""
+    """A `LogOutline` that also has each entry's position in its segment, at 4 bytes per entry."""
 
     def __init__(self, first_index: int = 1, base_term: int = 0) -> None:
         super().__init__(first_index, base_term)
         self.memberships: list[Index] = []  # entries that change the membership
         self._positions = array("I")
-        self._segment_ends: list[int] = []  # position behind the last record of each run
+        self._segment_ends: list[int] = []  # end of the last record of each run
 
     def put(self, index: int, term: int, segment: int, position: int, end: int) -> None:
-        """Entry `index` now lies there; whatever stood at it or behind it is gone."""
+        """Add the entry at `index` with its location, dropping any existing entries at or after that
+        index."""
         self.extend(index, term, segment)
         if len(self._segment_ends) < len(self._segments):
             self._segment_ends.append(end)
@@ -141,8 +142,11 @@ class LogPositions(LogOutline):
             del self._segment_ends[: runs - len(self._segments)]
 
     def span(self, low: int, high: int, bytes_max: int) -> tuple[int, list[int], int]:
-        """Segment, positions of entries from `low` on that lie in that segment, and where the last of them
-        ends at most. Stops at `high`, at the segment's end, and once the positions are `bytes_max` apart."""
+        """Locate consecutive entries from `low` on within one segment.
+
+        Returns the segment, the entries' positions, and an upper bound for the end of the last one. Stops at
+        `high`, at the end of the segment, or after about `bytes_max` bytes.
+        """
         assert self.first_index <= low <= high <= self.last_index
         run = bisect_right(self._segment_starts, low) - 1
         is_last_run = run + 1 == len(self._segments)

@@ -1,4 +1,4 @@
-"""Reads entries back that are not in memory any more."""
+"""Read entries from the WAL that are no longer cached in memory."""
 
 from collections.abc import Callable
 
@@ -18,7 +18,8 @@ from azimuth.cluster.wal.index import LogPositions
 
 
 class WalReader:
-    """Reads durable entries back, each checked again. May live in another thread than the `WalWriter`."""
+    """A reader of durable entries that verifies each record. It may run in a different thread from the
+    `WalWriter`."""
 
     def __init__(
         self, directory: Directory, identity: str, positions: LogPositions, keys: FileKeys | None = None
@@ -28,10 +29,11 @@ class WalReader:
         self._positions = positions
         self._keys = keys
         self.before_read: Callable[[int], None] = lambda size: None
-        self._files: dict[int, tuple[File, RecordCodec]] = {}  # by segment; the oldest opened goes first
+        self._files: dict[int, tuple[File, RecordCodec]] = {}  # by segment; closed in the order of opening
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """As `LogStorage.entries`. Raises WalCorrupt if the disk no longer gives back what was written."""
+        """Read entries `low` to `high` from disk, limited as in `LogStorage.entries`. Raises WalCorrupt if a
+        record is unreadable or damaged."""
         found: list[Entry] = []
         size = 0
         index = low
@@ -44,7 +46,7 @@ class WalReader:
             try:
                 data = file.read(start, end - start)
             except OSError as error:
-                # Also because uvloop keeps an OSError to itself that leaves `data_received`.
+                # Converted also because uvloop swallows an OSError raised in `data_received`.
                 raise corrupt(segment, start, f"entry {index} cannot be read back: {error}") from error
             for position in positions:
                 entry = self._entry(codec, data, position, position - start, index)
@@ -56,7 +58,7 @@ class WalReader:
         return found
 
     def let_go(self) -> None:
-        """Close the files of segments that hold no entry any more: they may be removed."""
+        """Close the segments that no longer hold any entry, so that they can be deleted."""
         oldest = self._positions.first_segment_above(self._positions.first_index - 1)
         for number in sorted(self._files):
             if oldest is None or number < oldest:

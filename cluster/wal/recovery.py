@@ -1,21 +1,22 @@
-"""What is found in the log when it is opened.
+"""WAL recovery: read and validate the log when it is opened.
 
-**Fault model.** A *batch* is what is written between two syncs. Only one batch is ever un-synced, and it lies
-in one segment. After a power cut its pages may be there in any combination. So when a bad record is met at
-position p of the last segment and a valid one further on belongs to a batch that began behind p, then p had
-been synced before: that is rot, and `WalCorrupt`. If none does, p belongs to the torn last batch and is cut
-off: overwritten with zeros and synced before anything else is written. A bad record in any earlier segment, a
-missing or short segment, a segment that does not end where its successor says, a gap in indexes:
-`WalCorrupt`. Nothing is repaired by guessing.
+**Fault model.** A *batch* is the data written between two syncs. At most one batch is unsynced, and it lies
+in one segment. After a power cut, any subset of its pages may have survived. Suppose that the last segment
+has a bad record at position p. If a later valid record belongs to a batch that began after p, then p had been
+synced: that is corruption, and raises `WalCorrupt`. Otherwise p belongs to the torn last batch, which is
+truncated: overwritten with zeros and synced before anything else is written. `WalCorrupt` is also raised for
+a bad record in an earlier segment, a missing or short segment, a segment that does not end where its
+successor says, and a gap in the indexes. Nothing is repaired by guessing.
 
-**After a failed fsync** the kernel may call a page clean that never reached the disk, and a restarted process
-would read it. Recovery therefore writes the last batch again (also if it is a seal: that is a batch of its
-own), syncs it, and seals it, before it is used. Zeros that were written over a batch may be lost in the same
-way, and the batch come back behind the end of the log. So all that is no hole there is zeroed again. Logs of
-the first release may still have such a batch behind a seal, where only a new one is believed.
+**After a failed fsync** the kernel may mark a page as clean that never reached the disk, and a restarted
+process would read that page from the cache. So before the log is used, the last batch is rewritten (even a
+sync marker, which is a batch of its own), synced, and followed by a sync marker. Zeros written over a torn
+batch can be lost in the same way, so that the batch reappears after the end of the log. So everything there
+that is not a file hole is zeroed again. Logs of the first release may still have such a batch after a sync
+marker; only a batch that starts right after the marker is accepted.
 
-**Limits.** Rot inside the very last un-sealed batch looks like a torn tail; `seal` in idle moments makes that
-window small. A device that forgets several whole synced batches at the very end is beyond one log's means.
+**Limits.** Corruption in a last batch without a sync marker looks like a torn write; writing a marker when
+idle keeps that window short. A single log cannot detect a device that loses whole synced batches at its end.
 """
 
 from collections.abc import Sequence
@@ -55,24 +56,24 @@ from azimuth.cluster.wal.index import LogPositions
 
 @dataclass(slots=True)
 class Recovered:
-    """What `Recovery` found. `cut_bytes` > 0: a torn batch was cut off behind `end`."""
+    """The result of `Recovery`. If `cut_bytes` > 0, a torn batch follows `end` and is discarded."""
 
     hard_state: HardState
     snapshot: SnapshotMark | None
     positions: LogPositions
-    segment: int  # the one to go on in
+    segment: int  # the segment in which writing continues
     size: int
     end: int
     batch: int  # where its last batch begins
     sealed: bool
     spare: int | None
     cut_bytes: int
-    previous_end: int  # where the segment before `segment` ended
-    says_all: bool  # `segment` holds hard state and snapshot itself: those before it may go
+    previous_end: int  # where the previous segment ended
+    says_all: bool  # `segment` has the hard state and snapshot mark, so earlier ones can be deleted
 
 
 class Recovery:
-    """Reads all segments in order and says what the log is. Writes nothing."""
+    """A read-only pass over all segments that validates them and rebuilds the log's state."""
 
     def __init__(
         self, directory: Directory, identity: str, recent: RecentEntries | None, keys: FileKeys | None = None
@@ -80,16 +81,17 @@ class Recovery:
         self._directory = directory
         self._identity = identity
         self._keys = keys
-        self._begin = header_bytes(identity, keys)  # of the records in a segment
+        self._begin = header_bytes(identity, keys)  # offset of the first record after a segment's header
         self._recent = recent
         self._hard_state = HardState(Term(0), None)
         self._snapshot: SnapshotMark | None = None
         self._positions = LogPositions()
-        self._previous_end = 0  # where the segment before ended
-        self._first = 1  # segment; those before it are gone
+        self._previous_end = 0  # where the previous segment ended
+        self._first = 1  # the oldest existing segment
 
     def run(self, numbers: Sequence[int]) -> Recovered:
-        """Raises WalCorrupt, ConfigError. `numbers` ascend without a hole."""
+        """Replay the segments `numbers`, which must be consecutive, and return the log's state. Raises
+        WalCorrupt if the log is damaged, and ConfigError if its identity, format or encryption is wrong."""
         self._first, last = numbers[0], numbers[-1]
         data, size, codec = self._load(last)
         spare: int | None = None
@@ -110,18 +112,20 @@ class Recovery:
         return found
 
     def _check_beginning(self, covered: int) -> None:
-        """The first segments are gone: a snapshot must cover what was in them."""
+        """Raise WalCorrupt unless the snapshot, which ends at index `covered`, includes all entries of the
+        deleted segments."""
         positions = self._positions
         if positions.first_index - 1 > covered:
             raise WalCorrupt(
                 f"{segment_name(self._first - 1)} is missing from the log: entry {positions.first_index - 1} "
                 f"is in no segment, and snapshots cover entries up to {covered}"
             )
-        if not positions.is_base_known:  # then the first entry, which the snapshot covers, is the base
+        if not positions.is_base_known:  # use the first entry, which the snapshot covers, as the base
             positions.compact(positions.first_index)
 
     def _load(self, number: int) -> tuple[bytes, int, RecordCodec]:
-        """What the segment holds up to its trailing zeros, and its size."""
+        """Read a segment and check its header. Return its data without the trailing hole, its file size, and
+        its codec."""
         name = segment_name(number)
         file = self._directory.open(name)
         actual = file.size()
@@ -142,24 +146,25 @@ class Recovery:
         number, seed, position = codec.number, codec.seed, self._begin
         used = used_bytes(data)
         batch, sealed, cut_bytes, replayed = 0, True, 0, 0
-        said: set[int] = set()  # kinds of records
+        kinds_seen: set[int] = set()  # the record kinds in this segment
         while position < used:
             record = decode_record(seed, data, position, position)
-            if record is None and len(data) < size:  # its payload may end in skipped zeros
+            if record is None and len(data) < size:  # its payload may end in zeros that were not read
                 data += bytes(size - len(data))
                 continue
             if record is not None and sealed and record.batch != position:
-                # Behind a seal a batch begins. This is what a cut left on the medium when its sync failed.
+                # A new batch must start after a sync marker. This record was left by a truncation whose sync
+                # failed.
                 record = None
             if record is None:
-                self._refuse_rot(number, seed, data, position, used, is_last=is_last)
+                self._check_torn_write(number, seed, data, position, used, is_last=is_last)
                 cut_bytes = used - position
                 break
             if record.batch not in (batch, position):
                 raise corrupt(number, position, "the record belongs to no batch")
             self._apply(number, codec.opened(record), is_first=replayed == 0)
             replayed += 1
-            said.add(record.kind)
+            kinds_seen.add(record.kind)
             batch, sealed, position = record.batch, record.kind == KIND_SYNC_MARKER, record.end
         if not replayed and not is_last:
             raise corrupt(number, position, "the segment is empty although another follows")
@@ -178,13 +183,15 @@ class Recovery:
             spare=None,
             cut_bytes=cut_bytes,
             previous_end=previous_end,
-            says_all=KIND_HARD_STATE in said and (self._snapshot is None or KIND_SNAPSHOT in said),
+            says_all=KIND_HARD_STATE in kinds_seen
+            and (self._snapshot is None or KIND_SNAPSHOT in kinds_seen),
         )
 
-    def _refuse_rot(
+    def _check_torn_write(
         self, number: int, seed: int, data: bytes, position: int, used: int, *, is_last: bool
     ) -> None:
-        """Return only if the bad record at `position` can be part of a batch that was never synced."""
+        """Raise WalCorrupt unless the bad record at `position` can belong to a batch that was never
+        synced."""
         if not is_last:
             raise corrupt(number, position, "a bad record in a segment that was finished")
         at = data.find(MARK, position)
@@ -196,13 +203,13 @@ class Recovery:
 
     def _apply(self, number: int, record: Record, *, is_first: bool) -> None:
         if is_first != (record.kind == KIND_BASE):
-            raise corrupt(number, record.position, "a segment's first record must say what precedes it")
+            raise corrupt(number, record.position, "a segment's first record must be a BASE record")
         kind = ENTRY_KINDS.get(record.kind)
         if kind is not None:
             self._apply_entry(number, record)
         elif record.kind == KIND_HARD_STATE:
             if record.term < self._hard_state.term:
-                raise corrupt(number, record.position, "the term falls")
+                raise corrupt(number, record.position, "the term decreases")
             self._hard_state = HardState(Term(record.term), decode_vote(record.payload))
         elif record.kind == KIND_BASE:
             self._check_base(number, record)
@@ -216,7 +223,7 @@ class Recovery:
         covered = 0 if self._snapshot is None else self._snapshot.index
         if not covered < index <= last + 1:
             raise corrupt(number, record.position, f"entry {index} follows entry {last}")
-        if index < positions.first_index:  # it replaced one in a segment that is gone
+        if index < positions.first_index:  # replaces an entry of a deleted segment
             if self._first == 1:
                 raise corrupt(number, record.position, f"entry {index} is below the beginning of the log")
             self._reset(index - 1, None)
@@ -233,7 +240,7 @@ class Recovery:
             self._recent.put(Entry(Index(index), Term(record.term), kind, record.payload))
 
     def _reset(self, index: int, term: int | None) -> None:
-        """The log begins behind that entry."""
+        """Drop all recovered entries and restart the log after the entry (index, term)."""
         self._positions.reset(index, term)
         if self._recent is not None:
             self._recent.clear()
@@ -243,7 +250,7 @@ class Recovery:
         if record.payload not in (b"", DROPS_ALL):
             raise corrupt(number, record.position, "a kind of snapshot unknown to this version")
         if self._snapshot is not None and mark.index < self._snapshot.index:
-            raise corrupt(number, record.position, "the snapshot falls")
+            raise corrupt(number, record.position, "the snapshot index decreases")
         if record.payload == DROPS_ALL:
             self._reset(mark.index, mark.term)
         elif not self._positions.holds(mark):

@@ -1,8 +1,8 @@
-"""The durable log as its readers see it: a `LogStorage` over a journal that another thread writes.
+"""The reading side of the WAL: a `LogStorage` over a log that another thread writes.
 
-Writing has two shells: a thread with real fsyncs (`cluster/runtime/storage/wal_thread.py`) and the
-simulator's disk (`cluster/sim/kernel/wal.py`). What is known to be durable, and how it is read back, is here,
-once for both: nothing is known before `on_written` says that its batch is on the disk.
+There are two writers: a thread with real fsyncs (`cluster/runtime/storage/wal_thread.py`) and the simulator's
+disk (`cluster/sim/kernel/wal.py`). Both use this class to track what is durable and to read it back. A batch
+becomes visible only when `on_written` reports it as durable.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,8 @@ from azimuth.cluster.wal.writer import WalWriter, Written
 
 
 class DurableLog:
-    """A `LogStorage`. Opening it recovers: WalCorrupt, ConfigError (another log's identity), OSError."""
+    """A `LogStorage` backed by the WAL. The constructor runs recovery, and may raise WalCorrupt, ConfigError
+    (another log's identity) or OSError."""
 
     def __init__(
         self,
@@ -34,7 +35,7 @@ class DurableLog:
         found = self.journal.recovered
         self.hard_state = found.hard_state
         self._snapshot = found.snapshot
-        self.cut_bytes = found.cut_bytes  # > 0: a torn batch was cut off
+        self.cut_bytes = found.cut_bytes  # > 0 if a torn batch was discarded
         self._positions: LogPositions = found.positions
         self.reader = WalReader(directory, identity, self._positions, keys)
 
@@ -53,19 +54,20 @@ class DurableLog:
 
     @property
     def memberships(self) -> Sequence[Index]:
-        """As `LogStorage.memberships`."""
+        """The indexes of the MEMBERSHIP entries, ascending."""
         return self._positions.memberships
 
     def term(self, index: Index) -> Term:
         return self._positions.term(index)
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """As `LogStorage.entries`. Raises WalCorrupt if what the disk gives back is not what was written."""
+        """Return entries `low` to `high` from the cache or the disk, limited as in `LogStorage.entries`.
+        Raises WalCorrupt if a record is damaged."""
         found = self._recent.entries(low, high, bytes_max)
         return self.reader.entries(low, high, bytes_max) if found is None else found
 
     def on_written(self, written: Written) -> None:
-        """This batch, and all before it, is durable."""
+        """Make a batch visible to readers, now that it and all earlier batches are durable."""
         if written.hard_state is not None:
             self.hard_state = written.hard_state
         written.put_into(self._positions)
@@ -78,8 +80,8 @@ class DurableLog:
             self.reader.let_go()
 
     def compact(self, up_to: Index) -> None:
-        """From now on nothing up to that entry is read, so the writer may remove it
-        (`WalWriter.compact`). A durable snapshot must cover it."""
+        """Stop serving entries up to `up_to`, so that `WalWriter.compact` may delete them. A durable snapshot
+        must cover them."""
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._positions.compact(up_to)
         self.reader.let_go()

@@ -1,19 +1,20 @@
-"""Writes the log. The format is in format.py, what is read at a start in recovery.py.
+"""The WAL writer. The file format is in format.py, and recovery at startup in recovery.py.
 
-**Compaction** (Raft thesis 5). A SNAPSHOT record says: a verified snapshot of everything up to (index, term)
-is durable on this node. If the log holds that entry, or begins behind it, the payload is empty and the log
-goes on as it is. Otherwise the snapshot was installed, and the payload is one byte 1: all entries are dropped
-and the log begins behind it. The record says which, because recovery could not always tell when the entry's
-own segment is gone. No entry that a snapshot covers is ever replaced.
+**Compaction** (Raft thesis, chapter 5). A SNAPSHOT record states that a verified snapshot up to (index, term)
+is durable on this node. If the log contains that entry or starts after it, the payload is empty and the log
+is unchanged. Otherwise the snapshot was installed and the payload is the byte 1: all entries are dropped and
+the log restarts after the snapshot. The record stores which case applies, because recovery cannot always tell
+once the entry's segment is deleted. An entry that a snapshot covers is never replaced.
 
-Then the oldest segments may go: one by one, ascending, the directory synced after each, as long as a segment
-is not in use and holds no live entry above the point asked for, which is at most the snapshot's. If the first
-batch of the segment in use was torn, it may lack the vote or the mark that it was to repeat, and says them
-again first. What a crash leaves to do, the next `compact` does. So recovery may find that the first segments
-are gone. It then believes the first BASE as it stands. What follows goes on behind it, or replaces, from some
-entry on, what was in segments that are gone; then the log begins with that entry. In the end the log must
-begin at most one behind the end of the last SNAPSHOT: otherwise a segment is missing, and that is
-`WalCorrupt`.
+Old segments are then deleted one by one, oldest first, with a directory sync after each. A segment is deleted
+only if it is not the active one and holds no live entry after the compaction index, which is at most the
+snapshot's. If the active segment's first batch was torn, it may lack the hard state or snapshot mark that it
+should repeat, so these are rewritten first. After a crash, the next `compact` finishes the job.
+
+So recovery may find that the first segments are gone, and then trusts the first BASE record. Later entries
+either follow that base, or replace entries of deleted segments, in which case the log starts with the
+replacement. In the end the log must start no later than directly after the last SNAPSHOT. Otherwise a segment
+is missing, which raises `WalCorrupt`.
 """
 
 import errno
@@ -60,15 +61,16 @@ _ZERO_AHEAD_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Written:
-    """One durable batch, for the index of positions. A snapshot's mark is a batch of its own."""
+    """A batch that has become durable, with the locations needed to update the index. A snapshot mark is a
+    batch of its own."""
 
     segment: int
     hard_state: HardState | None  # the last one of the batch
     entries: list[Entry]
     spans: list[tuple[int, int]]  # position and end of each entry's record
     bytes_written: int
-    snapshot: SnapshotMark | None = None  # the newest snapshot is now this one
-    is_reset: bool = False  # all entries were dropped: the log begins behind `snapshot`
+    snapshot: SnapshotMark | None = None  # the new snapshot mark, if any
+    is_reset: bool = False  # all entries were dropped, and the log restarts after `snapshot`
 
     def put_into(self, positions: LogPositions) -> None:
         for entry, (position, end) in zip(self.entries, self.spans, strict=True):
@@ -80,26 +82,26 @@ class Written:
 
 
 class Place(NamedTuple):
-    """Where the next batch goes, for a borrower that writes it."""
+    """The position and parameters with which the native path continues writing the WAL."""
 
     seed: int  # of each record's crc
     position: int
-    zeroed: int  # as far as blocks were written with zeros
+    zeroed: int  # the segment is zero-filled up to here
     end: int
-    descriptor: int = -1  # of the file, where there is one
-    key: bytes = b""  # of an encrypted log: the borrower seals as encryption.py does
+    descriptor: int = -1  # of the segment file, if it is a real file
+    key: bytes = b""  # for an encrypted log; the native path encrypts like encryption.py
 
     def decode(self, records: bytes, position: int) -> Iterator[Record]:
-        """What a borrower has written, or was to write. It comes back as it was before it was sealed."""
+        """Decode records that the native path built for `position`. It returns them unencrypted, whether or
+        not they were written."""
         return decode_records(self.seed, records, position, has_room=bool(self.key))
 
 
 class WalWriter:
-    """The writing side. One thread at a time may call its methods; `open` recovers.
+    """The writing side of the WAL. Create it with `open`, and call it from one thread at a time.
 
-    `write` returns only when the batch is durable. An OSError out of any method is final: the caller must not
-    use the journal again, because it is unknown what is on the disk (an fsync that failed may succeed
-    falsely later).
+    `write` returns only when the batch is durable. After an OSError from any method the writer must not be
+    used again, because the state of the disk is unknown (a failed fsync may later falsely succeed).
     """
 
     def __init__(
@@ -120,14 +122,14 @@ class WalWriter:
         self._position = found.end
         self._sealed = found.sealed
         self._spare = found.spare
-        self._spare_not_before = 0  # a position in the current segment: the disk had no room for the next one
+        self._spare_not_before = 0  # after ENOSPC: the position at which to retry creating the spare
         self._previous_end = found.previous_end
         self._says_all = found.says_all
         self._zeroed = found.end
         self._hard_state = found.hard_state
         self._snapshot = found.snapshot
         self._outline = found.positions.outline()
-        self._segment_sizes: dict[int, int] = {}  # of those on disk, ascending
+        self._segment_sizes: dict[int, int] = {}  # for the segments on disk, ascending
         self.sizes = 0  # bytes of all segments on disk
         self.recovered = found
 
@@ -140,32 +142,37 @@ class WalWriter:
         recent: RecentEntries | None = None,
         keys: FileKeys | None = None,
     ) -> "WalWriter":
-        """Recover, make what was found durable, seal it. The newest entries are left in `recent`. `keys`: of
-        an encrypted log. Raises WalCorrupt, ConfigError (another log's identity; encrypted or not)."""
+        """Open or create the log, run recovery, and make the recovered state durable.
+
+        The newest entries are left in `recent`. `keys` is required for an encrypted log. Raises WalCorrupt,
+        or ConfigError if the log has another identity or does not match the encryption setting.
+        """
         assert SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX
         assert header_bytes(identity, keys) <= SEGMENT_BYTES_MIN
         for name in sorted(directory.list()):
-            if name.endswith(".tmp"):  # never had its name, so nothing in it was ever believed
+            if name.endswith(".tmp"):  # an unfinished segment, which was never used
                 directory.unlink(name)
         numbers = segment_numbers(directory)
         if not numbers:
             create_segment(directory, identity, 1, segment_bytes, keys)
             numbers = [1]
         found = Recovery(directory, identity, recent, keys).run(numbers)
-        journal = cls(directory, identity, segment_bytes, found, keys)
-        journal._settle(found)
+        writer = cls(directory, identity, segment_bytes, found, keys)
+        writer._settle(found)
         for number in numbers:
             file = directory.open(segment_name(number))
-            journal._add_segment(number, file.size())
+            writer._add_segment(number, file.size())
             file.close()
-        return journal
+        return writer
 
     def _settle(self, found: Recovered) -> None:
-        """Cut for good, and make sure that what recovery read is what the disk holds."""
-        behind = self._file.data_end() - found.end  # a torn batch, or zeros that only the cache may have
+        """Zero any torn tail, then rewrite and sync the last batch, so that the disk holds exactly what
+        recovery read."""
+        # A torn batch, or zeros that may exist only in the page cache
+        behind = self._file.data_end() - found.end
         if behind > 0:
             self._file.write(found.end, bytes(behind))
-        if found.batch:  # a seal as well: its own sync may be the one that failed
+        if found.batch:  # even a sync marker: its own sync may have failed
             self._file.write(found.batch, self._file.read(found.batch, found.end - found.batch))
         self._file.sync()
         self._directory.sync_dir()
@@ -173,20 +180,21 @@ class WalWriter:
 
     @property
     def file(self) -> File:
-        """Of the segment in use."""
+        """The file of the active segment."""
         return self._file
 
     @property
     def position(self) -> int:
-        """Where the log ends in that file."""
+        """The offset at which the log ends in the active segment."""
         return self._position
 
     @property
     def sealed(self) -> bool:
+        """Whether the log ends with a sync marker."""
         return self._sealed
 
     def write(self, appends: Iterable[tuple[HardState | None, Sequence[Entry]]]) -> Written:
-        """Make these durable as one batch, in order. On return they are on the disk."""
+        """Write the hard states and entries in order, as one batch. They are durable on return."""
         appends = list(appends)
         pieces: list[bytes] = []
         batch, at = self._begin_batch(pieces, self._batch_bytes(appends))
@@ -210,17 +218,19 @@ class WalWriter:
         return written
 
     def hand_off(self) -> Place | None:
-        """Until `adopt` has been called for the last time nothing may be written here. None: not now."""
+        """Return the position at which the native path continues writing, or None if the active segment has
+        no BASE record yet. The caller must not use this writer's write methods until its last `adopt`."""
         if self._fresh():
             return None
         cipher = self._codec.cipher
         key = b"" if cipher is None else cipher.key
-        zeroed = max(self._zeroed, up_to_page(self._position))  # never what a large batch has just written
+        # Never zero what a large batch has just written
+        zeroed = max(self._zeroed, up_to_page(self._position))
         return Place(self._codec.seed, self._position, zeroed, self._size, key=key)
 
     def adopt(self, records: bytes) -> Written:
-        """A borrower has made these durable, at the end of the segment in use. Of an encrypted log they
-        come back as they were before they were sealed."""
+        """Account for `records` that the native path has durably appended to the active segment. They are
+        passed unencrypted, even for an encrypted log."""
         written = Written(self._segment, None, [], [], len(records))
         self._sealed = self._sealed and not records
         has_room = self._codec.cipher is not None
@@ -235,7 +245,8 @@ class WalWriter:
         return written
 
     def encrypted_batch(self, position: int, records: bytes) -> bytes:
-        """What a borrower is to write there, as it must stand on the disk. For one that cannot seal."""
+        """Return the native path's `records` as they must be stored at `position`: encrypted if the log is.
+        For callers that write without the C disk thread."""
         if self._codec.cipher is None:
             return records
         found = decode_records(self._codec.seed, records, position, has_room=True)
@@ -248,16 +259,22 @@ class WalWriter:
         )
 
     def resume(self, zeroed: int, unfinished: int) -> None:
-        """It writes here again. `unfinished`: so many bytes may stand behind what was adopted. They have to
-        go before anything else is written: a part of them could pass for the end of the next batch, or all of
-        them for a batch that the next segment does not know."""
+        """Resume writing after a handoff, in which the segment was zero-filled up to `zeroed`.
+
+        Up to `unfinished` bytes may have been written after the adopted records. They are zeroed first,
+        because recovery could mistake them for the end of the next batch, or for a batch that the next
+        segment's BASE does not include.
+        """
         self._zeroed = max(self._zeroed, zeroed)
         if unfinished:
             self._file.write_durable(self._position, bytes(unfinished))
 
     def mark_snapshot(self, index: int, term: int) -> Written:
-        """Say durably that a verified snapshot up to that entry is on this node's disk. See the module's
-        chapter for what becomes of the log. Nothing is written if a newer snapshot is known."""
+        """Durably record that a verified snapshot up to (index, term) is on this node's disk.
+
+        If the log neither contains that entry nor starts after it, all entries are dropped. Does nothing if
+        this or a newer snapshot is already recorded.
+        """
         mark = SnapshotMark(Index(index), Term(term))
         if self._snapshot is not None and mark.index <= self._snapshot.index:
             assert mark.index < self._snapshot.index or mark == self._snapshot, "two snapshots disagree"
@@ -273,13 +290,16 @@ class WalWriter:
         return Written(self._segment, None, [], [], at - batch, mark, is_reset)
 
     def compact(self, up_to: int) -> None:
-        """Remove the segments that hold no live entry above `up_to`, but for the one in use."""
+        """Delete the segments that hold no live entry after `up_to`, except the active one."""
         while self.compact_step(up_to):
             pass
 
     def compact_step(self, up_to: int) -> bool:
-        """Remove one segment. False: there is none left to remove. Not to be asked for more than a durable
-        snapshot covers. Readers must have stopped reading entries up to `up_to`."""
+        """Delete the oldest segment if it holds no live entry after `up_to`, and return whether one was
+        deleted.
+
+        A durable snapshot must cover `up_to`, and readers must have stopped reading entries up to there.
+        """
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._outline.compact(up_to)
         oldest = next(iter(self._segment_sizes))
@@ -294,7 +314,8 @@ class WalWriter:
         return True
 
     def _say_all(self) -> None:
-        """Recovery cut all that the segment in use began with, or a part of it."""
+        """Rewrite the hard state and snapshot mark into the active segment, after recovery truncated its
+        first batch."""
         pieces: list[bytes] = []
         batch, at = self._begin_batch(
             pieces, self._batch_bytes([(self._hard_state, [])]) + self._codec.record_bytes
@@ -304,11 +325,12 @@ class WalWriter:
         self._end_batch(pieces, batch, at)
 
     def seal(self) -> bool:
-        """Prove that everything before this had reached the disk. False if that is proven already."""
+        """Write a sync marker, which proves that all earlier records are durable. Returns False if the log
+        already ends with one or the segment is full."""
         if self._sealed:
             return False
         if self._position + self._codec.record_bytes > self._size:
-            return False  # no room: the next segment's first batch is the proof
+            return False  # the next segment's first batch serves as the proof
         pieces: list[bytes] = []
         end = self._put(pieces, self._position, self._position, KIND_SYNC_MARKER, 0, 0, b"")
         self._file.write_durable(self._position, b"".join(pieces))
@@ -317,12 +339,11 @@ class WalWriter:
         return True
 
     def idle(self) -> bool:
-        """One short piece of work that is better done now than when a write waits. False: nothing left to
-        do.
+        """Do one short piece of background work while no write is waiting. Returns False if nothing is left
+        to do.
 
-        Overwrites reserved blocks with zeros a little ahead (a sync of a block that was reserved but never
-        written costs the file system a metadata commit: 240 µs instead of 140 µs here), and makes the next
-        segment.
+        The work is to zero-fill blocks ahead of the log and to create the next segment. Syncing a block that
+        was reserved but never written costs the file system a metadata commit: 240 µs instead of 140 µs here.
         """
         start = max(self._zeroed, up_to_page(self._position))
         if start < min(self._position + _ZERO_AHEAD_BYTES, self._size):
@@ -338,12 +359,12 @@ class WalWriter:
         self._file.close()
 
     def _fresh(self) -> bool:
-        """Nothing but the header stands in the current segment."""
+        """Return whether the active segment holds only its header."""
         return self._position == header_bytes(self._identity, self._keys)
 
     def _make_spare_early(self) -> bool:
-        """False if the disk has no room for it: what is left of the current segment can still be written, and
-        until it is full there may be room again."""
+        """Create the next segment ahead of time. Returns False if the disk is full, which is not fatal yet:
+        space may be freed before the active segment fills up."""
         number = self._segment + 1
         try:
             self._make_spare()
@@ -368,7 +389,8 @@ class WalWriter:
         self.sizes += size
 
     def _begin_batch(self, pieces: list[bytes], size: int) -> tuple[int, int]:
-        """Where a batch of about `size` bytes begins, and where its next record goes."""
+        """Start a batch of about `size` bytes, in a new segment if needed. Return the batch's position and
+        that of its next record."""
         if self._position + size > self._size and not self._fresh():
             self._roll()
         batch = self._position
@@ -380,13 +402,13 @@ class WalWriter:
         self._file.write_durable(batch, b"".join(pieces))
         self._position = end
         self._sealed = False
-        if end > self._size:  # a batch larger than a segment makes its file grow
+        if end > self._size:  # a batch larger than a segment grows the file
             self.sizes += end - self._size
             self._segment_sizes[self._segment] += end - self._size
             self._size = end
 
     def _roll(self) -> None:
-        """Go on in the next segment. Everything in the current one is durable: batches don't straddle
+        """Switch to the next segment. The current one is fully durable, because batches never span
         segments."""
         if self._spare is None:
             self._make_spare()
@@ -406,7 +428,8 @@ class WalWriter:
         return self._put_state(pieces, at, batch)
 
     def _put_state(self, pieces: list[bytes], at: int, batch: int) -> int:
-        """What must not go with the segments before this one."""
+        """Add the hard state and snapshot mark to the batch, so that they survive the deletion of earlier
+        segments. Return the next record's position."""
         at = self._put_hard_state(pieces, at, batch, self._hard_state)
         if self._snapshot is not None:
             at = self._put(pieces, at, batch, KIND_SNAPSHOT, self._snapshot.index, self._snapshot.term, b"")
@@ -426,7 +449,7 @@ class WalWriter:
         return at + RECORD_HEADER_BYTES + len(record[1]) + len(record[2])
 
     def _batch_bytes(self, appends: Sequence[tuple[HardState | None, Sequence[Entry]]]) -> int:
-        """At most this many bytes, give or take padding: enough to decide on a new segment."""
+        """Estimate the size of a batch from above, to decide whether it needs a new segment."""
         size, record_bytes = 0, self._codec.record_bytes + 8
         for hard_state, entries in appends:
             if hard_state is not None:

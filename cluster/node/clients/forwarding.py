@@ -1,8 +1,8 @@
-"""A plain cluster: clients of a node that does not lead are passed on to the one that does.
+"""Forwarding in a plain cluster: a node that is not the leader forwards its clients' commands to the leader.
 
-A client stays where it is when the leader changes. What it has under way at the old one is still answered by
-that one, which passes on what it has not executed; terms only grow, so nothing goes round in circles. A
-client with nothing under way, or that has waited too long, goes on to the new one.
+Clients stay connected when the leader changes. The old leader still answers their commands in flight, and
+forwards those that it has not executed; terms only increase, so there are no loops. A client switches to the
+new leader when it has nothing in flight or has waited too long.
 """
 
 from collections.abc import Mapping
@@ -24,12 +24,14 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId
 
-SHUT_US: Final = 20_000  # after it could not be reached
+UNREACHABLE_PAUSE_US: Final = 20_000  # pause after the leader could not be reached
 FORMER_LEADER_US: Final = 10_000_000  # for the replies of a former leader that is known to be alive
 SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
 
 
 class Passing:
+    """The forwarding state of a node: which leader to forward to, and which sessions must switch leaders."""
+
     def __init__(self, context: NodeContext, sessions: Mapping[int, Session], connect: Connect) -> None:
         self.token = token_of(context.topology.cluster_id)
         self._context = context
@@ -37,27 +39,27 @@ class Passing:
         self._connect = connect
         self._leader: NodeId | None = None
         self._changed_us = 0
-        self._left: list[Session] = []  # at a node that does not lead any more
-        self._shut_until_us = 0
+        self._left: list[Session] = []  # sessions that still forward to a former leader
+        self._paused_until_us = 0
 
     @property
     def is_open(self) -> bool:
-        """There is a leader to which commands can be passed."""
+        """Whether there is a leader to which commands can be forwarded now."""
         leader = self._context.topology.find(self._context.raft.leader)
         return (
             leader is not None
             and leader.id != self._context.node_id
             and not leader.journal_only
-            and self._context.host.now_us() >= self._shut_until_us
+            and self._context.host.now_us() >= self._paused_until_us
         )
 
     @property
     def route(self) -> Route:
         return Route.LEADER if self.is_open else Route.WAIT
 
-    def _shut(self) -> None:
-        """It was not reached: it may be gone, and we shall hear."""
-        self._shut_until_us = self._context.host.now_us() + SHUT_US
+    def _pause_forwarding(self) -> None:
+        """Pause forwarding briefly after the leader could not be reached. It may have failed."""
+        self._paused_until_us = self._context.host.now_us() + UNREACHABLE_PAUSE_US
 
     def front(self, session: Client) -> LeaderFront:
         leader = self._context.raft.leader
@@ -67,7 +69,7 @@ class Passing:
             self._connect,
             session,
             lambda: self._greeting(session),
-            self._shut,
+            self._pause_forwarding,
             farewell_of(self.token),
         )
 
@@ -91,7 +93,7 @@ class Passing:
 
     def on_tick(self, now_us: int) -> None:
         if self._context.awaits_file:
-            return  # no node serves: the one that has a client's command keeps it
+            return  # no node serves during a load, so commands stay where they are
         leader = self._context.raft.leader
         if leader != self._leader:
             self._leader, self._changed_us = leader, now_us
@@ -108,7 +110,7 @@ class Passing:
                 self._left.append(session)
                 continue
             silent = health.of(session.leader.node, shard) is Health.FAIL
-            is_alive = self._context.gossip_heard_us.get(session.leader.node, 0) > self._changed_us
+            is_alive = self._context.gossip_received_us.get(session.leader.node, 0) > self._changed_us
             is_late = now_us - self._changed_us >= FORMER_LEADER_US if is_alive else waited
             if session.is_idle or silent or (is_late and not session.only_blocks):
                 session.lanes_lost()

@@ -1,4 +1,5 @@
-"""What INFO and CONFIG GET say about a node's clients, which its engine does not know."""
+"""The INFO and CONFIG GET fields that come from the node, because the engine does not see the real
+clients."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -16,7 +17,7 @@ from azimuth.cluster.node.context import NodeContext
 
 @dataclass(slots=True)
 class Totals:
-    """Since the node started. Open sessions keep their own counts."""
+    """Client counters since the node started. Open sessions keep their own counts."""
 
     sessions_opened: int = 0
     sessions_refused: int = 0
@@ -44,9 +45,9 @@ class Facts:
         plain: bool,
     ) -> None:
         self.totals = Totals()
-        self.errors = Counter[str]()  # that the front has replied with, by their first word
+        self.errors = Counter[str]()  # the front's error replies, by prefix
         self.answered = Answered()
-        self.of_process: Callable[[], Mapping[str, object]] = dict  # given by the shell
+        self.of_process: Callable[[], Mapping[str, object]] = dict  # set by the shell
         self._sessions = sessions
         self._pause = pause
         self._commands_seen = commands_seen
@@ -57,13 +58,13 @@ class Facts:
         self._counters = Counters()
 
     def reset(self) -> None:
-        """CONFIG RESETSTAT."""
+        """Reset the statistics, for CONFIG RESETSTAT."""
         self._counters.reset(self.now())
         self.errors.clear()
         self.answered.reset()
 
     def place(self) -> dict[str, object]:
-        """The fields that never change."""
+        """Return the INFO fields that never change."""
         spec, cluster_enabled = self._context.spec, self._cluster_enabled
         mode = "cluster" if cluster_enabled else "standalone"
         return {
@@ -75,14 +76,15 @@ class Facts:
         }
 
     def slots(self) -> list[SlotRange] | None:
-        """Those of our shard; None: there is no other shard."""
+        """Return this shard's slots, or None if it is the only shard."""
         context = self._context
         if len(context.topology.shards) == 1:
             return None
         return context.shard_map.slots_of(context.shard.id)
 
     def settings(self) -> dict[str, str]:
-        """What programs look up with CONFIG GET, to learn where they are and whether writes are kept."""
+        """Return the read-only CONFIG GET values with which programs check the server's address, limits and
+        durability."""
         spec, settings = self._context.spec, self._context.settings
         return {
             "appendfsync": "always",
@@ -96,12 +98,13 @@ class Facts:
             "maxmemory-clients": "0",
             "port": str(spec.port),
             "proto-max-bulk-len": str(settings.command_bytes_max),
-            "requirepass": "",  # passwords are those of users
+            "requirepass": "",  # passwords belong to users
             "save": "",
         }
 
     def now(self) -> dict[str, object]:
-        """Of the engine's fields those that are about clients, as the node's clients see them."""
+        """Return the current INFO fields that replace the engine's, so that they describe the node and its
+        clients."""
         totals, context, spec = self.totals, self._context, self._context.spec
         sessions, now_us = self._sessions.values(), context.host.now_us()
         special = [one.flags for one in sessions if not one.is_ordinary]
@@ -113,7 +116,7 @@ class Facts:
         paused_ms = max(0, self._pause.until_us - now_us) // 1000
         facts = {
             **self.place(),
-            "aof_enabled": 1,  # as `appendonly` says
+            "aof_enabled": 1,  # matches `appendonly`
             "listener0": f"name=tcp,bind={spec.host},port={spec.port}",
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,

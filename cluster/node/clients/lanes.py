@@ -1,4 +1,4 @@
-"""Connections to the engine that carry clients' commands. Plain sessions of one user share one."""
+"""The lanes that carry client commands to the engine. Stateless sessions of one user share a lane."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -33,19 +33,21 @@ class Lanes:
         on_lost: Callable[[], None],
         slow_clients: SlowClients,
     ) -> None:
-        """`on_lost`: the engine has closed a shared lane. It is about to be declared dead, or misbehaves."""
+        """Set up the lanes. `on_lost` is called when the engine closes a shared lane, which means that it is
+        dying or misbehaving."""
         self._context = context
         self._sessions = sessions
         self._turns = turns
         self._on_lost = on_lost
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
-        self._owing: list[ClientLane] = []  # lanes, also sessions' own, whose ROLE was refused
+        self._role_refused: list[ClientLane] = []  # shared or dedicated lanes that must retry a refused ROLE
         self.passing: Passing | None = None
         self.slow_clients = slow_clients
-        self._engine_links = 0  # at most so many connections to the engine do sessions of ours have
+        self._engine_links = 0  # an upper bound on the sessions' own engine connections
 
     def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
-        """`user`: as the engine calls it; None: the node itself, or all clients where none needs a name."""
+        """Return the shared lane for these parameters, opening it if needed. `user` is the engine's user
+        name, or None for the node itself and for clients without authentication."""
         lane = self._shared.get((route, protocol, user, database))
         if lane is None:
             on_lost = partial(self.on_shared_lost, protocol)
@@ -54,7 +56,8 @@ class Lanes:
         return lane
 
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
-        """With every right. The reply comes when it is committed, or never."""
+        """Run a command on the primary's engine with full permissions. `on_reply` is called once the result
+        is committed, and never if the lane is lost."""
         self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
 
     def execute_in(self, database: int, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
@@ -72,12 +75,13 @@ class Lanes:
         )
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
-        """For invalidations that are redirected."""
+        """Open a lane that receives redirected tracking invalidations."""
         self._check_engine_links()
         return self._open(route, 3, None, on_lost, relay, self._context.replica.engine)
 
     def engine_of(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """What executes its commands, and its user there."""
+        """Return the target that executes the session's commands (the local engine or the leader), and the
+        user to log in as."""
         if self.passing is not None and not self._context.is_primary:
             front = self.passing.front(session)
             session.leader = session.leader or front
@@ -87,7 +91,7 @@ class Lanes:
         return engine, self._context.users.engine_user(session.user)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """The same, for one more connection. Raises Err when there are too many."""
+        """Return `engine_of(session)` for a new dedicated connection. Raises Err if there are too many."""
         self._check_engine_links()
         return self.engine_of(session)
 
@@ -101,7 +105,8 @@ class Lanes:
         engine: OpensLanes | None = None,
         database: int = 0,
     ) -> ClientLane:
-        """`engine`: for a lane of a session's own; else the node's."""
+        """Open a lane. A dedicated lane passes its target as `engine`; a shared lane uses the node's
+        engine."""
         replica = self._context.replica
         serves = engine or replica.engine
         assert serves is not None and route is not Route.WAIT
@@ -111,11 +116,11 @@ class Lanes:
             protocol=protocol,
             gate=replica.gate if route is Route.PRIMARY else None,
             on_boundary=self._on_boundary,
-            on_role_refused=self._owing.append,
+            on_role_refused=self._role_refused.append,
             on_lost=on_lost,
             call_soon=self._context.host.call_soon,
             user=user,
-            database=0 if route is Route.LEADER else database,  # there the greeting says it (forwarding.py)
+            database=0 if route is Route.LEADER else database,  # the forwarding greeting selects it
             learns_id=engine is not None and route is not Route.LEADER,
             turns=self._turns,
             on_slow=self.slow_clients.note,
@@ -128,10 +133,11 @@ class Lanes:
 
     def _on_boundary(self, offset: Offset) -> None:
         self._context.replica.on_boundary(offset, is_awaited=True)
-        self._context.touch()  # what comes with it may ask Raft for a round
+        self._context.touch()  # the batch's replies may need a ReadIndex round
 
     def _check_engine_links(self) -> None:
-        """A descriptor each, here and in the engine."""
+        """Count one more dedicated engine connection, or raise Err at the limit. Each takes a descriptor here
+        and in the engine."""
         links_max = self._context.settings.sessions_max
         if self._engine_links >= links_max:
             self._engine_links = sum(session.engine_links for session in self._sessions.values())
@@ -153,18 +159,20 @@ class Lanes:
             lane.refuse_gathered(busy_reply)
 
     def ask_boundaries(self) -> None:
-        """Effects without a client (an expiry): learn where they end, so that they can be cut."""
+        """Send ROLE to learn where effects without a client command (such as an expiry) end, so that they can
+        become an entry. Also retry refused ROLE commands."""
         if self._context.replica.batcher.wants_boundary:
             lane = self.shared(Route.PRIMARY, 2, None)
             if not lane.asking:
                 lane.ask_role()
-        owing, self._owing[:] = list(self._owing), []
-        for lane in owing:
+        refused, self._role_refused[:] = list(self._role_refused), []
+        for lane in refused:
             if not lane.closed and not lane.asking:
                 lane.ask_role()
 
     def keep_only(self, users: set[str]) -> None:
-        """And the node's own, on which a move of slots waits for its replies."""
+        """Close the shared lanes of users not in `users`. The node's own lanes stay, because a slot migration
+        may wait on them."""
         for key in [key for key in self._shared if key[2] is not None and key[2] not in users]:
             self._shared.pop(key).close()
 

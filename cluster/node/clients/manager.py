@@ -1,4 +1,4 @@
-"""The clients of a node: their sessions, where a command of theirs goes, and what they wait for."""
+"""A node's clients: their sessions, the routing of their commands, and commands that wait."""
 
 import hmac
 from collections import Counter
@@ -42,26 +42,29 @@ from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Offset, Slot
 
-SILENT_US = 100_000  # an engine that has not answered for so long may have a script that runs long
-# Of replies that wait for a commit, and effects without one; meanwhile no more commands are executed.
+SILENT_US = 100_000  # an engine that is silent this long may be running a long script
+# Limit on uncommitted replies and effects. Above it, new commands wait.
 PARKED_BYTES_MAX = 64 << 20
-NAME_CHARS_MAX = 200  # of a refused login
+NAME_CHARS_MAX = 200  # of the user name logged for a refused login
 SWEPT_PER_TURN_MAX = 512
-# Work that grows with the number of sessions asks for a grace (grace.py), as for so many bytes each.
+# Work that grows with the number of sessions requests a grace period (grace.py), as if each session were this
+# many bytes.
 UNBLOCK_BYTES_PER_SESSION = 2048
 INFO_BYTES_PER_SESSION = 512
 
 
 class Clients:
-    """`SessionHost` of all sessions, and the `NodeView` of what the front answers."""
+    """The owner of a node's client sessions. It implements `SessionHost`, and `NodeView` for commands that
+    the front answers."""
 
     def __init__(self, context: NodeContext, connect: Connect | None = None) -> None:
-        """`connect`: to the front of another node. With it the cluster is a plain one."""
+        """Set up client handling. `connect` opens connections to other nodes' client ports, and is given only
+        in a plain cluster."""
         self._context = context
         self.node_id = context.node_id
         self.shard_map = context.shard_map
-        self.table: CommandTable | None = None  # of the engine; None: it has not booted yet
-        self.engine_mark = 0  # tells its life from those before
+        self.table: CommandTable | None = None  # None until the engine has booted
+        self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
         self.sessions: dict[int, Session] = {}
         self.turns = Turns(context.host.call_soon)
         slow_clients = SlowClients(lambda: self.parameters.values)
@@ -86,14 +89,15 @@ class Clients:
         self.publish_from_replica = self.cross_shard.publish_from_replica
         self.call_soon = context.host.call_soon
         self.native_path: NativePath | None = None
-        self._told_slots: tuple[object, ...] = ()  # what the slots that `native_path` knows were made of
-        self._hosts: Counter[str] = Counter()  # where they come from
+        # The inputs from which the native path's slots were last computed
+        self._native_slot_inputs: tuple[object, ...] = ()
+        self._hosts: Counter[str] = Counter()  # sessions per client host
         self._refused_logins = RefusedLogins()
         self.monitors = Monitors(lambda: self.wall_ms())
         self.parameters = Parameters()
-        self.wall_ms: Callable[[], int] = lambda: 0  # since 1970, for people
+        self.wall_ms: Callable[[], int] = lambda: 0  # Unix time, for display
         self._first_number = 0
-        if connect is not None:  # a client has one number, at whichever node it is heard of
+        if connect is not None:  # a forwarded client keeps its id, so ids must be unique across nodes
             self._first_number = [node.id for node in context.topology.nodes].index(context.node_id) << 32
         self._dismisses = False
         self._pause = Pause()
@@ -102,12 +106,12 @@ class Clients:
         self.reset_statistics = self.info.reset
         self._waiting = HeldClients(self._conditions)
         self.retry_waiting = self._waiting.retry
-        self._no_timeout_until_us = 0  # for commands that wait: blocked clients are being recalled
+        self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
         self._unblock_queue = UnblockQueue(
             self.sessions, partial(self.lanes.shared, Route.PRIMARY, 2, None), self._on_unblocked
         )
         self.lane_queue = LaneQueue(self.now_us, context.host.call_later)
-        self._unsubscribed: dict[int, Client] = {}  # the engine has forgotten their subscriptions
+        self._unsubscribed: dict[int, Client] = {}  # sessions whose subscriptions the engine has lost
         scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
         self.library_editor = scripts.library_editor
         self.client_pause = ClientPause(users.engine)
@@ -129,7 +133,8 @@ class Clients:
     # -- sessions --------------------------------------------------------------------------------------
 
     def open_session(self, transport: Transport, address: str) -> Session:
-        """A client connected. Raises Err when there are too many."""
+        """Create a session for a new connection. Raises Err if there are too many clients, and ClusterDown if
+        this node was removed."""
         if self._context.roster.was_removed:
             raise ClusterDown("This node was removed from the cluster")
         if crowded := self.crowded(address.rpartition(":")[0]):
@@ -146,7 +151,8 @@ class Clients:
         return session
 
     def crowded(self, host: str, arriving: int = 0, arriving_from_there: int = 0) -> str:
-        """Why no other client may come in from that host while so many are arriving; "" if one may."""
+        """Return the reason to refuse another client from `host`, or "" to accept it. `arriving` and
+        `arriving_from_there` count connections that have no session yet, in total and from that host."""
         sessions_max = self._context.settings.sessions_max
         if len(self.sessions) + arriving >= sessions_max:
             return "max number of clients reached"
@@ -164,7 +170,7 @@ class Clients:
             self._count_host(session.address, -1)
 
     def commands_seen(self) -> int:
-        """Client commands since the start, those of closed connections included."""
+        """Return the number of client commands since startup, including those of closed connections."""
         on_native_path = 0 if self.native_path is None else self.native_path.core.counters()[0]
         return (
             self.totals.commands_of_closed
@@ -181,7 +187,7 @@ class Clients:
             self.native_path.sweep()
 
     def _sweep_sessions(self, sessions: list[Session]) -> None:
-        """Applies the timeouts of sessions, a part of them in each turn of the event loop."""
+        """Enforce session timeouts, a limited number of sessions per turn of the event loop."""
         timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
         for session in sessions[:SWEPT_PER_TURN_MAX]:
             if session.closed:
@@ -194,9 +200,12 @@ class Clients:
         if len(sessions) > SWEPT_PER_TURN_MAX:
             self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
-    def disconnect_strangers(self, *, all_clients: bool) -> None:
-        """Clients that could not come in now; and when names begin or cease to matter, all others: their
-        connections to the engine have the rights of before."""
+    def disconnect_unauthorized(self, *, all_clients: bool) -> None:
+        """Disconnect clients whose user is no longer admitted.
+
+        With `all_clients`, disconnect every client. That is needed when authentication is turned on or off,
+        because existing engine connections keep their old permissions.
+        """
         users = self._context.users
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
@@ -211,7 +220,7 @@ class Clients:
                 session.disconnect()
 
     def dismiss_all(self) -> None:
-        """Also clients that connect from now on."""
+        """Dismiss all current clients, and every client that connects from now on."""
         self._dismisses = True
         for session in self.sessions.values():
             session.dismiss()
@@ -226,7 +235,8 @@ class Clients:
         self.update_native_path()
 
     def _follow_scripts(self) -> None:
-        """For MONITOR: where the engine is that executes them."""
+        """Point MONITOR at the engine that executes scripts: the local one on a primary, or the leader's when
+        forwarding."""
         listener = self.monitors.first
         if self.is_primary:
             self.monitors.follow(self._context.replica.engine)
@@ -236,13 +246,14 @@ class Clients:
             self.monitors.follow(None)
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """A node that does not lead passes on what a client of its own says: this one."""
+        """Give `session` the identity of the client that another node forwards through it. Returns False if
+        the forwarding token is wrong or the cluster is not plain."""
         token, number, address, name, library, version = words
         if self.passing is None or not hmac.compare_digest(token, self.passing.token):
             return False
         self._count_host(session.address, -1)
         self.sessions.pop(session.id)
-        if int(number) not in self.sessions:  # its subscriptions have a connection of their own
+        if int(number) not in self.sessions:  # a client's subscriptions use a second connection
             session.id = int(number)
         self.sessions[session.id] = session
         session.address = address.decode()
@@ -259,10 +270,10 @@ class Clients:
             del self._hosts[host]
 
     def take_parameters(self, parameters: Mapping[str, str]) -> None:
-        """`[engine.parameters]`, complete."""
+        """Apply the complete `[engine.parameters]` table from the configuration."""
         self.parameters.read(parameters, self.info.settings())
 
-    # -- what sessions and answers ask of the node -----------------------------------------------------
+    # -- node state for sessions and the front's commands ----------------------------------------------------
 
     @property
     def cluster_enabled(self) -> bool:
@@ -330,12 +341,15 @@ class Clients:
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         self._context.functions.ask(words, on_done)
 
-    # -- where a command goes --------------------------------------------------------------------------
+    # -- routing ---------------------------------------------------------------------------------------------
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """PRIMARY, REPLICA (committed data, ungated) or WAIT; raises Moved, ReadOnly, Loading, ClusterDown.
+        """Decide where a command for `slot` runs: PRIMARY, REPLICA (committed data, no gate), LEADER
+        (forwarded) or WAIT.
 
-        Keyless commands are for this node's own engine, as in Redis Cluster."""
+        Commands without a key run on this node's own engine, as in Redis Cluster. Raises Moved, ReadOnly,
+        Loading or ClusterDown.
+        """
         context = self._context
         if self.passing is not None and not self.is_primary:
             return self.passing.route
@@ -344,11 +358,11 @@ class Clients:
             owner = context.shard_map.owner(slot)
             if owner != context.shard.id:
                 nodes = next((shard.nodes for shard in context.topology.shards if shard.id == owner), None)
-                if nodes is None:  # it has just come, or has given its slots away and gone: we shall hear
+                if nodes is None:  # the shard was just added or removed; wait for gossip
                     return Route.WAIT
                 primary = context.shard_map.leader(owner)
                 if primary is not None and primary.journal_only:
-                    return Route.WAIT  # no client can reach it, and it hands over if it can
+                    return Route.WAIT  # it serves no clients, and will transfer leadership if it can
                 raise _moved(slot, primary or next((node for node in nodes if not node.journal_only), None))
         if context.roster.was_removed and slot is not None:
             raise _moved(slot, context.shard_map.last_leader(context.shard.id))
@@ -357,7 +371,7 @@ class Clients:
             return Route.WAIT
         knows_users = context.users.lanes_open
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
-            return Route.WAIT  # what served a moment ago is gone, or on its way to another shard
+            return Route.WAIT  # the data is being replaced, or the slot is migrating
         if replica.serving is Serving.PRIMARY:
             serves = replica.draining_to is None or self._is_unblocking()
             return Route.PRIMARY if serves and knows_users else Route.WAIT
@@ -374,23 +388,23 @@ class Clients:
                 raise ReadOnly("You can't write against a read only replica.")
             return Route.WAIT
         node = context.topology.find(leader)
-        if node is None or node.journal_only:  # it came while we were away, and we shall hear where it is
+        if node is None or node.journal_only:  # a new member or a journal-only leader; wait for an update
             return Route.WAIT
         raise _moved(slot, node)
 
     @property
     def is_moving_blocked(self) -> bool:
-        """Returns whether many blocked clients are being recalled or sent on, which takes seconds."""
+        """Whether many blocked clients are being unblocked or forwarded, which takes seconds."""
         return self._unblock_queue.is_busy or bool(self.lane_queue)
 
     def _is_unblocking(self) -> bool:
-        """Returns whether a planned failover still has many blocked clients to recall. That takes a while,
-        and meanwhile only blocking commands wait."""
+        """Return whether a planned failover is still unblocking many clients. During that time only blocking
+        commands wait."""
         return self._unblock_queue.is_busy and self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
-        """Commands that could be executed wait: for the end of a pause, or because too many replies wait for
-        their commit."""
+        """Return whether a read or write must wait because of CLIENT PAUSE or because too much data is
+        uncommitted."""
         if self._pause.until_us:
             if self.now_us() >= self._pause.until_us:
                 self._end_pause()
@@ -400,12 +414,13 @@ class Clients:
 
     @property
     def waiting_bytes(self) -> int:
-        """Of replies that wait for a commit, and of effects that have none yet."""
+        """The size of the replies and effects that wait for a commit."""
         on_native_path = 0 if self.native_path is None else self.native_path.core.waiting_bytes()
         return self._context.replica.waiting_bytes + on_native_path
 
     def _conditions(self) -> object:
-        """All that can change about whether a command waits, see `route`."""
+        """Return the state that determines whether `route` makes a command wait, so that changes can be
+        detected."""
         context, replica = self._context, self._context.replica
         held = self._holds_back(write=True), self._holds_back(write=False)
         moving = context.moves.held, context.moves.holds_whole
@@ -426,11 +441,11 @@ class Clients:
 
     @property
     def holds_all(self) -> bool:
-        """CLIENT PAUSE ALL: also what needs no engine waits."""
+        """Whether CLIENT PAUSE ALL is active, which also holds commands that need no engine."""
         return self._pause.holds_reads and self.is_paused
 
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
-        """CLIENT PAUSE. Of two that overlap the longer one counts, and the stricter one."""
+        """Apply CLIENT PAUSE. If pauses overlap, the later end and the stricter mode apply."""
         self._pause.holds_reads = self.holds_all or not writes_only
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
@@ -462,13 +477,14 @@ class Clients:
         self._context.host.call_soon(self.retry_waiting)
 
     def on_topology(self) -> None:
-        """A client may have waited for a shard or a leader that we did not know."""
+        """Retry waiting commands after a topology change, since they may wait for a shard or leader that was
+        unknown."""
         if self._waiting:
             self.retry_soon()
 
     @property
     def awaits_tick(self) -> bool:
-        """A client waits for what is looked at in a tick."""
+        """Whether any client waits for a condition that is checked on ticks."""
         passing = self.passing is not None and self.passing.awaits_tick
         return passing or bool(self._waiting or self.lane_queue or self._replicas.are_awaited)
 
@@ -480,14 +496,15 @@ class Clients:
         if self.lane_queue:
             self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if self._replicas.are_awaited:
-            self._replicas.look()
+            self._replicas.poll()
         if self.passing is not None:
             self.passing.on_tick(now_us)
 
     # -- lanes -----------------------------------------------------------------------------------------
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
-        """Of all plain sessions of this user in that database; of all users where no client needs a name."""
+        """Return the lane shared by this user's stateless sessions in `database`. Without authentication, all
+        users share it."""
         return self.lanes.shared(route, protocol, self.engine_user(user), database)
 
     def renew_subscriptions(self, session: Client) -> None:
@@ -512,6 +529,7 @@ class Clients:
             session.renew_tracking()
 
     def lose_lanes(self) -> None:
+        """Close all lanes to the engine, and fail or discard everything that was in flight on them."""
         context = self._context
         self.lanes.close()
         self._unblock_queue.forget()
@@ -525,7 +543,7 @@ class Clients:
             self._server_state.script_loader.forget()
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
-            # Else its lanes are another node's: but one that listens there may still wait for our engine.
+            # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
             if session.leader is None or session.is_at_primary or session.waits_in_vain:
                 session.lanes_lost(why)
 
@@ -535,8 +553,8 @@ class Clients:
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
     def unblock_for_failover(self, slots: frozenset[Slot] | None = None) -> None:
-        """A planned failover need not leave clients in doubt: commands that block are taken back. Nor need a
-        move of slots."""
+        """Unblock blocked clients before a planned failover, or those blocked on `slots` before a migration,
+        so that their commands are not left in doubt."""
         self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if slots is None:
             self._unblock_queue.start(lambda session: self._context.replica.draining_to is not None)
@@ -544,12 +562,12 @@ class Clients:
             self._unblock_queue.start(lambda session: session.blocks_in(slots))
 
     def _on_unblocked(self) -> None:
-        """Postpones the timeouts of the failover and of waiting commands while the recall makes progress."""
+        """Postpone the timeouts of the failover and of waiting commands while unblocking makes progress."""
         self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
         self._context.replica.extend_drain()
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        self._context.raft.reclaim_log()  # the log's holder does not tell when replies have left
+        self._context.raft.reclaim_log()  # during a handoff, Python is not notified when replies are released
         lanes: list[Carries] = [*self.lanes.of_primary()]
         if self.native_path is not None and not self.native_path.closed:
             lanes.append(self.native_path)
@@ -564,8 +582,7 @@ class Clients:
         for session_id in sorted(self.sessions):
             self.sessions[session_id].slots_given(slots)
 
-    # -- the common path of commands, in C (front/engine/native_path.py)
-    # ------------------------------------------
+    # -- the native path (front/engine/native_path.py) -------------------------------------------------------
 
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
         self._context.replica.on_boundary(offset, is_awaited=is_awaited)
@@ -574,14 +591,15 @@ class Clients:
         self.lanes.on_shared_lost(2)
 
     def update_native_path(self) -> None:
-        """What holds now for plain commands. Before any message leaves, since our lease may end with it."""
+        """Pass the current slots, holds, commit offset and lease to the native path. Call this before sending
+        any Raft message, because the message may end the lease."""
         native_path, context = self.native_path, self._context
         if native_path is None or not self.is_primary:
             return
         replica, held = context.replica, context.moves.held
         rules = context.topology, self.shard_map.ownership, held
-        if any(a is not b for a, b in zip_longest(rules, self._told_slots)):
-            self._told_slots = rules
+        if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
+            self._native_slot_inputs = rules
             native_path.own(self.shard_map.slots_of(context.shard.id), held)
         native_path.note_slow_from(self.lanes.slow_clients.slow_us())
         native_path.hold(
@@ -591,14 +609,14 @@ class Clients:
             or replica.draining_to is not None
             or self._holds_back(write=True)
             or bool(self.monitors)
-            or self._logs_all()  # the core has room to note only some commands
+            or self._logs_all()  # the native path can record only some commands for SLOWLOG
         )
         if native_path.closed and replica.engine is not None and not context.installing:
             native_path.serve(replica.engine)
         native_path.advance(replica.gate.committed, context.raft)
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:
-        """That it changes. None: any."""
+        """Return the keys that `effect` changes, or None if it may change any key."""
         assert self.table is not None, "an engine that serves has told its commands"
         try:
             spec = self.table.lookup(effect)
@@ -606,7 +624,7 @@ class Clients:
             return None
         return spec.keys(effect) or (None if "write" in spec.flags else ())
 
-    # -- what the front answers ------------------------------------------------------------------------
+    # -- commands that the front answers ---------------------------------------------------------------------
 
     def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
         began_us = self.now_us()
@@ -631,7 +649,7 @@ class Clients:
 
     @property
     def address(self) -> str:
-        """At which clients reach us."""
+        """The host:port at which clients reach this node."""
         spec = self._context.spec
         return f"{spec.host}:{spec.port}"
 

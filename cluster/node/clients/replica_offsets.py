@@ -1,4 +1,4 @@
-"""What the replicas of a node's shard hold, as clients ask for it: WAIT, INFO and ROLE."""
+"""The replication progress of a shard's replicas, for WAIT, INFO and ROLE."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from azimuth.cluster.types import Index
 @dataclass(frozen=True, slots=True)
 class _AwaitsReplicas:
     wanted: Wanted
-    index: Index  # that they must hold
+    index: Index  # the index that the replicas must have
     until_us: int | None
     still_asks: Callable[[], bool]
     on_done: Callable[[bytes], None]
@@ -22,14 +22,15 @@ class _AwaitsReplicas:
 class Replicas:
     def __init__(self, context: NodeContext) -> None:
         self._context = context
-        self._awaiting: list[_AwaitsReplicas] = []  # by WAIT
+        self._awaiting: list[_AwaitsReplicas] = []  # pending WAIT commands
 
     @property
     def are_awaited(self) -> bool:
         return bool(self._awaiting)
 
     def replication(self) -> Replication:
-        """For INFO."""
+        """Return the replication state for INFO: the primary on a replica, and the live replicas on a
+        primary."""
         context = self._context
         context.refresh()
         raft, stream = context.raft, context.replica.stream
@@ -54,13 +55,16 @@ class Replicas:
         )
 
     def with_all(self) -> int:
+        """Return how many other members have all committed entries. Returns 0 unless this node is the
+        leader."""
         self._context.refresh()
         raft = self._context.raft
         matched = raft.match_indexes().items() if raft.is_leader else ()
         return sum(node != self._context.node_id and match >= raft.commit_index for node, match in matched)
 
     def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """WAIT: all that the client has been told is committed, so a majority holds it. For more we wait."""
+        """Start a WAIT. Every write acknowledged to the client is already on a majority, so waiting is needed
+        only for further replicas."""
         how_many = wanted(words)
         until_us = self._context.host.now_us() + how_many.timeout_ms * 1000 if how_many.timeout_ms else None
         asked = session.asked
@@ -72,17 +76,17 @@ class Replicas:
         self._context.end_quiescence()
         index = self._context.raft.commit_index
         self._awaiting.append(_AwaitsReplicas(how_many, index, until_us, still_asks, on_done))
-        self._context.host.call_soon(self.look)
+        self._context.host.call_soon(self.poll)
 
-    def look(self) -> None:
-        """For all clients that wait for them, in one go."""
+    def poll(self) -> None:
+        """Answer every pending WAIT that is satisfied or has timed out."""
         waiting, self._awaiting = self._awaiting, []
         matches = self._context.raft.match_indexes()
         own = matches.pop(self._context.node_id, Index(0))
         now_us = self._context.host.now_us()
         for each in waiting:
             if not self._context.is_primary or not each.still_asks():
-                continue  # it has been told so
+                continue  # the client was already answered
             held, here = sum(match >= each.index for match in matches.values()), own >= each.index
             if each.wanted.is_met(held, here=here) or (each.until_us is not None and now_us >= each.until_us):
                 each.on_done(each.wanted.reply(held, here=here))

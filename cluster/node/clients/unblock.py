@@ -1,8 +1,8 @@
-"""CLIENT UNBLOCK: a client that CLIENT LIST shows as blocked can be unblocked, wherever its command is.
+"""CLIENT UNBLOCK, for any client that CLIENT LIST shows as blocked, wherever its command is.
 
-The engine is always asked, because it checks the arguments and the user's rights. It answers 0 in two cases
-in which a client blocks all the same: the command has not reached it yet, or it is WAIT, which the node
-answers.
+The engine is always asked, because it checks the arguments and the user's permissions. It answers 0 for a
+blocked client in two cases: the command has not reached the engine yet, or it is WAIT, which the node
+handles.
 """
 
 from collections.abc import Callable, Mapping
@@ -24,16 +24,17 @@ def unblock(
     words: list[bytes],
     on_done: Callable[[bytes], None],
 ) -> None:
-    """`replicas`: how many hold all that is committed."""
+    """Run the CLIENT UNBLOCK command `words` and pass its reply to `on_done`. `replicas` returns how many
+    replicas have all committed entries, for an interrupted WAIT."""
     number = strict_integer(words[2])
     target = sessions.get(number or 0)
     blocked_by, attempts = None if target is None else target.blocked_by, 0
 
     def ask() -> None:
         known_as = words[2] if number is None else b"%d" % (0 if target is None else target.engine_client)
-        lane.submit(ReplyTo(hear), encode_command([*words[:2], known_as, *words[3:]]))
+        lane.submit(ReplyTo(on_reply), encode_command([*words[:2], known_as, *words[3:]]))
 
-    def hear(reply: bytes) -> None:
+    def on_reply(reply: bytes) -> None:
         nonlocal attempts
         attempts += 1
         missed = reply == encode_integer(0) and attempts < ATTEMPTS

@@ -19,7 +19,8 @@ class UnblockQueue:
     def __init__(
         self, sessions: Mapping[int, Session], lane: Callable[[], ClientLane], on_progress: Callable[[], None]
     ) -> None:
-        """`lane` returns a lane with the node's own rights. `on_progress` is called between two batches."""
+        """Set up the queue. `lane` returns a lane with the node's own permissions, and `on_progress` is
+        called between batches."""
         self._sessions = sessions
         self._lane = lane
         self._on_progress = on_progress
@@ -31,8 +32,8 @@ class UnblockQueue:
         return bool(self._queue)
 
     def start(self, is_wanted: Callable[[Session], bool]) -> None:
-        """Unblocks the clients that are wanted, unless an earlier call is still at work. Call it on every
-        tick, because a command that has not reached the engine yet cannot be unblocked."""
+        """Unblock the clients selected by `is_wanted`, unless an earlier call is still in progress. Call this
+        on every tick, because a command that has not reached the engine yet cannot be unblocked."""
         if not self._queue:
             self._is_wanted = is_wanted
             self._queue.extend(
@@ -41,7 +42,7 @@ class UnblockQueue:
             self._send_batch()
 
     def forget(self) -> None:
-        """Stops, because the lanes are closed."""
+        """Drop the queued clients after the lanes were closed."""
         self._queue.clear()
 
     def _send_batch(self) -> None:

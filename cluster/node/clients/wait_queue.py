@@ -1,4 +1,4 @@
-"""Clients whose command can be neither executed nor redirected now, and when to look at them again."""
+"""The queue of clients whose command can be neither executed nor redirected yet."""
 
 from collections.abc import Callable
 
@@ -7,10 +7,10 @@ from azimuth.cluster.front.engine.client_state import Client
 
 class HeldClients:
     def __init__(self, conditions: Callable[[], object]) -> None:
-        """`conditions`: all that can change about whether a command waits."""
+        """Take `conditions`, which returns the state that determines whether commands wait."""
         self._conditions = conditions
         self._clients: list[Client] = []
-        self._held_under: object = None  # their conditions; None: not all under the same
+        self._held_under: object = None  # the conditions when the clients were added; None if they differed
 
     def __bool__(self) -> bool:
         return bool(self._clients)
@@ -23,11 +23,11 @@ class HeldClients:
     def retry(self) -> None:
         clients, self._clients = self._clients, []
         for client in clients:
-            client.retry()  # one that must wait on adds itself again
+            client.retry()  # a client that must keep waiting adds itself again
 
     def retry_due(self, now_us: int, *, may_time_out: bool) -> None:
-        """Thousands may wait, and to find out for each that nothing has changed is no work for a node without
-        a primary."""
+        """Retry all clients if the conditions changed, and otherwise only those that timed out. Retrying
+        thousands on every tick would overload a node that has no primary."""
         if self._held_under != self._conditions():
             self.retry()
             return
