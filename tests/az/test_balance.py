@@ -1,5 +1,4 @@
-"""Primaries over zones: whatever the cluster is like, and whichever node is missing, moving comes to an
-end."""
+"""Balancing primaries across zones terminates, for any cluster shape and any lost zone."""
 
 import random
 from collections import Counter
@@ -12,7 +11,8 @@ AZS = tuple(map(Az, ("az-a", "az-b", "az-c")))
 
 
 def settle(chance: random.Random, shards: int, replicas: int, lost: frozenset[Az]) -> tuple[int, int]:
-    """From anywhere, in any order: how many moves it took, and by how much zones differ at the end."""
+    """Balance from a random placement in random order. Return the number of moves and the final difference
+    between zones."""
     topology = plan_topology(
         name="t", cluster_id="t", shards=shards, replicas=replicas, azs=AZS, host="h", base_port=1000
     )
@@ -31,13 +31,13 @@ def settle(chance: random.Random, shards: int, replicas: int, lost: frozenset[Az
             assert to in able and topology.node(to).shard == shard.id
             primaries[shard.id] = to
             moves += 1
-            assert moves <= 2 * shards, "to and fro"
+            assert moves <= 2 * shards, "primaries oscillate"
     load = Counter(topology.node(node).az for node in primaries.values())
     left = [load[az] for az in AZS if az not in lost]
     return moves, max(left) - min(left)
 
 
-def test_it_ends_with_even_zones_and_no_primary_moves_twice_in_vain() -> None:
+def test_balancing_evens_out_zones_with_at_most_one_move_per_shard() -> None:
     for seed in range(200):
         chance = random.Random(seed)
         shards, lost = chance.randint(1, 20), frozenset(chance.sample(AZS, chance.randint(0, 1)))
@@ -46,13 +46,13 @@ def test_it_ends_with_even_zones_and_no_primary_moves_twice_in_vain() -> None:
         assert moves <= shards, seed
 
 
-def test_it_ends_where_shards_are_not_in_every_zone() -> None:
+def test_balancing_terminates_when_shards_lack_an_engine_in_some_zone() -> None:
     for seed in range(200):
         chance = random.Random(seed)
         settle(chance, chance.randint(1, 20), replicas=1, lost=frozenset())
 
 
-def test_a_member_that_does_not_answer_is_left_alone() -> None:
+def test_unresponsive_member_is_not_chosen_as_primary() -> None:
     topology = plan_topology(name="t", cluster_id="t", shards=2, replicas=2, azs=AZS, host="h", base_port=1)
     first, second = topology.shards
     in_one = {first.id: first.nodes[0].id, second.id: second.nodes[2].id}  # both in az-a

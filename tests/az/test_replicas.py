@@ -1,4 +1,4 @@
-"""From any number of replicas to any other, one by one: a shard always survives the loss of a zone."""
+"""A shard survives the loss of a zone after any sequence of adding and removing replicas."""
 
 import random
 from dataclasses import replace
@@ -54,7 +54,7 @@ class Shard:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_every_number_of_replicas_survives_a_zone(seed: int) -> None:
+def test_every_replica_count_survives_the_loss_of_a_zone(seed: int) -> None:
     chance = random.Random(seed)
     shard = Shard(chance.randint(0, 5))
     for _ in range(20):
@@ -72,14 +72,14 @@ def test_an_interrupted_change_is_finished_and_not_made_twice() -> None:
     first = nodes[0]
     coming = replace(first, id=NodeId("0001-004"), joining=True)
     assert plan_replicas([*nodes, coming], AZS, 1, primary=first.id).comes[0].taken == coming
-    came = replace(coming, joining=False)  # and the journal that belongs to it did not
+    came = replace(coming, joining=False)  # its journal-only companion has not joined
     rest = plan_replicas([*nodes, came], AZS, 1, primary=first.id)
     assert [(place.az, place.journal_only) for place in rest.comes] == [("az-b", True)]
     assert rest.goes == ()
     assert plan_replicas([*nodes, coming], AZS, -1, primary=first.id).goes[-1] == coming, "it is given up"
 
 
-def test_what_cannot_be_is_said() -> None:
+def test_impossible_replica_changes_are_refused() -> None:
     for replicas, by, az, error in (
         (5, 1, None, "has 5 replicas"), (0, -1, None, "no replica"), (1, -1, AZS[2], "no replica in az-c")
     ):  # fmt: skip

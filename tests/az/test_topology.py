@@ -1,4 +1,5 @@
-"""Topology: what contradicts itself is refused in one line; a planned layout survives the loss of any AZ."""
+"""An inconsistent topology is refused with a one-line error, and a planned layout survives the loss of any
+AZ."""
 
 from collections import Counter
 from dataclasses import replace
@@ -37,7 +38,7 @@ def plan(shards: int = 3, replicas: int = 2, azs: tuple[Az, ...] = AZS, base_por
 # -- plans ---------------------------------------------------------------------------------------------------
 
 
-def test_the_usual_cluster() -> None:
+def test_default_layout() -> None:
     topology = plan()
     assert [node.id for node in topology.nodes] == [f"{s:04}-{n:03}" for s in (1, 2, 3) for n in (1, 2, 3)]
     assert [node.port for node in topology.nodes] == list(range(7001, 7010))
@@ -88,7 +89,7 @@ def test_every_slot_has_its_shard(slot: int, shards: int) -> None:
 
 
 @pytest.mark.parametrize("az_count", [1, 2])
-def test_fewer_than_three_azs_are_told_about(az_count: int) -> None:
+def test_fewer_than_three_azs_are_reported(az_count: int) -> None:
     found = check_placement(plan(3, 2, AZS[:az_count]))
     assert len(found) == 3
     left = "0 of its 3" if az_count == 1 else "1 of its 3"
@@ -111,7 +112,7 @@ def test_fewer_than_three_azs_are_told_about(az_count: int) -> None:
         ({"shards": 500, "base_port": 54_000}, "would need ports up to 65499|port: 1500 nodes"),
     ],
 )
-def test_a_plan_that_can_not_be_is_one_clear_error(change: dict[str, object], error: str) -> None:
+def test_impossible_plan_raises_one_clear_error(change: dict[str, object], error: str) -> None:
     arguments: dict[str, object] = {"shards": 3, "replicas": 2, "azs": AZS, "base_port": 7001, **change}
     if change == {"shards": 500, "base_port": 54_000}:
         plan(**arguments)  # type: ignore[arg-type]  # the highest that fits
@@ -189,14 +190,14 @@ def test_a_shard_needs_an_engine_somewhere() -> None:
         build([node(1, journal_only=True), node(2, journal_only=True)])
 
 
-def test_one_az_with_a_majority_is_valid_and_told_about() -> None:
+def test_majority_in_one_az_is_valid_but_reported() -> None:
     topology = build([node(1), node(2, az="az-a"), node(3)])
     assert check_placement(topology) == [
         "shard 0001: without az-a only 1 of its 3 voters are left, no majority"
     ]
 
 
-def test_the_same_port_on_two_hosts_is_no_contradiction() -> None:
+def test_same_port_on_two_hosts_is_allowed() -> None:
     build([node(1), node(2, port=7001, host="10.0.0.2"), node(3)])
 
 

@@ -1,5 +1,8 @@
-"""`python -m tests.native.log_seeds SEED …`: these simulated runs, all on the native path. One JSON object:
-what went wrong, and how often leaders and followers lent the log and got it back."""
+"""Run simulator seeds on the native path: `python -m tests.native.log_seeds SEED …`.
+
+Prints one JSON object with the violations, and how often leaders and followers handed off and reclaimed the
+log.
+"""
 
 import json
 import sys
@@ -21,12 +24,12 @@ def on_quiescent(self: LogHandoff) -> bool:
     return began
 
 
-def on_recovery_request(self: LogHandoff) -> None:
+def counting_reclaim(self: LogHandoff) -> None:
     times["taken back"] += 1
     reclaim(self)
 
 
-LogHandoff.on_quiescent, LogHandoff.reclaim = on_quiescent, on_recovery_request
+LogHandoff.on_quiescent, LogHandoff.reclaim = on_quiescent, counting_reclaim
 runs = {seed: run_config(replace(draw_config(int(seed)), native=True)) for seed in sys.argv[1:]}
 broken = {seed: str(run.violations[0]) for seed, run in runs.items() if run.violations}
 print(json.dumps({"broken": broken, **times}))

@@ -1,4 +1,4 @@
-"""Runs the tests of this folder with a core that was built otherwise."""
+"""Run tests against a C core built with other flags or with a mutation."""
 
 import json
 import os
@@ -22,7 +22,8 @@ def run_built(
     environment: Mapping[str, str] | None = None,
     changed: tuple[str, str, str] | None = None,
 ) -> subprocess.CompletedProcess[str]:
-    """`changed`: in this file of cluster/native/c, this text becomes that."""
+    """Build a copy of the package in `place` and run `tests` against it. `changed` is (file in
+    cluster/native/c, old text, new text)."""
     package = place / "azimuth"
     shutil.copytree(
         Path(azimuth.__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__", "*.so")
@@ -51,7 +52,7 @@ def run_built(
 
 
 def json_of(module: str, *arguments: object, native: str) -> dict:
-    """What it prints in a process of its own, with this value of AZIMUTH_NATIVE."""
+    """Run `module` in a subprocess with AZIMUTH_NATIVE set to `native`, and return its parsed JSON output."""
     places = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), os.getcwd()]))
     environment = {**os.environ, "AZIMUTH_NATIVE": native, "PYTHONPATH": places}
     run = [sys.executable, "-P", "-m", module, *map(str, arguments)]

@@ -1,4 +1,4 @@
-"""What C and Python both know must be the same."""
+"""Functions implemented in both C and Python give the same results."""
 
 import random
 

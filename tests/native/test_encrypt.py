@@ -1,4 +1,4 @@
-"""What C writes to an encrypted log is what Python writes, to the byte that it reads."""
+"""Python can read the encrypted WAL records that C writes."""
 
 import random
 import socket
@@ -29,17 +29,17 @@ def opened(disk: MemoryDisk) -> WalWriter:
     return WalWriter.open(disk, IDENTITY, 1 << 20, keys=file_keys())
 
 
-def seal(place: Place, batch: bytes) -> bytes:
-    """What the disk's thread does to a batch."""
+def encrypt(place: Place, batch: bytes) -> bytes:
+    """Return `batch` encrypted as the disk thread would encrypt it."""
     ffi, lib, copy = native.core.ffi, native.core.lib, bytearray(batch)
-    cipher = ffi.new("Seal *")
+    cipher = ffi.new("Encryptor *")
     assert native.core.begin_encryption(cipher, place.key)
     assert lib.encrypt_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
     native.core.begin_encryption(cipher, b"")
     return bytes(copy)
 
 
-def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
+def test_natively_encrypted_records_hide_their_payload_and_are_readable_by_python() -> None:
     disk, rng = MemoryDisk(), random.Random(3)
     journal = opened(disk)
     journal.write([(HardState(TERM, NodeId("0001-002")), [])])
@@ -55,25 +55,25 @@ def test_a_lent_log_is_read_by_python_and_shows_nothing() -> None:
     position, batch, _, _ = core.turn_log(False, 2)
     assert [record.payload for record in place.decode(batch, position)] == [one.payload for one in new]
 
-    sealed = seal(place, batch)
-    assert b"marked" not in sealed and len(sealed) == len(batch)
-    disk.names[segment_name(1)].write_durable(position, sealed)
+    encrypted = encrypt(place, batch)
+    assert b"marked" not in encrypted and len(encrypted) == len(batch)
+    disk.names[segment_name(1)].write_durable(position, encrypted)
     written = journal.adopt(batch)
     assert written.entries == list(new)
     found = opened(disk).recovered
     assert found.positions.last_index == 39
     assert found.hard_state.term == TERM
-    again = seal(place, batch)
-    assert again != sealed, "another nonce each time"
+    again = encrypt(place, batch)
+    assert again != encrypted, "another nonce each time"
 
 
-def test_without_a_cipher_nothing_is_written() -> None:
+def test_key_of_the_wrong_length_is_refused() -> None:
     core = native.make_core()
     assert core.use_key(b"", 0)
     assert not core.use_key(b"short", 0)
 
 
-def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: Path) -> None:
+def test_disk_thread_writes_no_plaintext_to_an_encrypted_log(tmp_path: Path) -> None:
     directory = RealDirectory(tmp_path)
     journal = WalWriter.open(directory, IDENTITY, 1 << 20, keys=file_keys())
     journal.write([(HardState(TERM, NodeId("0001-002")), [])])
@@ -93,12 +93,12 @@ def test_the_thread_that_writes_an_encrypted_log_writes_nothing_plain(tmp_path: 
         durable: list[Record] = []
 
         def all_are_durable() -> bool:
-            told = core.fetch_log(False, now_us)
-            assert told[0] is None, f"it stops: {told[0]}"
-            durable.extend(place.decode(told[6], told[5]))
+            report = core.fetch_log(False, now_us)
+            assert report[0] is None, f"it stops: {report[0]}"
+            durable.extend(place.decode(report[6], report[5]))
             return len(durable) == number
 
-        for number, entry in enumerate(new, start=1):  # a batch each
+        for number, entry in enumerate(new, start=1):  # one batch per entry
             append = AppendEntries(TERM, Index(number - 1), TERM, (entry,), Index(0), number)
             theirs.sendall(framed(number, append))
             wait_until(all_are_durable, "the entry is durable")

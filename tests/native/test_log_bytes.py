@@ -1,5 +1,5 @@
-"""What a peer sends to a follower whose log is lent: whole, cut anywhere, or with a changed byte. The core
-takes what continues the log, and leaves everything else, to the byte, to Python."""
+"""The native log path at the byte level, with whole, split and corrupted input. The core handles what
+continues the log, and returns everything else to Python unchanged."""
 
 import random
 
@@ -17,7 +17,7 @@ SEED, TERM, POSITION = 77, Term(5), 4096
 
 
 def follower():
-    """In term 5, with 10 entries, all durable. Its leader is peer 0."""
+    """Return a follower core in term 5 with 10 durable entries. Its leader is peer 0."""
     core = native.make_core()
     link = (0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 0, 0, 0)
     place = SEED, POSITION, POSITION, 1 << 20, -1
@@ -40,7 +40,7 @@ def append(first: int, new: tuple[Entry, ...], commit: int = 10, round_: int = 1
     return AppendEntries(TERM, Index(first - 1), TERM, new, Index(commit), round_)
 
 
-def test_a_silence_counts_in_steps_and_a_jump_of_the_clock_as_one() -> None:
+def test_leader_silence_is_counted_in_steps_and_a_clock_jump_as_one_step() -> None:
     def quiet_us(core, now_us):
         return core.fetch_log(False, now_us)[4]
 
@@ -59,17 +59,17 @@ def test_entries_are_recorded_then_acknowledged() -> None:
     stream = framed(1, append(11, new[:2]), append(13, new[2:], commit=12, round_=2))
     for byte in stream:
         core.hear_for_log(0, bytes([byte]), 1)
-    position, batch, said, _ = core.turn_log(False, 2)
+    position, batch, sent, _ = core.turn_log(False, 2)
     assert position == POSITION
     assert [record.payload for record in decode_records(SEED, batch, position)] == [
         one.payload for one in new
     ]
-    assert said == [b""], "acknowledged before it is durable"
+    assert sent == [b""], "acknowledged before it is durable"
     core.hear_for_log(0, framed(2, append(14, (), round_=3)), 2)
-    _, _, said, _ = core.turn_log(False, 2)
-    assert decode_frame(said[0][14:]).messages == [AppendResponse(TERM, True, Index(10), TERM, 3)]
-    _, _, said, _ = core.turn_log(True, 3)
-    assert decode_frame(said[0][14:]).messages == [AppendResponse(TERM, True, Index(13), TERM, 3)]
+    _, _, sent, _ = core.turn_log(False, 2)
+    assert decode_frame(sent[0][14:]).messages == [AppendResponse(TERM, True, Index(10), TERM, 3)]
+    _, _, sent, _ = core.turn_log(True, 3)
+    assert decode_frame(sent[0][14:]).messages == [AppendResponse(TERM, True, Index(13), TERM, 3)]
     assert core.fetch_log(False, 5)[:2] == (None, 12)
 
 
@@ -88,16 +88,16 @@ def test_entries_are_recorded_then_acknowledged() -> None:
     ],
     ids=("timeout now", "gap", "lack", "kind", "old term", "new term", "sequence", "session", "ping"),
 )
-def test_everything_else_comes_back_as_it_was(stream: bytes) -> None:
+def test_unsupported_input_is_returned_to_python_unchanged(stream: bytes) -> None:
     core = follower()
     core.hear_for_log(0, stream, 1)
     assert core.turn_log(False, 2)[1] == b""
-    told = core.fetch_log(True, 5)
-    assert told[0], "it does not say why it stops"
-    assert told[-1][0][8] == stream
+    report = core.fetch_log(True, 5)
+    assert report[0], "it does not say why it stops"
+    assert report[-1][0][8] == stream
 
 
-def test_a_changed_byte_does_no_harm() -> None:
+def test_corrupted_input_never_leaves_a_gap_in_the_log() -> None:
     rng = random.Random(5)
     whole = framed(1, append(11, entries(11, 4))) + framed(2, append(15, (), commit=14))
     for _ in range(3_000):
@@ -116,7 +116,7 @@ END = 100 + len(EFFECT)
 
 
 def leader(lease_us: int = 100_000):
-    """With two followers, and one effect that is no entry yet."""
+    """Return a leader core with two followers and one effect that is not yet an entry."""
     core = native.make_core()
     core.learn(b"set", -3, 1, 1, 1, IS_COMMON | MAY_WRITE)
     links = [(0, None, 1, 9, 0, 0, 1 << 30, 1 << 30, 10, 0, 1_000) for _ in range(2)]
@@ -131,27 +131,27 @@ def leader(lease_us: int = 100_000):
 
 
 @pytest.mark.parametrize(("written", "stops"), [(True, None), (False, "a slow disk")])
-def test_a_disk_that_does_not_answer_ends_the_loan(written: bool, stops: str | None) -> None:
+def test_stalled_disk_ends_the_handoff(written: bool, stops: str | None) -> None:
     core = leader(lease_us=10_000_000)
     assert core.turn_log(False, 5_000)[1]
     core.turn_log(written, 300_000)
     assert core.fetch_log(False, 300_000)[0] == stops
 
 
-def test_a_large_effect_ends_the_loan_before_all_of_it_has_come() -> None:
+def test_large_effect_ends_the_handoff_before_it_has_fully_arrived() -> None:
     core = leader()
     core.hear_for_log(-1, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$30000000\r\n" + bytes(3 << 20), 3_000)
     assert EFFECT in core.turn_log(False, 5_000)[1]
     assert core.fetch_log(False, 5_000)[0] == "a large entry"
 
 
-def test_a_leader_says_a_last_heartbeat_when_the_loan_ends() -> None:
+def test_leader_sends_a_final_heartbeat_when_the_handoff_ends() -> None:
     peers = leader().fetch_log(True, 5_000)[-1]
     assert [decode_frame(peer[9][14:]).messages[0].prev_index for peer in peers] == [10, 10]
 
 
-def test_a_few_commits_are_told_at_once_and_many_are_not() -> None:
-    core, told_at_once = leader(lease_us=10_000_000), []
+def test_infrequent_commits_are_announced_immediately_and_frequent_ones_are_not() -> None:
+    core, announced = leader(lease_us=10_000_000), []
     for number, now_us in enumerate([*range(5_000, 85_000, 4_000), 100_000], start=1):
         if number > 1:
             core.hear_for_log(-1, EFFECT, now_us)
@@ -159,13 +159,13 @@ def test_a_few_commits_are_told_at_once_and_many_are_not() -> None:
         assert core.turn_log(False, now_us)[1] or core.turn_log(False, now_us + 3_000)[1]
         answer = AppendResponse(TERM, True, Index(10 + number), TERM, 0)
         core.hear_for_log(0, framed(number, answer), now_us + 3_000)
-        said = core.turn_log(True, now_us + 3_000)[2][1]
-        told_at_once.append(bool(said) and decode_frame(said[14:]).messages[0].commit_index == 10 + number)
-    assert told_at_once == [True] * 12 + [False] * 8 + [True]  # every 4 ms is many, after a while
+        sent = core.turn_log(True, now_us + 3_000)[2][1]
+        announced.append(bool(sent) and decode_frame(sent[14:]).messages[0].commit_index == 10 + number)
+    assert announced == [True] * 12 + [False] * 8 + [True]  # one per 4 ms soon exceeds the rate limit
 
 
-def test_a_follower_that_is_awake_hears_of_every_commit() -> None:
-    """A client's read wakes it. Commits alone wake it only now and then."""
+def test_follower_reports_every_commit_when_python_asks() -> None:
+    """A client's read wakes Python. Commits alone wake it only periodically."""
     core = follower()
     core.hear_for_log(0, framed(1, append(11, entries(11, 1))), 1)
     core.turn_log(False, 1)
@@ -176,7 +176,7 @@ def test_a_follower_that_is_awake_hears_of_every_commit() -> None:
     assert core.log_calls()
 
 
-def test_a_commit_that_comes_before_its_entry_is_durable_is_told_afterwards() -> None:
+def test_commit_is_reported_only_after_its_entry_is_durable() -> None:
     core = follower()
     core.hear_for_log(0, framed(1, append(11, entries(11, 1), commit=11)), 1)
     core.turn_log(False, 1)
@@ -187,7 +187,7 @@ def test_a_commit_that_comes_before_its_entry_is_durable_is_told_afterwards() ->
 
 
 @pytest.mark.parametrize("engine_answers", [True, False])
-def test_an_entry_waits_a_moment_for_writes_that_the_engine_has(engine_answers: bool) -> None:
+def test_entry_waits_briefly_for_writes_in_the_engine(engine_answers: bool) -> None:
     core = leader()
     core.own(b"\xff" * 2048)
     core.serve()
@@ -202,11 +202,11 @@ def test_an_entry_waits_a_moment_for_writes_that_the_engine_has(engine_answers: 
     assert batch.count(EFFECT) == 1 + engine_answers
 
 
-def test_a_leader_counts_a_majority_and_its_own_disk() -> None:
+def test_commit_needs_a_majority_that_includes_the_leaders_disk() -> None:
     core = leader()
-    _, batch, said, _ = core.turn_log(False, 5_000)
+    _, batch, sent, _ = core.turn_log(False, 5_000)
     assert batch
-    messages = [decode_frame(one[14:]).messages[0] for one in said]
+    messages = [decode_frame(one[14:]).messages[0] for one in sent]
     assert [message.entries[0].payload[16:] for message in messages] == [EFFECT] * 2
     core.turn_log(True, 6_000)
     assert core.fetch_log(False, 6_000)[1] == 10, "its own disk alone"

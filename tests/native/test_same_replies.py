@@ -1,7 +1,7 @@
-"""Two nodes of the same seed get the same bytes, cut anywhere. One takes plain commands through the core in
-C, the other is all Python. Whatever they say must be the same at every step.
+"""Two nodes with the same seed get the same randomly split input. One uses the native path and the other pure
+Python, and their replies must match at every step.
 
-The commands are mixed, so that clients change sides all the time, and the engine dies in the middle.
+The commands are mixed so that clients constantly switch between C and Python, and some tests kill the engine.
 """
 
 import random
@@ -66,13 +66,11 @@ def common(rng: random.Random, client: bytes) -> bytes:
 
 
 class Pair:
-    """A client of each node."""
+    """Two clients that send the same bytes, one to each node."""
 
     def __init__(self, worlds: list[World], number: int) -> None:
         self.both = [Client(world, world.primary()) for world in worlds]
-        self.number = (
-            b"%d" % number
-        )  # begins its keys: so its replies do not depend on what others do meanwhile
+        self.number = b"%d" % number  # added to its keys, so that its replies do not depend on other clients
         self.unsent = b""
 
     def receive(self, size: int) -> None:
@@ -97,7 +95,7 @@ def taken_in_c(world: World) -> int:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_both_paths_say_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_both_paths_give_the_same_replies(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     worlds = both_worlds(seed, monkeypatch)
     pairs = [Pair(worlds, number) for number in range(4)]
@@ -125,7 +123,7 @@ def test_both_paths_say_the_same(seed: int, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_client_that_waits_for_a_lost_engine_hears_the_same(
+def test_both_paths_give_the_same_errors_when_the_engine_dies(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng = random.Random(seed)
@@ -146,10 +144,10 @@ def test_a_client_that_waits_for_a_lost_engine_hears_the_same(
     assert any(b"-INDOUBT " in pair.both[0].raw for pair in pairs)
 
 
-def test_a_client_that_comes_back_when_lanes_are_lost_is_answered_once(
+def test_client_handed_to_python_on_lane_loss_is_answered_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What is behind the lost command goes on a new lane, whose replies have not been answered yet."""
+    """The commands after the lost one go to a new lane and must not be failed with it."""
     world = both_worlds(1, monkeypatch)[0]
     primary = world.primary()
     client, other = Client(world, primary), Client(world, primary)

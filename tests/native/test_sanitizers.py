@@ -1,4 +1,4 @@
-"""The tests of this folder once more, with a core that reports every byte it touches and should not."""
+"""Run this folder's tests against a core built with AddressSanitizer and UndefinedBehaviorSanitizer."""
 
 import subprocess
 from pathlib import Path
@@ -25,10 +25,10 @@ def library(name: str) -> str:
 @pytest.mark.nightly
 @pytest.mark.timeout(1_000)
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
-def test_no_byte_is_touched_that_should_not_be(tmp_path: Path) -> None:
+def test_sanitizers_report_no_errors(tmp_path: Path) -> None:
     environment = {
         "LD_PRELOAD": f"{library('libasan.so')} {library('libubsan.so')}",
-        "ASAN_OPTIONS": "detect_leaks=0",  # Python frees little at its end
+        "ASAN_OPTIONS": "detect_leaks=0",  # Python does not free everything at exit
         "PYTHONMALLOC": "malloc",
     }
     done = run_built(tmp_path, "tests/native", flags=SANITIZE, environment=environment)

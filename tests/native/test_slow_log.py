@@ -1,4 +1,4 @@
-"""Over which commands the engine has taken long, the core tells with their clients: SLOWLOG shows them."""
+"""The core reports slow commands and their clients, for SLOWLOG."""
 
 import struct
 
@@ -17,7 +17,7 @@ def get(key: bytes) -> bytes:
     return b"*2\r\n$3\r\nGET\r\n$%d\r\n%s\r\n" % (len(key), key)
 
 
-def test_only_slow_commands_are_told_with_their_clients() -> None:
+def test_only_slow_commands_are_reported_with_their_clients() -> None:
     core = native.make_core()
     core.learn(b"get", 2, 1, 1, 1, IS_COMMON)
     core.own(b"\xff" * (SLOT_COUNT // 8))
@@ -34,10 +34,10 @@ def test_only_slow_commands_are_told_with_their_clients() -> None:
         now_us += took_us
         core.hear_engine(b"*0\r\n$-1\r\n" * len(batch) + ROLE, now_us)
         core.turn(now_us)
-        told = b"".join(
+        report = b"".join(
             struct.pack("=QQ", client, len(get(b"%d" % client))) + get(b"%d" % client) for client in batch
         )
         is_slow = took_us >= SLOW_US
         assert core.standing()[6] is is_slow
-        assert core.take_slow() == (told if is_slow else b"")
+        assert core.take_slow() == (report if is_slow else b"")
         assert not core.standing()[5], "broken"

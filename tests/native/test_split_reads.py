@@ -26,10 +26,10 @@ def run_core(reads: list[bytes]) -> tuple[bytes, bytes]:
     for read in reads:
         core.receive(client, read)
     core.end(client)
-    executed, news = core.turn(0)
+    executed, events = core.turn(0)
     core.lose(b"", b"")  # the client is handed back when nothing is in flight
-    news += core.turn(0)[1]
-    return executed.removesuffix(ROLE), b"".join(unread or b"" for _, _, unread in news)
+    events += core.turn(0)[1]
+    return executed.removesuffix(ROLE), b"".join(unread or b"" for _, _, unread in events)
 
 
 @pytest.mark.parametrize("seed", seeds(2, 20))

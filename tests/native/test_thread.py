@@ -1,5 +1,5 @@
-"""The data thread with real sockets: clients on one side, a small engine on the other, Python between.
-All of it in clear, and with TLS."""
+"""The data thread with real sockets, between clients and a small fake engine. Every test runs with and
+without TLS."""
 
 import asyncio
 import os
@@ -38,7 +38,7 @@ PING = b"*1\r\n$4\r\nPING\r\n"
 
 
 class SmallEngine(threading.Thread):
-    """Answers GET with its offset, and grows by the length of each SET."""
+    """A fake engine that answers GET with its offset, which grows by the length of each SET."""
 
     def __init__(self, connection: socket.socket) -> None:
         super().__init__(daemon=True)
@@ -46,24 +46,24 @@ class SmallEngine(threading.Thread):
         self.offset = 0
 
     def run(self) -> None:
-        with suppress(ConnectionError):  # the core hangs up when a test ends, whatever it has not read
+        with suppress(ConnectionError):  # the core may close with unread data when a test ends
             self._serve()
 
     def _serve(self) -> None:
         rest = b""
         while data := self.connection.recv(1 << 20):
             rest += data
-            said = b""
+            replies = b""
             while rest.startswith((GET, SET, b"*1\r\n$4\r\nROLE\r\n")):
                 if rest.startswith(GET):
-                    said, rest = said + b":%d\r\n" % self.offset, rest[len(GET) :]
+                    replies, rest = replies + b":%d\r\n" % self.offset, rest[len(GET) :]
                 elif rest.startswith(SET):
                     self.offset += len(SET)
-                    said, rest = said + b"+OK\r\n", rest[len(SET) :]
+                    replies, rest = replies + b"+OK\r\n", rest[len(SET) :]
                 else:
-                    said += b"*3\r\n$6\r\nmaster\r\n:%d\r\n*0\r\n" % self.offset
+                    replies += b"*3\r\n$6\r\nmaster\r\n:%d\r\n*0\r\n" % self.offset
                     rest = rest[14:]
-            self.connection.sendall(said)
+            self.connection.sendall(replies)
 
 
 class Contexts(NamedTuple):
@@ -76,19 +76,19 @@ def contexts(tmp_path_factory: pytest.TempPathFactory) -> Contexts:
     directory = tmp_path_factory.mktemp("tls")
     ensure_certificates(directory, planned())
     node = Identity(directory, planned().cluster_id, "0001-001").client_port()
-    node.num_tickets = 0  # else a client has something to read that is no reply
+    node.num_tickets = 0  # session tickets would make the client readable without a reply
     client = ssl.create_default_context(cafile=str(directory / "ca.crt"))
     client.check_hostname = False
     return Contexts(node, client)
 
 
 class Middle:
-    """What Python does: it lends, and hears. `contexts`: its clients speak TLS."""
+    """The Python side of the data thread. With `contexts`, clients use TLS."""
 
     def __init__(self, contexts: Contexts | None) -> None:
         self.contexts = contexts
         self.core: Core = native.make_core()
-        self.news = self.core.start()
+        self.wakeup = self.core.start()
         self.core.learn(b"get", 2, 1, 1, 1, IS_COMMON | READS_A_KEY)
         self.core.learn(b"set", -3, 1, 1, 1, IS_COMMON | MAY_WRITE)
         self.core.own(b"\xff" * (SLOT_COUNT // 8))
@@ -123,13 +123,13 @@ class Middle:
 
         return asyncio.run(both())
 
-    def hear(self) -> list[tuple[int, bytes | None, bool, bool, bool]]:
-        """The next news."""
+    def next_events(self) -> list[tuple[int, bytes | None, bool, bool, bool]]:
+        """Wait for the thread's next events and return them."""
         end = time.monotonic() + DEADLINE_S
         while time.monotonic() < end:
-            if select.select([self.news], [], [], 0.1)[0] and (news := self.core.take_events()):
-                return news
-        raise AssertionError("no news")
+            if select.select([self.wakeup], [], [], 0.1)[0] and (events := self.core.take_events()):
+                return events
+        raise AssertionError("no events")
 
 
 @pytest.fixture(params=["in clear", "with TLS"])
@@ -148,7 +148,7 @@ def exactly(client: socket.socket, size: int) -> bytes:
     return data
 
 
-def test_reads_leave_at_once_and_writes_when_they_are_committed(middle: Middle) -> None:
+def test_replies_wait_for_the_effects_and_commit_of_an_earlier_write(middle: Middle) -> None:
     _, writer = middle.connect()
     _, reader = middle.connect()
     with closing(writer), closing(reader):
@@ -164,7 +164,7 @@ def test_reads_leave_at_once_and_writes_when_they_are_committed(middle: Middle) 
         assert reader.recv(100) == b":%d\r\n" % len(SET)
 
 
-def test_without_a_lease_nothing_leaves_but_what_a_quorum_has_proven(middle: Middle) -> None:
+def test_without_a_lease_replies_wait_for_read_index(middle: Middle) -> None:
     _, client = middle.connect()
     with closing(client):
         middle.core.advance(0, 0, 0)
@@ -175,19 +175,19 @@ def test_without_a_lease_nothing_leaves_but_what_a_quorum_has_proven(middle: Mid
         assert client.recv(100) == b":0\r\n"
 
 
-def test_a_client_is_lent_in_its_turn_and_comes_back(middle: Middle) -> None:
+def test_client_is_handed_off_in_order_and_returns(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         client.sendall(GET + PING + GET)
-        [(handed_off, unread, backpressured, ended, lost)] = middle.hear()
+        [(handed_off, unread, backpressured, ended, lost)] = middle.next_events()
         assert (handed_off, unread, backpressured, ended, lost) == (number, PING + GET, False, False, False)
-        middle.core.write(number, bytearray(b"+PONG\r\n"))  # as huge replies come
+        middle.core.write(number, bytearray(b"+PONG\r\n"))  # huge replies arrive as a bytearray
         middle.core.receive(number, GET)
         assert exactly(client, 15) == b":0\r\n+PONG\r\n:0\r\n"
 
 
-def test_python_hears_of_a_large_reply_before_all_of_it_has_come(middle: Middle) -> None:
-    """So that it can ask its peers for a grace."""
+def test_python_is_woken_before_a_large_reply_has_fully_arrived(middle: Middle) -> None:
+    """Python needs the time to request a grace period from its peers."""
     middle.core.lose(b"", b"")
     ours, engine = socket.socketpair()
     middle.core.serve(ours.detach())
@@ -195,44 +195,44 @@ def test_python_hears_of_a_large_reply_before_all_of_it_has_come(middle: Middle)
     with closing(client), closing(engine):
         client.sendall(GET)
         assert exactly(engine, len(GET)) == GET
-        assert not select.select([middle.news], [], [], 0)[0]
+        assert not select.select([middle.wakeup], [], [], 0)[0]
         engine.sendall(b"$60000000\r\n" + bytes(3 << 20))
-        assert select.select([middle.news], [], [], DEADLINE_S)[0]
+        assert select.select([middle.wakeup], [], [], DEADLINE_S)[0]
         wait_until(lambda: middle.core.held_bytes() > 3 << 20, "the core holds what has come")
 
 
-def test_a_command_that_python_has_not_got_yet_is_unread(middle: Middle) -> None:
+def test_command_counts_as_unread_until_python_takes_it(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         assert not middle.core.has_unread(number)
         client.sendall(PING)
         assert middle.core.has_unread(number)
-        middle.hear()
+        middle.next_events()
         assert not middle.core.has_unread(number)
 
 
-def test_a_client_that_waits_when_the_engine_goes_is_told_what_is_certain(middle: Middle) -> None:
+def test_pending_writes_get_indoubt_when_the_engine_is_lost(middle: Middle) -> None:
     _, client = middle.connect()
     with closing(client):
         client.sendall(SET + SET)
         wait_until(lambda: middle.core.standing()[1] >= 3, "both are on their way")
-        middle.engine.connection.shutdown(socket.SHUT_RD)  # it takes nothing more
+        middle.engine.connection.shutdown(socket.SHUT_RD)  # the engine reads nothing more
         middle.core.lose(b"-INDOUBT\r\n", b"-TRYAGAIN\r\n")
         assert exactly(client, 20) == b"-INDOUBT\r\n" * 2
         client.sendall(GET)
-        assert middle.hear()[0][1] == GET, "no node serves: Python says so"
+        assert middle.next_events()[0][1] == GET, "no node serves: Python says so"
 
 
-def test_clients_that_go_and_come_leave_nothing_behind(middle: Middle) -> None:
+def test_closed_clients_leak_no_descriptors(middle: Middle) -> None:
     before = len(os.listdir("/proc/self/fd"))
     for turn in range(200):
         number, client = middle.connect()
         client.sendall((GET, SET, PING, GET + GET[:9], b"nonsense")[turn % 5])
         client.close()
-        heard: list[tuple[int, bytes | None, bool, bool, bool]] = []
-        while not any(handed_off == number and (ended or lost) for handed_off, _, _, ended, lost in heard):
-            heard += middle.hear()
-            for handed_off, _, _, ended, lost in heard:
+        received: list[tuple[int, bytes | None, bool, bool, bool]] = []
+        while not any(handed_off == number and (ended or lost) for handed_off, _, _, ended, lost in received):
+            received += middle.next_events()
+            for handed_off, _, _, ended, lost in received:
                 if handed_off == number and not (ended or lost):
                     middle.core.read_on(number)
             middle.core.effects(b"")
@@ -244,35 +244,35 @@ def test_clients_that_go_and_come_leave_nothing_behind(middle: Middle) -> None:
 def test_the_engine_gets_no_command_until_it_knows_that_a_blocked_client_has_gone(middle: Middle) -> None:
     (number, blocked), (_, other) = middle.connect(), middle.connect()
     blocked.sendall(PING)
-    middle.hear()
+    middle.next_events()
     middle.core.read_on(number, True)
     blocked.close()
     with closing(other):
         other.sendall(GET)
         wait_until(lambda: middle.core.standing()[1], "it is taken")
-        middle.core.end_events()  # of earlier news
-        middle.hear()
+        middle.core.end_events()  # for earlier events
+        middle.next_events()
         assert middle.core.standing()[1] == 1, "a batch that leaves ends with ROLE"
         middle.core.end_events()
         assert exactly(other, 4) == b":0\r\n"
 
 
-def test_what_a_client_takes_slowly_arrives_whole_and_then_it_ends(middle: Middle) -> None:
+def test_slow_client_gets_its_whole_reply_before_the_close(middle: Middle) -> None:
     number, client = middle.connect()
     with closing(client):
         client.sendall(PING)
-        middle.hear()
+        middle.next_events()
         reply = random.Random(1).randbytes(3 << 20)
         middle.core.write(number, reply)
         middle.core.finish(number, False)
         assert exactly(client, len(reply)) == reply
-        assert middle.hear()[-1][4], "all has left"
+        assert middle.next_events()[-1][4], "all has left"
         middle.core.close(number)
         assert client.recv(100) == b"", "and TLS has said so"
 
 
-def answer_lent(middle: Middle) -> None:
-    """PING, by Python; the thread has all behind it again."""
+def answer_handed_off(middle: Middle) -> None:
+    """Answer PING in Python for handed-off clients, and return their remaining input to the thread."""
     for number, unread, _, ended, lost in middle.core.take_events():
         if lost or ended:
             middle.core.close(number)
@@ -284,21 +284,21 @@ def answer_lent(middle: Middle) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_replies_keep_their_order_whichever_part_answers(seed: int, middle: Middle) -> None:
-    """Many clients, whose bytes come cut anywhere; commits come late, and the lease goes now and then."""
+    """Many clients send randomly split input, commits are delayed, and the lease lapses at times."""
     rng = random.Random(seed)
     clients = [middle.connect()[1] for _ in range(20)]
     unsent = [b"".join(rng.choice((GET, GET, SET, PING)) for _ in range(200)) for _ in clients]
-    heard = [b""] * len(clients)
+    received = [b""] * len(clients)
     shapes = [data.replace(GET, b"g").replace(SET, b"s").replace(PING, b"p") for data in unsent]
     tapped = committed = 0
     end = time.monotonic() + DEADLINE_S
-    while any(said.count(b"\r\n") < 200 for said in heard):
+    while any(replies.count(b"\r\n") < 200 for replies in received):
         assert time.monotonic() < end
         at = rng.randrange(len(clients))
         size = rng.randint(0, 400)
         clients[at].sendall(unsent[at][:size])
         unsent[at] = unsent[at][size:]
-        answer_lent(middle)
+        answer_handed_off(middle)
         boundary = middle.core.standing()[0]
         middle.core.effects(SET * ((boundary - tapped) // len(SET)))
         tapped = boundary
@@ -306,9 +306,9 @@ def test_replies_keep_their_order_whichever_part_answers(seed: int, middle: Midd
         middle.core.advance(committed, rng.choice((0, FOR_EVER_US, FOR_EVER_US)), 0)
         for place, client in enumerate(clients):
             if select.select([client], [], [], 0)[0]:
-                heard[place] += client.recv(1 << 16)
-    for client, said, shape in zip(clients, heard, shapes, strict=True):
+                received[place] += client.recv(1 << 16)
+    for client, replies, shape in zip(clients, received, shapes, strict=True):
         kinds = {b":": b"g", b"+O": b"s", b"+P": b"p"}
-        lines = said.split(b"\r\n")[:-1]
+        lines = replies.split(b"\r\n")[:-1]
         assert b"".join(kinds[line[:1] if line[:1] == b":" else line[:2]] for line in lines) == shape
         client.close()

@@ -1,7 +1,7 @@
 """The simulator gives the same replies and logs on the native path and on the Python path.
 
-The native path gathers commands and entries at other moments than the Python path. So here no result
-depends on a moment: an operation begins when the last one has ended, and machines fail between two of them.
+The two paths batch commands and entries at different times, so these runs avoid any dependence on timing:
+each operation starts after the previous one has ended, and machines fail between operations.
 """
 
 import random
@@ -19,9 +19,9 @@ from tests.native.rebuild import json_of
 
 pytestmark = pytest.mark.skipif(core is None, reason="the native path is not built")
 
-TIMED = {"effects", "session", "stream", "message", "broadcast"}  # their replies tell a time or a node
+TIMED = {"effects", "session", "stream", "message", "broadcast"}  # their replies contain a time or a node
 ROUNDS, OPERATIONS = 4, 60
-PATIENCE_US, CALM_US = 60_000_000, 500_000
+TIMEOUT_US, CALM_US = 60_000_000, 500_000
 
 
 class InSteps(Simulation):
@@ -38,7 +38,7 @@ class InSteps(Simulation):
             )
         )
         self.steps = random.Random(seed)
-        self.handed_off = 0  # operations that ended while the core had the primary's log
+        self.handed_off = 0  # operations that ended while the primary's log was handed off
 
     def lines(self):
         self._boot()
@@ -53,7 +53,7 @@ class InSteps(Simulation):
         request = driver._workload.draw()
         while True:
             op = driver.issue(request)
-            assert self.go(PATIENCE_US, lambda: not driver.busy)
+            assert self.go(TIMEOUT_US, lambda: not driver.busy)
             if op.result is not Result.FAIL:
                 break
         node = self.primary_of(request.shard).node.inner
@@ -61,7 +61,8 @@ class InSteps(Simulation):
         return f"{op.command} {op.key} {op.argument}: {op.result.value} {op.reply}"
 
     def _break(self):
-        """Ends the primary or all. Returns what each member's log holds once they are back."""
+        """Crash the primary or all machines, and return each member's stream offset and checksum after
+        recovery."""
         ending = self.steps.choice([Ending.KILLED, Ending.POWER])
         primary = self.primary_of(self.topology.shards[0].id)
         for machine in self.steps.choice([[primary], self.machines_in_order]):
@@ -70,7 +71,7 @@ class InSteps(Simulation):
             for connection in connections:
                 connection.on_process_ended(reset=True)
         self.go(CALM_US)
-        assert self.go(PATIENCE_US, self._settled)
+        assert self.go(TIMEOUT_US, self._settled)
         streams = [machine.node.replica.stream for machine in self.machines_in_order]
         return f"{ending.value}: {[(stream.offset, stream.crc) for stream in streams]}"
 

@@ -1,9 +1,9 @@
-"""Random trouble for a `Cluster`, each kind one method, every choice an integer: so hypothesis can drive it,
-and so can a seed.
+"""Random faults for a `Cluster`. Each kind is one method and every choice is an integer, so both hypothesis
+and a seed can drive them.
 
-Packets are delivered in any order, dropped and doubled; disks hold writes back; machines crash (and lose what
-was not written), restart, stop and go on; links break one way; clocks run up to 5 % apart. `heal` ends it,
-then the group must work within a bounded time.
+Packets are reordered, dropped and duplicated. Disks delay writes. Machines crash (losing unwritten data),
+restart, pause and resume. Links break in one direction, and clocks run up to 5 % off. After `heal`, the group
+must work again within a bounded time.
 """
 
 import random
@@ -29,7 +29,7 @@ RECOVERY_MS = 3000
 
 class Chaos:
     def __init__(self, rng: random.Random, voters: int, learners: int = 0) -> None:
-        """Tiny limits, so that windows fill and caches overflow all the time."""
+        """Start a cluster with tiny limits, so that windows fill and caches overflow constantly."""
         ids = [NodeId(str(number)) for number in range(1, voters + learners + 1)]
         config = RaftConfig(
             inflight_messages_max=rng.choice([1, 2, 8]),
@@ -49,7 +49,7 @@ class Chaos:
         for name in ids:
             self.cluster.start(name)
 
-    # ── one kind of trouble each; `pick` chooses ────────────────────────────────────────────────────────────
+    # ── faults; `pick` selects the target ───────────────────────────────────────────────────────────────────
 
     def advance(self, ms: int) -> None:
         self.cluster.advance(ms)
@@ -66,13 +66,13 @@ class Chaos:
             self.deliver(0)
 
     def linger(self, ms: int) -> None:
-        """Nothing new goes wrong for a while: time for what went wrong already to have consequences."""
+        """Run for `ms` without new faults, so that earlier faults can take effect."""
         for _ in range(ms // 10):
             self.advance(10)
             self.deliver_oldest(len(self.cluster.packets))
 
     def delay(self, pick: int) -> None:
-        """A packet, a rare one if there is any, gets stuck until `undelay`."""
+        """Hold back one packet until `undelay`, preferring rare message types."""
         packets = self.cluster.packets
         rare = [p for p in packets if not isinstance(p.message, AppendEntries | AppendResponse)] or packets
         if rare:
@@ -110,7 +110,8 @@ class Chaos:
         self._each_leader(ask)
 
     def change(self, pick: int) -> None:
-        """Any others may be voters from now on, once they have learned; at least three if disks get lost."""
+        """Start a change to a random set of members. New voters catch up as learners first, and at least
+        three voters remain if disks can be lost."""
         least = min(3 if self.loses_disks else 1, len(self.ids))
         wanted = frozenset(name for place, name in enumerate(self.ids) if pick >> place & 1)
 
@@ -130,7 +131,7 @@ class Chaos:
         self._each_leader(self.cluster.safety.begin_read)
 
     def crash(self, pick: int, kept: int) -> None:
-        """One that has something to lose, if there is any."""
+        """Crash a member, preferring one with pending writes."""
         up = [name for name in self.ids if self.cluster.members[name].node is not None]
         writing = [name for name in up if self.cluster.members[name].disk.waiting]
         if up:
@@ -138,7 +139,8 @@ class Chaos:
             self.cluster.crash(names[pick % len(names)], kept)
 
     def wipe(self, pick: int) -> None:
-        """A disk is lost, one at a time: that is what is promised. A lone voter's would be beyond help."""
+        """Erase one voter's disk, within the guarantee: only one at a time, and only with at least three
+        voters."""
         voters = sorted(self.cluster.membership.voters)
         if self.loses_disks and len(voters) > 2 and not self.cluster.safety.wiped:
             self.cluster.wipe(voters[pick % len(voters)])
@@ -171,10 +173,10 @@ class Chaos:
         a, b = self.ids[pick % len(self.ids)], self.ids[pick // 8 % len(self.ids)]
         self.cluster.cut.add((b, a))
 
-    def mend(self) -> None:
+    def repair_links(self) -> None:
         self.cluster.cut.clear()
 
-    # ── the end ─────────────────────────────────────────────────────────────────────────────────────────────
+    # ── healing ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def heal(self) -> None:
         self.cluster.cut.clear()
@@ -185,8 +187,8 @@ class Chaos:
             self.cluster.release_disk(name)
 
     def check_recovery(self) -> None:
-        """Liveness: healed, the group elects a leader, commits something new, and all members have and apply
-        all of it."""
+        """Check liveness: after healing, the group elects a leader and commits a new entry, and all members
+        apply the same log."""
         self.heal()
         self.cluster.deliver_all()
         floor: Index | None = None
@@ -232,8 +234,8 @@ class Chaos:
 
 
 def run_seed(seed: int, steps: int, *, changes: bool = False) -> Chaos:
-    """A whole run: every choice, also which kinds of trouble there are and how often (a swarm), comes from
-    `seed`. With `changes` members come and go."""
+    """Run one random test. `seed` determines every choice, including which faults occur and how often (swarm
+    testing). With `changes`, the membership also changes."""
     rng = random.Random(seed)
     voters, learners = rng.choice([1, 2, 3, 3, 3, 5]), rng.choice([0, 0, 1])
     chaos = Chaos(rng, voters, rng.choice([1, 2, 3]) if changes else learners)
@@ -245,7 +247,7 @@ def run_seed(seed: int, steps: int, *, changes: bool = False) -> Chaos:
         lambda: chaos.write_one(rng.randrange(large)),
         lambda: chaos.read(),
     ]
-    trouble: list[Callable[[], None]] = [
+    faults: list[Callable[[], None]] = [
         lambda: chaos.deliver(rng.randrange(large)),
         lambda: chaos.deliver_twice(rng.randrange(large)),
         lambda: chaos.drop(rng.randrange(large)),
@@ -264,17 +266,17 @@ def run_seed(seed: int, steps: int, *, changes: bool = False) -> Chaos:
         lambda: chaos.restart(rng.randrange(large)),
         lambda: chaos.resume(rng.randrange(large)),
         lambda: chaos.release_disk(rng.randrange(large)),
-        lambda: chaos.mend(),
+        lambda: chaos.repair_links(),
         lambda: chaos.undelay(),
     ]
-    weights: list[float] = [rng.choice([0, 1, 1, 4]) for _ in trouble]
-    trouble.append(lambda: chaos.wipe(rng.randrange(large)))
-    weights.append(rng.choice([0, 0, 0.05, 0.3]))  # seldom: without its votes there is little else to see
+    weights: list[float] = [rng.choice([0, 1, 1, 4]) for _ in faults]
+    faults.append(lambda: chaos.wipe(rng.randrange(large)))
+    weights.append(rng.choice([0, 0, 0.05, 0.3]))  # rare, because little happens while a member cannot vote
     if changes:
         chaos.loses_disks = weights[-1] > 0
-        trouble.append(lambda: chaos.change(rng.randrange(large)))
+        faults.append(lambda: chaos.change(rng.randrange(large)))
         weights.append(rng.choice([0.3, 1, 4]))
-    actions = usual + trouble + cures
+    actions = usual + faults + cures
     scale = rng.choice([0.3, 1.0, 3.0])
     chances = (
         [30.0, 40.0, 10.0, 5.0, 3.0] + [weight * scale for weight in weights] + [2.0 * scale] * len(cures)

@@ -1,8 +1,8 @@
-"""A whole Raft group on one thread: nodes, disks, a network and clocks that do only what the test says.
+"""A deterministic Raft group on one thread, whose disks, network and clocks the test controls.
 
-Everything a node writes goes through a `Disk` whose writes can be held back and are lost in a crash;
-everything it says becomes a `Packet` that lies in `Cluster.packets` until it is delivered, dropped or
-doubled. After every step of a node `Safety` looks at it.
+Every write goes through a `Disk`, which can delay it and loses it in a crash. Every message becomes a
+`Packet` that stays in `Cluster.packets` until it is delivered, dropped or duplicated. `Safety` checks a node
+after each of its steps.
 """
 
 import random
@@ -37,8 +37,7 @@ MS = 1000
 
 
 class FixedRng(random.Random):
-    """Draws the election timeouts that the test chose: the same one, or the top of the range if it is
-    lower."""
+    """A random generator that always returns the chosen election timeout, clamped to the requested range."""
 
     def __init__(self, timeout_ms: int) -> None:
         super().__init__(0)
@@ -49,7 +48,7 @@ class FixedRng(random.Random):
 
 
 class EventLog:
-    """A `Log` that hands every event to the test. Debug events are marks of rare branches."""
+    """A `Log` that passes every event to the test. Debug events show that rare branches were reached."""
 
     def __init__(self, sink: Callable[[str, dict[str, object]], None]) -> None:
         self._sink = sink
@@ -68,7 +67,8 @@ class Packet:
 
 
 class Disk:
-    """Writes finish in order; while it is held none does. A crash loses those that have not."""
+    """A disk whose writes finish in order, and not at all while it is held. A crash loses the unfinished
+    writes."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         self.storage = storage
@@ -77,7 +77,7 @@ class Disk:
 
 
 class Member:
-    """One machine: it outlives the `RaftNode` that runs on it."""
+    """One machine, which outlives the `RaftNode` that runs on it."""
 
     def __init__(
         self, node_id: NodeId, storage: MemoryStorage, config: RaftConfig, rng: random.Random
@@ -91,7 +91,7 @@ class Member:
         self.applied: list[Entry] = []
         self.clock_offset_us = 0
         self.clock_percent = 100  # speed of its clock
-        self.recovering = False  # its disk was wiped, and it has not recollected yet
+        self.recovering = False  # its disk was wiped, and recovery has not finished
         self.history: ShardHistory | None = None  # None: the test forms the group
 
 
@@ -117,7 +117,7 @@ class Cluster:
         self._heartbeats: set[tuple[NodeId, NodeId, int, int]] = set()  # leader, peer, term, round
         self.trace = trace
 
-    # ── looking ─────────────────────────────────────────────────────────────────────────────────────────────
+    # ── queries ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def node(self, node_id: str) -> RaftNode:
         node = self.members[NodeId(node_id)].node
@@ -139,7 +139,7 @@ class Cluster:
     def start(self, node_id: NodeId) -> None:
         member = self.members[node_id]
         assert member.node is None
-        self.safety.born(node_id)
+        self.safety.on_start(node_id)
         member.applied = []
         member.paused = False
         member.node = RaftNode(
@@ -156,7 +156,7 @@ class Cluster:
         self._settle(member)
 
     def wipe(self, node_id: NodeId) -> None:
-        """A power cut after which its disk is empty."""
+        """Crash a member and erase its disk."""
         member = self.members[node_id]
         member.disk.waiting.clear()
         member.disk.storage = self.safety.storages[node_id] = MemoryStorage()
@@ -166,8 +166,8 @@ class Cluster:
         self.trace(f"{node_id} wiped")
 
     def crash(self, node_id: NodeId, kept: int = 0) -> None:
-        """Power cut: waiting writes are gone, but for the oldest `kept`, which had made it without the node
-        knowing."""
+        """Crash a member. Its pending writes are lost, except for the oldest `kept`, which reached the disk
+        unnoticed."""
         member = self.members[node_id]
         for _ in range(min(kept, len(member.disk.waiting))):
             self._reach_disk(member, member.disk.waiting.popleft())
@@ -177,7 +177,8 @@ class Cluster:
         self.trace(f"{node_id} crashed, {lost} unwritten entries lost")
 
     def write_one(self, node_id: NodeId) -> bool:
-        """The oldest waiting write of this disk finishes. False if there was none."""
+        """Finish the member's oldest pending write. Returns False if there is none or the member is not
+        running."""
         member = self.members[node_id]
         if not member.disk.waiting or member.node is None or member.paused:
             return False
@@ -197,19 +198,19 @@ class Cluster:
         if member.node is not None and not member.paused:
             member.node.tick(self.clock(node_id))
             if member.node.must_hand_over and member.node.transferring_to is None:
-                with suppress(ValueError):  # no member that could take over answers
+                with suppress(ValueError):  # no suitable member is responding
                     member.node.transfer(None, self.clock(node_id))
             self._settle(member)
 
     def advance(self, ms: int) -> None:
-        """Time passes for all members, at once."""
+        """Advance time by `ms` in one step and tick all members."""
         self.now_us += ms * MS
         for node_id in self.members:
             self.tick(node_id)
         self.check_leases()
 
     def deliver(self, packet: Packet) -> None:
-        """`packet`, which the caller took out of `packets`, arrives, unless its link is cut or its receiver
+        """Deliver `packet`, which the caller removed from `packets`, unless its link is cut or its receiver
         is down."""
         member = self.members[packet.to]
         if member.node is None or (packet.from_node, packet.to) in self.cut:
@@ -219,7 +220,8 @@ class Cluster:
         self._settle(member)
 
     def deliver_all(self, wanted: Callable[[Packet], bool] = lambda packet: True) -> None:
-        """Deliver, oldest first, until nothing wanted is left. What a stopped process would get stays."""
+        """Deliver the wanted packets, oldest first, until none is left. Packets for paused members stay
+        queued."""
         while True:
             for place, packet in enumerate(self.packets):
                 if wanted(packet) and not self.members[packet.to].paused:
@@ -230,13 +232,13 @@ class Cluster:
                 return
 
     def run(self, ms: int, tick_ms: int = 10) -> None:
-        """Time passes and everything is delivered as soon as it is sent."""
+        """Run for `ms`, delivering every message immediately."""
         for _ in range(ms // tick_ms):
             self.advance(tick_ms)
             self.deliver_all()
 
     def act(self, node_id: NodeId, act: Callable[[RaftNode], object]) -> object:
-        """Do something to a node, then let it go on."""
+        """Call `act` on a node, process the node's output, and return the result."""
         member = self.members[node_id]
         assert member.node is not None
         result = act(member.node)
@@ -248,7 +250,7 @@ class Cluster:
             if member.node is not None:
                 self.safety.check_lease(member.node, self.clock(member.node_id))
 
-    # ── what a caller of the core does ──────────────────────────────────────────────────────────────────────
+    # ── the caller's loop around the core ───────────────────────────────────────────────────────────────────
 
     def _settle(self, member: Member) -> None:
         node = member.node
@@ -301,7 +303,7 @@ class Cluster:
                 self.packets.append(Packet(from_node, to, message))
 
     def _is_heartbeat(self, from_node: NodeId, to: NodeId, message: Message) -> bool:
-        """An empty AppendEntries, or the success that answers it: not worth a line."""
+        """Return whether `message` is a heartbeat or its acknowledgement, which the trace omits."""
         if isinstance(message, AppendEntries) and not message.entries:
             self._heartbeats.add((from_node, to, message.term, message.round))
             return True
@@ -332,7 +334,8 @@ def show_write(hard_state: HardState | None, entries: Sequence[Entry]) -> str:
 
 
 def show(message: Message) -> str:
-    """One message as one short line. Rounds are left out: they would change every script at every change."""
+    """Format a message as one short line. Rounds are omitted, because they would make the golden scripts
+    fragile."""
     match message:
         case AppendEntries():
             entries = " ".join(show_entry(entry) for entry in message.entries) or "heartbeat"
@@ -356,7 +359,8 @@ def show(message: Message) -> str:
 
 
 def preset_storage(term: int, vote: str | None, terms: Sequence[int]) -> MemoryStorage:
-    """A disk from an earlier life: entry i has term terms[i - 1] and says so."""
+    """Return a prefilled disk in which entry i has the term terms[i - 1] and a payload that names that
+    term."""
     entries = [
         Entry(Index(place + 1), Term(entry_term), EntryKind.EFFECTS, f"old{entry_term}".encode())
         for place, entry_term in enumerate(terms)

@@ -1,4 +1,4 @@
-"""One Raft node, and the test as all its peers."""
+"""A harness for a single Raft node, in which the test plays all its peers."""
 
 import random
 from collections.abc import Sequence
@@ -47,13 +47,13 @@ class Peer:
         return self.node.role.value
 
     def ready(self) -> Ready:
-        """Take one Ready; its writes are done by `write`."""
+        """Take one Ready from the node. Use `write` to finish its write."""
         ready = self.node.ready()
         self.node.check_invariants()
         return ready
 
     def write(self, ready: Ready) -> list[tuple[NodeId, Message]]:
-        """Make it durable; the messages that waited for that."""
+        """Make a Ready's write durable, and return the messages that waited for it."""
         assert ready.persist is not None
         self.storage.append(ready.hard_state, ready.entries)
         self.node.persisted(ready.persist, self.now_us)
@@ -61,7 +61,7 @@ class Peer:
         return list(ready.messages_after_persist)
 
     def settle(self) -> list[tuple[NodeId, Message]]:
-        """Everything at once; all messages in the order in which they may leave."""
+        """Process all Readies immediately, and return all messages in sending order."""
         sent: list[tuple[NodeId, Message]] = []
         while self.node.has_ready():
             ready = self.ready()
@@ -83,7 +83,8 @@ class Peer:
         return self.settle()
 
     def answer(self, sent: Sequence[tuple[NodeId, Message]]) -> list[tuple[NodeId, Message]]:
-        """Every peer accepts every append in `sent`; what comes of it."""
+        """Acknowledge every AppendEntries in `sent`, and return the messages that the node sends in
+        response."""
         for to, message in sent:
             if isinstance(message, AppendEntries):
                 index = Index(message.prev_index + len(message.entries))
@@ -94,7 +95,7 @@ class Peer:
         return self.settle()
 
     def lead(self) -> None:
-        """Elected, no-op committed, nothing in flight."""
+        """Make the node leader, with its no-op committed and nothing in flight."""
         self.pass_time(150)
         self.get(B, VoteResponse(Term(self.node.term + 1), True, pre_vote=True))
         sent = self.get(B, VoteResponse(self.node.term, True))

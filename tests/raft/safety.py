@@ -1,17 +1,15 @@
-"""What must hold of a whole group, whatever happens: the five properties of Raft (figure 3.2) and ours on
-top.
+"""Safety properties of a whole group: those of Raft (figure 3.2), plus durability and reads.
 
-`Safety` watches from outside. It sees every node after every step and every durable write, and remembers more
-than any node does: all leaders, all entries, all commits there ever were.
+`Safety` observes every node after every step and every durable write, and remembers all past leaders, entries
+and commits.
 
-* election safety: a term has one leader; a node's durable vote in a term never changes
-* log matching: entries of equal index and term are equal, and so are their predecessors
-* leader completeness: a new leader has everything that was committed in earlier terms
-* state machine safety: nodes apply the same entries, in order, and only what was committed; commit_index
-  never goes back in a life
-* durability: what is committed is, from then on for ever, on the disks of a quorum: of the membership that
-  the newest commit went by
-* lease: while a lease is valid no newer leader exists, and its holder has seen every commit there is
+* election safety: a term has one leader, and a node's durable vote in a term never changes
+* log matching: entries with equal index and term are equal, and so are their predecessors
+* leader completeness: a new leader has every entry committed in earlier terms
+* state machine safety: nodes apply the same committed entries in order, and commit_index never decreases
+  within an incarnation
+* durability: a committed entry stays on the disks of a quorum of the membership used for the newest commit
+* lease: while a lease is valid, no newer leader exists and its holder knows every commit
 * read rounds: a confirmed read sees every commit that was known anywhere when it began
 """
 
@@ -27,7 +25,7 @@ Content = tuple[Term, EntryKind, bytes]
 
 @dataclass
 class Read:
-    """A ReadIndex read under way."""
+    """A pending ReadIndex read."""
 
     round: int
     floor: Index  # highest commit known anywhere when it began
@@ -35,7 +33,7 @@ class Read:
 
 @dataclass
 class View:
-    """What was last seen of one life of one node."""
+    """The last observed state of one incarnation of a node."""
 
     commit_index: Index = NO_INDEX
     role: Role = Role.FOLLOWER
@@ -60,8 +58,8 @@ class Safety:
         self.reads_confirmed = 0
         self.leases_seen = 0
 
-    def born(self, node_id: NodeId) -> None:
-        """A new life: it may know less than the last one did."""
+    def on_start(self, node_id: NodeId) -> None:
+        """Reset the view of a restarted node, whose commit index may be lower than before."""
         self._views[node_id] = View()
 
     def committed_max(self) -> Index:
@@ -71,7 +69,7 @@ class Safety:
         self._views[node.node_id].reads.append(Read(node.read_round(), self.committed_max()))
 
     def check_node(self, node: RaftNode) -> None:
-        """After every step of `node`."""
+        """Check all properties that concern `node`. Call this after each of its steps."""
         node.check_invariants()
         view = self._views[node.node_id]
         self._check_log_matching(node, view)
@@ -85,25 +83,26 @@ class Safety:
         self._check_reads(node, view)
 
     def check_lease(self, node: RaftNode, now_us: int) -> None:
-        """At any instant, for every living node, also a stopped one: it may wake just now."""
+        """Check that a valid lease is safe at `now_us`. This applies to paused nodes too, since they may
+        resume at any time."""
         if node.lease_valid(now_us):
             self.leases_seen += 1
             assert node.term == max(self._leaders), "a lease beside a newer leader"
             assert node.commit_index == self.committed_max(), "a leaseholder that misses a commit"
 
     def check_applied(self, entries: list[Entry], entry: Entry) -> None:
-        """`entry` is about to be applied after `entries`."""
+        """Check that `entry` is the committed entry that follows the already applied `entries`."""
         assert entry.index == (entries[-1].index + 1 if entries else 1), "applied out of order"
         assert self.committed[entry.index] == (entry.term, entry.kind, entry.payload), (
             "applied something else"
         )
 
     def check_write(self, node_id: NodeId, hard_state: HardState | None, overwritten: Index | None) -> None:
-        """After a durable write; `overwritten`: the first index that was replaced by it."""
+        """Check votes and durability after a durable write. `overwritten` is the first index that the write
+        replaced."""
         if hard_state is not None and hard_state.vote is not None:
             vote = self._votes.setdefault((node_id, hard_state.term), hard_state.vote)
-            # One that forgot counts its vote as the leader's, whichever member had it: that term has its
-            # leader.
+            # A recovered member records a vote for the term's leader, whatever its lost vote was.
             as_leader = node_id in self.wiped and self._leaders.get(hard_state.term) == hard_state.vote
             assert vote == hard_state.vote or as_leader, "two votes in one term"
         if overwritten is not None:
@@ -126,7 +125,7 @@ class Safety:
         assert self._leaders.setdefault(node.term, node.node_id) == node.node_id, "two leaders in one term"
         for index, (term, _, _) in self.committed.items():
             if self._committed_in[index] >= node.term:
-                continue  # a leader of an old term whose votes came in late; no member will follow it
+                continue  # a leader of an old term whose votes arrived late; no member will follow it
             assert index <= node.last_index, "a leader lacks a committed entry"
             assert node.term_at(index) == term, "a leader has another entry where one was committed"
 
@@ -144,7 +143,7 @@ class Safety:
     def _check_durable(self, index: Index) -> None:
         term = self.committed[index][0]
         has = {
-            # What a lost disk had still counts: its member does not vote before it has it again.
+            # A wiped disk still counts, because its member does not vote until it has the entry again.
             voter: int(voter in self.wiped or (storage.last_index >= index and storage.term(index) == term))
             for voter, storage in self.storages.items()
         }

@@ -1,29 +1,26 @@
-"""Golden scripts: a story of a Raft group as a text file, with everything that happened written under each
-block.
+"""Golden scripts: scenarios for a Raft group as text files, with the resulting output under each block.
 
-A file is a row of blocks, separated by blank lines. A block is comments (`# …`), commands, `---`, and what
-they printed.
+A file is a sequence of blocks separated by blank lines. A block has comments (`# …`), commands, `---`, and
+the commands' output.
 
-    cluster 1 2 3 timeouts 150 200 250 [learners 4]   the voters, and when each would campaign (ms after it
-    last heard)
-    disk N [term=T] [vote=V] [log=1,1,2]              before `start`: what N remembers; the log is given by
-    its terms
-    start [N …]                                       power on: these, or all
-    run MS | time MS                                  time passes, with | without messages being delivered
-    deliver [FROM TO [COUNT]]                         oldest first, and what that brings about; * is any node
-    drop [FROM TO] | stash [FROM TO] | copy FROM TO | unstash      lose | set aside | set a copy aside | put
-    back
-    swallow KIND                                      every message of that kind is lost until `mend`
-    cut FROM TO | island N … | mend                   a dead link, one way | N … cut off from the rest | all
-    links work propose N TEXT … | transfer N [TO] | read N | reads N | lease N
-    change N VOTER … [learners N …]    N is to lead the group over to these
-    hold N | write N | release N                      its disk stops | finishes one write | works again
+    cluster 1 2 3 timeouts 150 200 250 [learners 4]   the voters and their election timeouts in ms
+    disk N [term=T] [vote=V] [log=1,1,2]   before `start`: N's durable state; the log is given by its terms
+    start [N …]                            start these members, or all
+    run MS | time MS                       advance time, with | without delivering messages
+    deliver [FROM TO [COUNT]]              deliver oldest first, including new messages; * is any node
+    drop [FROM TO]                         lose messages
+    stash [FROM TO] | copy FROM TO | unstash   set messages aside | set copies aside | put them back
+    swallow KIND                           lose every message of that kind until `mend`
+    cut FROM TO | island N … | mend        break a link one way | isolate these members | repair all links
+    propose N TEXT … | transfer N [TO] | read N | reads N | lease N
+    change N VOTER … [learners N …]        ask leader N to change the membership
+    hold N | write N | release N           stall N's disk | finish one write | resume the disk
     crash N | restart N | pause N | resume N
-    forge FROM TO KIND term=T …                       put a message on the wire that no node sent
+    forge FROM TO KIND term=T …            inject a message that no node sent
     status | log N
-    quiet COMMAND …                                   any of these without printing
+    quiet COMMAND …                        run a command without output
 
-Heartbeats and the acks that answer them are not printed; `(cut)` marks what a dead link swallowed.
+Heartbeats and their acknowledgements are not printed. `(cut)` marks messages lost on a broken link.
 """
 
 from collections.abc import Callable
@@ -55,7 +52,7 @@ from tests.raft.harness import (
 
 
 def replay(path: Path) -> str:
-    """The script with every output as it is now."""
+    """Run the script at `path` and return its text with the current output under each block."""
     runner = Runner()
     blocks = path.read_text(encoding="utf-8").strip("\n").split("\n\n")
     return "\n\n".join(_replay_block(runner, block) for block in blocks) + "\n"
@@ -80,7 +77,7 @@ class Runner:
         self._reads: dict[str, list[int]] = {}
 
     def run(self, commands: list[str]) -> list[str]:
-        """What these commands print."""
+        """Run `commands` and return their output lines."""
         self._lines = []
         for command in commands:
             self._run_one(*command.split())
@@ -276,7 +273,7 @@ class Runner:
     def _do_resume(self, name: str) -> None:
         self._group.members[NodeId(name)].paused = False
 
-    # ── looking ─────────────────────────────────────────────────────────────────────────────────────────────
+    # ── inspection ──────────────────────────────────────────────────────────────────────────────────────────
 
     def _do_status(self) -> None:
         for name, member in self._group.members.items():

@@ -219,7 +219,7 @@ def test_learner_that_was_promoted_before_it_lost_its_disk_needs_every_voter() -
     assert recovery.missing() == [E]
 
 
-def test_member_recovers_although_all_voters_of_its_description_were_replaced() -> None:
+def test_member_recovers_although_all_configured_voters_were_replaced() -> None:
     node = RaftNode(
         node_id=A, membership=Membership(frozenset({A, B, C})), config=RaftConfig(), storage=MemoryStorage(),
         rng=random.Random(1), now_us=0, log=NullLog(), recovering=True, history=ShardHistory(),

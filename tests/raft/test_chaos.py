@@ -1,7 +1,7 @@
-"""Whatever goes wrong, nothing that must hold is broken (safety.py), and a healed group works again.
+"""Under random faults, the safety properties in safety.py hold and a healed group works again.
 
-Reproduce a red seed with `.venv/bin/pytest tests/raft/test_chaos.py -k 'seed and NUMBER'`, or in Python:
-`run_seed(NUMBER, STEPS)`.
+Reproduce a failing seed with `.venv/bin/pytest tests/raft/test_chaos.py -k 'seed and NUMBER'`, or in Python
+with `run_seed(NUMBER, STEPS)`.
 """
 
 import random
@@ -24,18 +24,18 @@ def test_seed(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", seeds(6, 60))
-def test_seed_with_members_that_come_and_go(seed: int) -> None:
+def test_seed_with_membership_changes(seed: int) -> None:
     run_seed(seed, STEPS, changes=True)
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     first, second = run_seed(7, 500), run_seed(7, 500)
     assert first.cluster.safety.committed == second.cluster.safety.committed
     assert first.cluster.now_us == second.cluster.now_us
 
 
 def test_chaos_reaches_the_rare_branches() -> None:
-    """Or its greenness would mean little."""
+    """Passing chaos tests would prove little without this coverage."""
     seen: set[str] = set()
     commits = reads = leases = 0
     for seed in range(100, 116):
@@ -58,7 +58,7 @@ def test_chaos_reaches_the_rare_branches() -> None:
 
 
 class Group(RuleBasedStateMachine):
-    """The same troubles, chosen and shrunk by hypothesis."""
+    """The same faults, chosen and shrunk by hypothesis."""
 
     @initialize(seed=st.integers(0, 99), voters=st.sampled_from([1, 2, 3, 3, 5]))
     def begin(self, seed: int, voters: int) -> None:
@@ -154,8 +154,8 @@ class Group(RuleBasedStateMachine):
 
     @precondition(lambda self: self.chaos.cluster.cut)
     @rule()
-    def mend(self) -> None:
-        self.chaos.mend()
+    def repair_links(self) -> None:
+        self.chaos.repair_links()
 
     @invariant()
     def leases_hold(self) -> None:

@@ -1,4 +1,4 @@
-"""Which member campaigns when, and which is asked again."""
+"""Election timing: when members campaign and when they resend vote requests."""
 
 import random
 
@@ -34,8 +34,8 @@ def test_the_preferred_leader_is_early_and_the_reluctant_member_late() -> None:
     assert 450 <= min(reluctant) <= max(reluctant) <= 610
 
 
-def test_a_reluctant_member_does_not_wait_for_one_that_lacks_its_entries() -> None:
-    """That one can only lead after it: simulator, seed 1597."""
+def test_reluctant_member_does_not_wait_for_a_candidate_that_lacks_its_entries() -> None:
+    """That candidate can lead only after getting the entries from this member (simulator seed 1597)."""
     for last_index, least_ms, most_ms in ((1, 450, 610), (0, 290, 310)):
         peer = Peer(RaftConfig(reluctant=True), storage=preset_storage(1, None, [1]), rng=random.Random(1))
         for ms in range(0, 1000, 10):
@@ -55,40 +55,41 @@ def test_in_a_new_group_the_others_leave_the_first_election_to_the_preferred_one
 
 class LeveledLog(NullLog):
     def __init__(self) -> None:
-        self.told: list[tuple[str, str]] = []
+        self.logged: list[tuple[str, str]] = []
 
     def debug(self, event: str, **fields: object) -> None:
-        self.told.append(("debug", event))
+        self.logged.append(("debug", event))
 
     def info(self, event: str, **fields: object) -> None:
-        self.told.append(("info", event))
+        self.logged.append(("info", event))
 
 
 @pytest.mark.parametrize("refused", [False, True])
-def test_of_a_row_of_campaigns_in_vain_only_the_first_is_told(refused: bool) -> None:
-    """A node without a majority campaigns for ever, several times a second."""
+def test_only_the_first_of_consecutive_failed_campaigns_is_logged_at_info(refused: bool) -> None:
+    """A node without a majority campaigns forever, several times a second."""
     log = LeveledLog()
     peer = Peer(log=log)
 
     def campaigns(count: int) -> list[str]:
-        """The levels at which so many of them are told."""
-        log.told.clear()
-        while sum(event == "became_pre_candidate" for _, event in log.told) < count:
+        """Run `count` campaigns and return the levels of their log events."""
+        log.logged.clear()
+        while sum(event == "became_pre_candidate" for _, event in log.logged) < count:
             for to, message in peer.pass_time(10):
                 if refused and isinstance(message, RequestVote):
                     peer.get(to, VoteResponse(peer.node.term, False, pre_vote=True))
-        return [level for level, event in log.told if event in ("became_pre_candidate", "became_follower")]
+        return [level for level, event in log.logged if event in ("became_pre_candidate", "became_follower")]
 
-    told = campaigns(4)
-    assert told[:2] == (["info", "info"] if refused else ["info", "debug"])
-    assert told.count("info") == (2 if refused else 1)
-    assert len(told) == (8 if refused else 4)
+    logged = campaigns(4)
+    assert logged[:2] == (["info", "info"] if refused else ["info", "debug"])
+    assert logged.count("info") == (2 if refused else 1)
+    assert len(logged) == (8 if refused else 4)
     peer.get(B, AppendEntries(Term(1), Index(0), Term(0), (), Index(0), 1))
-    assert campaigns(2)[0] == "info", "a new row begins once a leader was heard"
+    assert campaigns(2)[0] == "info", "the count restarts after contact with a leader"
 
 
 def test_a_refused_pre_candidate_asks_again_soon() -> None:
-    """The leader died; another voter heard it last, a moment later, and keeps its promise a moment longer."""
+    """The leader died, and another voter's leader stickiness lasts slightly longer than this member's
+    timeout."""
     peer = Peer(rng=FixedRng(300))
     peer.pass_time(300)
     peer.get(B, VoteResponse(Term(0), False, pre_vote=True))
@@ -99,9 +100,8 @@ def test_a_refused_pre_candidate_asks_again_soon() -> None:
 
 @pytest.mark.parametrize("reluctant", [False, True])
 def test_a_pre_candidate_that_was_a_term_behind_asks_again_soon(reluctant: bool) -> None:
-    """A member that cannot win, or is hardly heard, tells it the term, before a voter that would have granted
-    is heard. That must not cost a whole election timeout, and least of all the long one of a member without
-    an engine, which has waited for the others already."""
+    """A rejection with a higher term arrives before a granted pre-vote. That must not cost a whole election
+    timeout, least of all the long one of a journal-only member that has already waited."""
     peer = Peer(RaftConfig(reluctant=reluctant), rng=FixedRng(300))
     while peer.role() == "follower":
         peer.pass_time(10)
@@ -113,8 +113,8 @@ def test_a_pre_candidate_that_was_a_term_behind_asks_again_soon(reluctant: bool)
 
 
 def test_a_candidate_that_got_no_answer_waits_longer_the_next_time() -> None:
-    """One whose votes take longer to come back than its patience would win term after term and hear of none,
-    and every vote for it would make the others wait."""
+    """Otherwise a candidate whose votes take longer than its timeout would never see them, while each vote
+    would reset the voter's election timer."""
     peer = Peer(rng=FixedRng(150))
     peer.pass_time(150)
     peer.get(B, VoteResponse(Term(1), True, pre_vote=True))
@@ -128,7 +128,7 @@ def test_a_candidate_that_got_no_answer_waits_longer_the_next_time() -> None:
 
 
 def test_a_member_that_has_not_voted_is_asked_again() -> None:
-    """A request or its answer may be lost, and the next campaign would be an election timeout away."""
+    """A request or response may be lost, and the next campaign is an election timeout away."""
     peer = Peer(rng=FixedRng(150))
     peer.pass_time(150)
     for pre_vote in (True, False):
@@ -141,7 +141,7 @@ def test_a_member_that_has_not_voted_is_asked_again() -> None:
     assert peer.role() == "leader"
 
 
-def test_a_candidate_that_asks_again_does_not_hold_its_voters_up() -> None:
+def test_repeated_vote_request_does_not_reset_the_voters_election_timer() -> None:
     peer = Peer(rng=FixedRng(150))
     for _ in range(3):
         assert peer.get(B, RequestVote(Term(1), Index(0), Term(0))) == [(B, VoteResponse(Term(1), True))]
@@ -149,7 +149,7 @@ def test_a_candidate_that_asks_again_does_not_hold_its_voters_up() -> None:
     assert peer.role() == "pre_candidate"
 
 
-def test_a_candidate_gives_up_in_the_end() -> None:
+def test_candidate_timeout_extension_is_capped() -> None:
     peer = Peer(rng=FixedRng(150))
     peer.pass_time(150)
     for term, waited_ms in ((1, 150), (2, 450), (3, 750), (4, 1050), (5, 1050)):

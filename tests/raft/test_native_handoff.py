@@ -1,4 +1,4 @@
-"""What a member does with a log that comes back from the core in C."""
+"""How a Raft member resumes after the native path returns the log."""
 
 import pytest
 
@@ -18,13 +18,13 @@ def led_by_1() -> Cluster:
     return group
 
 
-def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() -> None:
-    """No later answer would make the leader count: the followers have nothing more to acknowledge."""
+def test_entry_on_both_followers_is_committed_on_reclaim_despite_a_stalled_disk() -> None:
+    """No later response would trigger the commit, because the followers have nothing more to acknowledge."""
     group = led_by_1()
     leader = group.node("1")
     handed_off = native_handoff.hand_off(leader, ["2", "3"], lambda: None, lambda: 0)
     entry = Entry(handed_off.last_index + 1, handed_off.term, EntryKind.EFFECTS, b"x")
-    peers = {peer: standing._replace(match_index=entry.index) for peer, standing in handed_off.peers.items()}
+    peers = {peer: progress._replace(match_index=entry.index) for peer, progress in handed_off.peers.items()}
     native_handoff.merge_progress(
         leader,
         native_handoff.HandoffProgress(
@@ -35,17 +35,17 @@ def test_an_entry_that_both_followers_have_is_committed_while_our_disk_stands() 
     assert leader.log.stable_index < leader.log.commit_index == entry.index
 
 
-def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
+def test_clock_jump_during_a_handoff_does_not_shorten_leader_stickiness() -> None:
     group = led_by_1()
     follower, now_us = group.node("2"), group.now_us
     handed_off = native_handoff.hand_off(follower, ["1", "3"], lambda: None, lambda: 0)
     now_us += 500_000
     follower.tick(now_us, 500_000)
-    news = native_handoff.HandoffProgress(
+    report = native_handoff.HandoffProgress(
         [], [], handed_off.commit_index, 1, now_us + 400_000, handed_off.peers, True, quiet_us=50_000
     )
     now_us += 3_600_000_000
-    native_handoff.merge_progress(follower, news, now_us)
+    native_handoff.merge_progress(follower, report, now_us)
     kept = []
     for tick in range(1, 13):
         follower.tick(now_us + tick * 10_000, 500_000 if tick == 1 else 0)
@@ -53,7 +53,7 @@ def test_a_clock_that_jumps_while_the_log_is_lent_breaks_no_promise() -> None:
     assert kept == [True] * 9 + [False] * 3
 
 
-def test_a_clock_that_jumps_behind_a_loan_breaks_no_promise() -> None:
+def test_clock_jump_after_a_handoff_does_not_shorten_leader_stickiness() -> None:
     group = led_by_1()
     follower, now_us = group.node("2"), group.now_us + 400_000
     handed_off = native_handoff.hand_off(follower, ["1", "3"], lambda: None, lambda: 0)
@@ -66,13 +66,13 @@ def test_a_clock_that_jumps_behind_a_loan_breaks_no_promise() -> None:
     assert follower.clock.is_leader_sticky()
 
 
-@pytest.mark.parametrize("rests", [0, 4])
-def test_a_leader_that_rested_while_the_log_was_lent_stays_one(rests: int) -> None:
-    """The rest is no silence of its followers, and no wait for its disk."""
+@pytest.mark.parametrize("idle_periods", [0, 4])
+def test_leader_that_quiesced_during_a_handoff_stays_leader(idle_periods: int) -> None:
+    """The idle time must count neither as follower silence nor as a disk stall."""
     group = led_by_1()
     leader, now_us = group.node("1"), group.now_us
     handed_off = native_handoff.hand_off(leader, ["2", "3"], lambda: None, lambda: 0)
-    for _ in range(rests):
+    for _ in range(idle_periods):
         now_us += 500_000
         leader.tick(now_us, 500_000)
     now_us += 450_000
@@ -90,14 +90,14 @@ def test_a_leader_that_rested_while_the_log_was_lent_stays_one(rests: int) -> No
     assert leader.is_leader
 
 
-def test_a_follower_of_a_silent_leader_keeps_its_log() -> None:
+def test_follower_of_a_silent_leader_does_not_hand_off() -> None:
     group = led_by_1()
     follower = group.node("2")
     follower.tick(group.now_us + 120_000)
     assert native_handoff.hand_off(follower, ["1", "3"], lambda: None, lambda: 0) is None
 
 
-def test_a_follower_does_not_rest_beyond_its_timeout() -> None:
+def test_follower_does_not_quiesce_beyond_its_election_timeout() -> None:
     group = led_by_1()
     follower, now_us = group.node("2"), group.now_us + 7_000
     follower.tick(now_us)

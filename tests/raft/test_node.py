@@ -1,4 +1,4 @@
-"""What the golden scripts cannot show well: counts, sizes, order and refusals."""
+"""RaftNode behavior that golden scripts show poorly: message counts, sizes, ordering and errors."""
 
 from collections.abc import Sequence
 
@@ -63,7 +63,7 @@ def test_an_idle_leader_sends_one_heartbeat_per_interval_and_peer() -> None:
     assert 20 <= count <= 25
 
 
-def test_an_append_stream_carries_no_heartbeats_beside_it() -> None:
+def test_no_heartbeats_are_sent_while_entries_flow() -> None:
     peer = Peer()
     peer.lead()
     for _ in range(50):
@@ -73,7 +73,7 @@ def test_an_append_stream_carries_no_heartbeats_beside_it() -> None:
         peer.answer(sent)
 
 
-def test_proposals_that_gather_travel_in_one_message() -> None:
+def test_pending_proposals_are_batched_into_one_message() -> None:
     peer = Peer()
     peer.lead()
     for _ in range(10):
@@ -82,7 +82,7 @@ def test_proposals_that_gather_travel_in_one_message() -> None:
     assert len(append.entries) == 10
 
 
-def test_the_window_is_bounded_and_what_waited_then_goes_at_once() -> None:
+def test_inflight_window_is_bounded_and_waiting_entries_are_batched() -> None:
     peer = Peer(RaftConfig(inflight_messages_max=3))
     peer.lead()
     sent = []
@@ -95,7 +95,7 @@ def test_the_window_is_bounded_and_what_waited_then_goes_at_once() -> None:
     assert len(late.entries) == 7
 
 
-def test_a_peer_that_lacks_many_entries_gets_one_slice_a_turn() -> None:
+def test_lagging_peer_gets_one_slice_of_entries_per_ready() -> None:
     peer = Peer()
     peer.lead()
     for _ in range(2 * SLICE_ENTRIES_MAX + 1):
@@ -106,7 +106,7 @@ def test_a_peer_that_lacks_many_entries_gets_one_slice_a_turn() -> None:
     assert turns == [[SLICE_ENTRIES_MAX], [SLICE_ENTRIES_MAX], [1]]
 
 
-def test_messages_keep_to_their_size_unless_one_entry_is_larger() -> None:
+def test_messages_respect_the_size_limit_unless_one_entry_exceeds_it() -> None:
     peer = Peer(RaftConfig(message_bytes_max=100))
     peer.lead()
     for size in (40, 40, 40, 500, 40):
@@ -147,7 +147,7 @@ def test_a_read_of_an_earlier_leadership_is_never_confirmed() -> None:
     assert not peer.node.read_confirmed(old)
 
 
-def test_the_lease_counts_from_the_sending_not_from_the_answer() -> None:
+def test_lease_starts_when_the_message_is_sent_not_when_it_is_answered() -> None:
     peer = Peer()
     peer.lead()
     peer.answer(peer.pass_time(100))
@@ -160,7 +160,7 @@ def test_the_lease_counts_from_the_sending_not_from_the_answer() -> None:
     assert not peer.node.lease_valid(sent_at + 110 * MS)
 
 
-def test_a_rejection_is_also_an_answer_of_a_loyal_follower() -> None:
+def test_rejection_also_confirms_leadership() -> None:
     peer = Peer()
     peer.lead()
     peer.now_us += 500 * MS
@@ -191,7 +191,7 @@ def test_messages_wait_for_earlier_writes_also_when_their_own_ready_writes_nothi
     assert isinstance(ack, AppendResponse), "nothing under way any more: it leaves at once"
 
 
-def test_the_newest_token_stands_for_all_earlier_ones() -> None:
+def test_newest_persist_token_covers_all_earlier_ones() -> None:
     peer = Peer(membership=Membership(frozenset({A})))
     peer.lead()
     readies = []
@@ -232,7 +232,7 @@ def test_old_entries_leave_memory_and_are_read_from_storage() -> None:
     assert peer.node.term_at(Index(5)) == 1
 
 
-def test_a_heartbeat_is_answered_while_the_disk_hangs_but_only_with_what_is_durable() -> None:
+def test_heartbeat_is_answered_with_the_durable_index_while_the_disk_stalls() -> None:
     peer = Peer()
     peer.get(B, AppendEntries(Term(1), Index(0), Term(0), (), Index(0), 1))
     entry = Entry(Index(1), Term(1), EntryKind.NOOP, b"")
@@ -254,7 +254,7 @@ def test_many_appends_before_a_ready_are_acknowledged_by_one_message() -> None:
     assert peer.settle() == [(B, AppendResponse(Term(1), True, Index(5), Term(1), 5))]
 
 
-def test_what_a_node_cannot_do_it_refuses() -> None:
+def test_invalid_requests_raise_errors() -> None:
     peer = Peer()
     with pytest.raises(NotLeader, match="a is follower"):
         peer.node.propose(EntryKind.EFFECTS, b"x")
@@ -308,7 +308,7 @@ def test_a_joint_membership_needs_both_majorities() -> None:
     assert peer.node.commit_index == 1
 
 
-def test_a_vote_request_within_a_promise_changes_nothing_at_all() -> None:
+def test_vote_request_during_leader_stickiness_is_ignored() -> None:
     peer = Peer()
     peer.get(B, AppendEntries(Term(3), Index(0), Term(0), (), Index(0), 1))
     assert peer.get(C, RequestVote(Term(7), Index(9), Term(6))) == []
@@ -316,7 +316,7 @@ def test_a_vote_request_within_a_promise_changes_nothing_at_all() -> None:
 
 
 class CompactedStorage(MemoryStorage):
-    """The first entries are gone: what compaction makes of every log."""
+    """A storage whose first entries have been compacted."""
 
     def __init__(self, first_index: int, entries: Sequence[Entry]) -> None:
         super().__init__(HardState(Term(1), None), entries)
@@ -332,7 +332,7 @@ class CompactedStorage(MemoryStorage):
         return super().term(index)
 
 
-def test_a_peer_that_needs_a_compacted_entry_gets_heartbeats_only_and_still_counts_as_loyal() -> None:
+def test_peer_that_needs_a_snapshot_gets_only_heartbeats_and_still_confirms_leadership() -> None:
     entries = [Entry(Index(i), Term(1), EntryKind.EFFECTS, b"x") for i in range(1, 11)]
     peer = Peer(storage=CompactedStorage(6, entries), membership=Membership(frozenset({A, B})))
     assert peer.node.commit_index == 5
@@ -350,9 +350,9 @@ def test_a_peer_that_needs_a_compacted_entry_gets_heartbeats_only_and_still_coun
     assert peer.node.match_indexes()[B] == 0
 
 
-def test_a_peer_that_denies_what_it_acknowledged_is_not_asked_faster_than_by_heartbeats() -> None:
-    """A follower with a wiped disk that came back under its old name: it must not be believed, nor melt the
-    wire."""
+def test_peer_that_rejects_acknowledged_entries_is_retried_only_with_heartbeats() -> None:
+    """A follower with a wiped disk returns under its old id. The leader must neither lower its match index
+    nor flood it with retries."""
     peer = Peer()
     peer.lead()
     sent = 0
@@ -384,8 +384,9 @@ def test_three_nodes_agree_on_a_thousand_entries_through_a_small_window() -> Non
     assert logs[0] == logs[1] == logs[2] == [b"", *(b"%d" % n for n in range(1000))]
 
 
-def test_a_clock_that_jumps_ahead_breaks_no_promise_to_the_leader() -> None:
-    """The leader's lease counts on it. A promise in absolute time alone would be over after such a jump."""
+def test_clock_jump_does_not_shorten_leader_stickiness() -> None:
+    """The leader's lease depends on this. Stickiness measured only in absolute time would end with the
+    jump."""
     peer = Peer()
     heartbeat = AppendEntries(Term(1), Index(0), Term(0), (), Index(0), 1)
     peer.node.step(B, heartbeat, 0)
@@ -402,14 +403,14 @@ def test_a_clock_that_jumps_ahead_breaks_no_promise_to_the_leader() -> None:
     assert (C, VoteResponse(Term(2), True, pre_vote=True)) in peer.settle()
 
 
-def test_a_node_whose_disk_stands_still_makes_up_one_term_and_no_more() -> None:
-    """It can win no election, and every term that it speaks of sends the others' candidates back."""
+def test_node_with_a_stalled_disk_starts_only_one_new_term() -> None:
+    """It cannot win an election, and each new term would depose the other candidates."""
     peer = Peer()
     terms = set()
     for tick in range(1, 400):
         peer.node.tick(tick * 10 * MS)
         while peer.node.has_ready():
-            ready = peer.ready()  # what it wants written never is
+            ready = peer.ready()  # its writes never finish
             for to, message in ready.messages:
                 if isinstance(message, RequestVote) and message.pre_vote:
                     answer = VoteResponse(message.term, True, pre_vote=True)
@@ -418,9 +419,9 @@ def test_a_node_whose_disk_stands_still_makes_up_one_term_and_no_more() -> None:
     assert terms == {0, 1}
 
 
-def test_what_an_earlier_life_sent_is_no_answer_to_a_later_one() -> None:
-    """A message of A's earlier life reaches C late, when A leads again; C's answer reaches A when A has sent
-    as many rounds as in the earlier life, and has been replaced meanwhile. It must renew no lease."""
+def test_response_to_an_earlier_incarnation_does_not_renew_the_lease() -> None:
+    """A message from A's earlier incarnation reaches C late, when A leads again. C's response reaches A after
+    A has reused that round number and has been deposed."""
     times = ((A, 150), (B, 160), (C, 300))
     group = Cluster([Member(name, MemoryStorage(), RaftConfig(), FixedRng(time)) for name, time in times])
     for name in (A, B, C):
@@ -468,9 +469,9 @@ def trio(timeouts_ms: Sequence[int]) -> Cluster:
     return cluster
 
 
-def test_a_leader_whose_disk_stands_and_that_reaches_no_quorum_besides_it_gives_way() -> None:
-    """1 leads, 2 hears it and so votes for no other, 3 hears 2 only: without 1 there would be a durable
-    quorum."""
+def test_leader_with_a_stalled_disk_and_no_other_quorum_steps_down() -> None:
+    """Member 1 leads and reaches only 2, whose stickiness blocks elections. Without 1, members 2 and 3 would
+    form a durable quorum."""
     cluster = trio([150, 200, 250])
     one, three = NodeId("1"), NodeId("3")
     cluster.cut = {(one, three), (three, one)}
@@ -482,7 +483,7 @@ def test_a_leader_whose_disk_stands_and_that_reaches_no_quorum_besides_it_gives_
     assert not cluster.node("1").is_leader
 
 
-def test_a_leader_whose_disk_stands_goes_on_while_the_others_are_a_quorum() -> None:
+def test_leader_with_a_stalled_disk_continues_while_its_followers_form_a_quorum() -> None:
     cluster = trio([150, 200, 250])
     one = NodeId("1")
     cluster.members[one].disk.held = True
@@ -493,8 +494,9 @@ def test_a_leader_whose_disk_stands_goes_on_while_the_others_are_a_quorum() -> N
     assert cluster.node("1").commit_index == cluster.node("1").last_index
 
 
-def test_an_old_rejection_makes_no_peer_wait_for_a_snapshot_that_it_has() -> None:
-    """It was under way while its sender was given one. Nothing that it acknowledges could rise any more."""
+def test_stale_rejection_does_not_put_a_caught_up_peer_into_snapshot_state() -> None:
+    """The rejection was in flight while the peer got a snapshot. The peer could never leave that state,
+    because its match index cannot rise further."""
     storage = preset_storage(1, None, [1, 1, 1])
     storage.mark_snapshot(SnapshotMark(Index(3), Term(1)))
     storage.compact(Index(3))

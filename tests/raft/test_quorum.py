@@ -1,4 +1,4 @@
-"""Majorities, against the definition written out: every set of voters that is a majority of each half."""
+"""Quorum calculations, compared with the definition: every set of voters that is a majority of each half."""
 
 from itertools import chain, combinations
 
@@ -14,7 +14,7 @@ HALF = st.frozensets(st.sampled_from(IDS), min_size=1)
 
 
 def quorums(membership: Membership) -> list[frozenset[NodeId]]:
-    """All of them, the slow way."""
+    """Return every quorum of `membership` by brute force."""
     halves = [half for half in (membership.voters, membership.outgoing) if half]
     members = sorted(membership.voters | membership.outgoing)
     sets = chain.from_iterable(combinations(members, size) for size in range(len(members) + 1))
@@ -40,7 +40,7 @@ def test_value_is_what_some_quorum_has_reached(
     st.frozensets(st.sampled_from(IDS)),
     st.dictionaries(st.sampled_from([*IDS, NodeId("stranger")]), st.booleans()),
 )
-def test_vote_is_won_by_a_quorum_and_lost_when_none_can_be_had(
+def test_vote_is_won_with_a_quorum_and_lost_when_no_quorum_is_possible(
     voters: frozenset[NodeId], outgoing: frozenset[NodeId], votes: dict[NodeId, bool]
 ) -> None:
     membership = Membership(voters, outgoing)
@@ -59,7 +59,7 @@ SMALL_HALF = st.frozensets(st.sampled_from(IDS[:5]), min_size=1)
 
 
 @given(SMALL_HALF, SMALL_HALF)
-def test_quorums_of_a_joint_membership_meet_those_of_both_halves(
+def test_joint_quorums_intersect_the_quorums_of_both_halves(
     voters: frozenset[NodeId], outgoing: frozenset[NodeId]
 ) -> None:
     joint = quorums(Membership(voters, outgoing))

@@ -1,4 +1,5 @@
-"""A member whose disk was lost: no vote, no leadership, until it has learned what it may have promised."""
+"""A member that lost its disk neither votes nor leads until it cannot contradict its earlier votes and
+acknowledgements."""
 
 import random
 
@@ -24,7 +25,7 @@ A, B, C, D, E = (NodeId(str(number)) for number in range(1, 6))
 
 
 def make_cluster() -> Cluster:
-    """Three of them, 1 leads with one entry committed."""
+    """Return a cluster of three in which member 1 leads and has committed one entry."""
     timeouts = {A: 150, B: 200, C: 250}
     cluster = Cluster([Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts.items()])
     for name in timeouts:
@@ -40,7 +41,7 @@ def propose(cluster: Cluster, leader: NodeId, payload: bytes) -> None:
     cluster.act(leader, lambda node: node.propose(EntryKind.EFFECTS, payload))
 
 
-def test_a_wiped_member_gets_everything_again_and_votes_again() -> None:
+def test_wiped_member_catches_up_and_votes_again() -> None:
     cluster = make_cluster()
     cluster.wipe(C)
     cluster.start(C)
@@ -55,8 +56,8 @@ def test_a_wiped_member_gets_everything_again_and_votes_again() -> None:
     assert leader.node_id in (B, C)
 
 
-def test_a_snapshot_that_was_not_lost_tells_a_term() -> None:
-    """Also while no node answers."""
+def test_surviving_snapshot_restores_the_term() -> None:
+    """This needs no response from another node."""
     storage = MemoryStorage()
     storage.mark_snapshot(SnapshotMark(Index(7), Term(3)))
     node = RaftNode(
@@ -74,8 +75,8 @@ def test_a_snapshot_that_was_not_lost_tells_a_term() -> None:
     assert node.ready().hard_state == HardState(Term(3), None)
 
 
-def test_while_it_recovers_it_neither_votes_nor_campaigns() -> None:
-    """One of the others cannot be asked: then it has to wait, though the shard could use its vote."""
+def test_recovering_member_neither_votes_nor_campaigns() -> None:
+    """While another voter is down, the member must wait, although the shard needs its vote."""
     cluster = make_cluster()
     cluster.crash(A)
     cluster.wipe(C)
@@ -89,9 +90,9 @@ def test_while_it_recovers_it_neither_votes_nor_campaigns() -> None:
     assert not cluster.node(C).recovering
 
 
-def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten() -> None:
-    """2 and 3 have committed in a newer term; then 2 is down, 3 has lost its disk, and 1 believes itself
-    leader still."""
+def test_deposed_leader_gets_no_majority_from_a_wiped_member() -> None:
+    """Members 2 and 3 commit in a newer term. Then 2 goes down, 3 loses its disk, and 1 still believes that
+    it leads."""
     cluster = make_cluster()
     others = [(A, B), (B, A), (A, C), (C, A)]
     cluster.cut |= set(others)
@@ -104,7 +105,7 @@ def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgo
     cluster.crash(B)
     cluster.wipe(C)
     cluster.start(C)
-    assert cluster.node(A).is_leader, "the story has gone wrong"
+    assert cluster.node(A).is_leader, "test setup failed"
     cluster.cut -= {(A, C), (C, A)}
     for _ in range(committed):
         propose(cluster, A, b"old")
@@ -117,7 +118,7 @@ def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgo
     assert kept == [b"new"] * 3
 
 
-def test_two_that_forgot_together_ask_each_other_in_vain() -> None:
+def test_two_members_wiped_together_stay_in_recovery() -> None:
     cluster = make_cluster()
     for name in (B, C):
         cluster.wipe(name)
@@ -127,8 +128,8 @@ def test_two_that_forgot_together_ask_each_other_in_vain() -> None:
     assert cluster.node(C).recovering
 
 
-def test_its_leader_no_longer_counts_what_the_lost_disk_had() -> None:
-    """3 alone had acknowledged an entry to leader 1, whose own disk is slow, and loses it."""
+def test_leader_resets_the_match_index_of_a_wiped_member() -> None:
+    """Only member 3 has acknowledged an entry to leader 1, whose disk is slow. Then 3 loses its disk."""
     cluster = make_cluster()
     cluster.cut |= {(A, B), (B, A)}
     cluster.members[A].disk.held = True
@@ -142,7 +143,7 @@ def test_its_leader_no_longer_counts_what_the_lost_disk_had() -> None:
     assert cluster.node(A).match_indexes()[C] < index
 
 
-def test_an_answer_of_an_earlier_life_is_none() -> None:
+def test_response_to_an_earlier_incarnation_is_ignored() -> None:
     recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
     recovery.on_response(A, RecoveryResponse(Term(3), 6, Index(4)))
     recovery.on_response(B, RecoveryResponse(Term(3), 7))
@@ -160,42 +161,42 @@ def test_an_answer_of_an_earlier_life_is_none() -> None:
             A,
             3,
             False,
-        ),  # not all held
+        ),  # not all entries are durable yet
         (
             {A: RecoveryResponse(Term(3), 7, Index(4))},
             3,
             A,
             4,
             False,
-        ),  # B not asked: it may have had our vote
+        ),  # B has not responded, and may have had this member's vote
         (
             {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(5), 7)},
             3,
             A,
             4,
             False,
-        ),  # B stood later
+        ),  # B campaigned in a later term
         (
             {A: RecoveryResponse(Term(3), 7), B: RecoveryResponse(Term(3), 7)},
             3,
             A,
             4,
             False,
-        ),  # it does not lead
+        ),  # A is not the leader
         (
             {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(3), 7)},
             4,
             A,
             4,
             False,
-        ),  # leads no more
+        ),  # A led an earlier term
         ({A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(3), 7)}, 3, None, 4, False),
         (
             {A: RecoveryResponse(Term(3), 7, Index(4)), B: RecoveryResponse(Term(0), 7, None, True)},
             3,
             A,
             4,
-            False,  # B forgot as well
+            False,  # B is recovering too
         ),
     ],
     ids=[
@@ -210,7 +211,7 @@ def test_an_answer_of_an_earlier_life_is_none() -> None:
         "both",
     ],
 )
-def test_what_suffices(
+def test_conditions_for_finishing_recovery(
     answers: dict[NodeId, RecoveryResponse], term: int, leader: NodeId | None, held: int, suffices: bool
 ) -> None:
     recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
@@ -220,8 +221,8 @@ def test_what_suffices(
 
 
 def make_replaced() -> Cluster:
-    """1, 2 and 3; then 4 takes the place of 3. A member that starts knows only the first three without its
-    log."""
+    """Return a cluster in which member 4 has replaced 3. A member that starts without its log knows only the
+    voters 1, 2 and 3."""
     timeouts = {A: 150, B: 200, C: 250, D: 300}
     members = [Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts.items()]
     cluster = Cluster(members, learners=[D])
@@ -243,9 +244,9 @@ def test_a_member_that_was_replaced_meanwhile_need_not_be_asked() -> None:
     assert not cluster.node(B).recovering
 
 
-def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten_its_peers() -> None:
-    """1 and 4 have committed in a newer term than 2 leads in. Then 4 is down and 1 has lost its disk. 2 and
-    3, which 1 would ask, know nothing of that term, but 2 knows of 4."""
+def test_deposed_leader_gets_no_majority_from_a_wiped_member_with_an_old_membership() -> None:
+    """Members 1 and 4 commit in a newer term than that of leader 2. Then 4 goes down and 1 loses its disk. It
+    asks 2 and 3, which do not know that term, but 2 knows of member 4."""
     cluster = make_replaced()
     cluster.act(A, lambda node: node.transfer(B, cluster.clock(A)))
     cluster.run(50)
@@ -258,7 +259,7 @@ def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgo
     cluster.crash(D)
     cluster.wipe(A)
     cluster.start(A)
-    assert cluster.node(B).is_leader, "the story has gone wrong"
+    assert cluster.node(B).is_leader, "test setup failed"
     cluster.cut.clear()
     for _ in range(committed):
         propose(cluster, B, b"old")
@@ -271,12 +272,12 @@ def test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgo
     assert kept == [b"new"] * 3
 
 
-def test_which_node_must_be_asked_follows_the_newest_membership() -> None:
+def test_voters_to_ask_follow_the_newest_membership() -> None:
     recovery = DiskLossRecovery(C, 7, Membership(frozenset({A, B, C})))
     assert recovery.others() == [A, B]
     old = RecoveryResponse(
         Term(3), 7, voters=frozenset({A, C, D}), since=Index(5), decided=True
-    )  # it has taken the place of what we started with
+    )  # replaces the initial membership
     recovery.on_response(A, old)
     assert recovery.others() == [A, D]
     voters, outgoing = frozenset({C, D, E}), frozenset({A, C, D})
@@ -284,18 +285,18 @@ def test_which_node_must_be_asked_follows_the_newest_membership() -> None:
     assert recovery.others() == [A, D, E]  # joint: both halves count
     assert recovery.term_known() is None
     recovery.on_response(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=False))
-    assert recovery.others() == [A, D, E]  # the end of the change may be cut off again
+    assert recovery.others() == [A, D, E]  # the uncommitted final membership may still be truncated
     assert recovery.term_known() == 4
     recovery.on_response(E, RecoveryResponse(Term(4), 7, voters=voters, since=Index(9), decided=True))
     assert recovery.others() == [D, E]
 
 
-def test_a_vote_of_the_earlier_life_is_not_given_twice() -> None:
-    """3 votes for 2 in a term that 1 has not heard of, and forgets it. 1, which it hears of first, stands in
-    that same term: 3 must not vote for it as well."""
+def test_wiped_member_does_not_vote_twice_in_a_term() -> None:
+    """Member 3 votes for 2 in a term unknown to 1, and loses its disk. When 1 campaigns in that term, 3 must
+    not vote for it too."""
     cluster = make_cluster()
     cluster.cut |= {(A, B), (B, A), (A, C), (C, A)}
-    cluster.cut.add((C, B))  # its vote does not get back
+    cluster.cut.add((C, B))  # its vote is lost
     cluster.run(500)
     term = cluster.node(B).term
     cluster.wipe(C)
@@ -316,19 +317,21 @@ def test_a_recovering_member_sends_no_vote_request_and_refuses_each() -> None:
     cluster.start(C)
     cluster.packets.clear()
     cluster.run(1000)
-    said = [packet.message for packet in cluster.packets if packet.from_node == C]
-    assert all(isinstance(message, RecoveryRequest) for message in said)
-    assert not any(isinstance(message, VoteResponse) and message.granted for message in said)
+    sent = [packet.message for packet in cluster.packets if packet.from_node == C]
+    assert all(isinstance(message, RecoveryRequest) for message in sent)
+    assert not any(isinstance(message, VoteResponse) and message.granted for message in sent)
 
 
-def test_lives_differ() -> None:
+def test_each_start_has_a_new_incarnation() -> None:
     rng = random.Random(1)
     cluster = Cluster([Member(n, MemoryStorage(), RaftConfig(), rng) for n in (A, B, C)])
-    lives = set()
+    incarnations = set()
     for _ in range(3):
         cluster.wipe(C)
         cluster.start(C)
         cluster.tick(C)
         cluster.advance(200)
-        lives |= {p.message.incarnation for p in cluster.packets if isinstance(p.message, RecoveryRequest)}
-    assert len(lives) == 3
+        incarnations |= {
+            p.message.incarnation for p in cluster.packets if isinstance(p.message, RecoveryRequest)
+        }
+    assert len(incarnations) == 3

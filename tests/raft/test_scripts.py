@@ -1,4 +1,4 @@
-"""Every story under tests/scripts/raft happens again exactly as it is written down."""
+"""Every golden script in tests/scripts/raft produces exactly its recorded output."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Snapshot marks, installed snapshots and compaction of the log, on disks that lose what was not synced."""
+"""Snapshot marks, installed snapshots and compaction in the WAL."""
 
 from dataclasses import dataclass
 
@@ -22,7 +22,7 @@ KEYS: FileKeys | None = None
 
 @pytest.fixture(autouse=True, scope="module", params=["plain", "encrypted"])
 def keys(request: pytest.FixtureRequest) -> None:
-    """All of this holds for an encrypted log, too."""
+    """Run every test on both an unencrypted and an encrypted log."""
     global KEYS
     KEYS = file_keys() if request.param == "encrypted" else None
 
@@ -45,7 +45,7 @@ def open_journal(disk: MemoryDisk) -> WalWriter:
 
 @dataclass
 class State:
-    """What a node starts with."""
+    """The state that a node recovers from its WAL."""
 
     hard_state: HardState
     snapshot: SnapshotMark | None
@@ -58,7 +58,8 @@ class State:
 
 
 def state_of(disk: MemoryDisk) -> State:
-    """Raises what `WalWriter.open` raises. Reads every entry back; changes nothing."""
+    """Recover a copy of `disk`, read every entry back and return the state. Raises the errors of
+    `WalWriter.open`."""
     disk = disk.copy()
     recent = RecentEntries(1 << 30)
     found = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS).recovered
@@ -95,7 +96,7 @@ def read_all(log: DurableLog) -> list[Entry]:
     return list(log.entries(log.first_index, log.last_index, 1 << 30))
 
 
-def test_a_mark_of_an_entry_that_the_log_holds_changes_nothing_else() -> None:
+def test_snapshot_mark_inside_the_log_keeps_all_entries() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     write(log, *(entry(index) for index in range(1, 6)), state=hard_state(3))
@@ -108,7 +109,7 @@ def test_a_mark_of_an_entry_that_the_log_holds_changes_nothing_else() -> None:
     assert state.hard_state == hard_state(3)
 
 
-def test_an_older_mark_is_not_written_and_an_equal_one_neither() -> None:
+def test_older_or_equal_snapshot_mark_is_not_written() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     write(log, entry(1), entry(2), state=hard_state(1))
@@ -120,7 +121,7 @@ def test_an_older_mark_is_not_written_and_an_equal_one_neither() -> None:
 
 
 @pytest.mark.parametrize(("index", "term"), [(9, 4), (4, 2), (5, 3)])
-def test_a_mark_of_an_entry_that_the_log_lacks_begins_the_log_behind_it(index: int, term: int) -> None:
+def test_snapshot_mark_outside_the_log_restarts_the_log_after_it(index: int, term: int) -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     write(log, *(entry(one) for one in range(1, 6)), state=hard_state(4))
@@ -171,7 +172,7 @@ def test_compaction_removes_segments_and_what_is_left_is_read_and_recovered(cach
     assert read_all(again)[-6:] == [*everything[15:], entry(21, 3, b"y" * 400)]
 
 
-def test_after_a_reset_everything_but_the_segment_in_use_can_go() -> None:
+def test_all_but_the_active_segment_can_be_deleted_after_a_reset() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     for index in range(1, 21):
@@ -184,7 +185,7 @@ def test_after_a_reset_everything_but_the_segment_in_use_can_go() -> None:
     assert (state.base, state.snapshot, state.entries) == (mark(1000, 9), mark(1000, 9), [entry(1001, 9)])
 
 
-def test_nothing_goes_that_no_snapshot_covers() -> None:
+def test_compaction_beyond_the_snapshot_is_refused() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     write(log, entry(1), entry(2), entry(3), state=hard_state(1))
@@ -197,7 +198,7 @@ def test_nothing_goes_that_no_snapshot_covers() -> None:
             install(log, 2, 1)
 
 
-def test_an_entry_larger_than_the_cache_stays_for_a_while_and_reading_it_back_is_announced() -> None:
+def test_entry_larger_than_the_cache_is_cached_briefly_and_its_disk_read_is_announced() -> None:
     log, large, sizes = open_log(MemoryDisk(), cache_bytes=100), entry(1, payload=bytes(1000)), []
     log.reader.before_read = sizes.append
     write(log, large, entry(2))

@@ -1,4 +1,4 @@
-"""The log's format and recovery against a disk that loses, tears and rots."""
+"""The WAL's format and recovery, on a disk that loses, tears and corrupts writes."""
 
 import errno
 import random
@@ -39,7 +39,7 @@ KEYS: FileKeys | None = None
 
 @pytest.fixture(autouse=True, scope="module", params=["plain", "encrypted"])
 def keys(request: pytest.FixtureRequest) -> None:
-    """All of this holds for an encrypted log, too."""
+    """Run every test on both an unencrypted and an encrypted log."""
     global KEYS
     KEYS = file_keys() if request.param == "encrypted" else None
 
@@ -53,7 +53,8 @@ def hard_state(term: int, vote: str | None = "0001-002") -> HardState:
 
 
 def state_of(disk: MemoryDisk) -> State:
-    """What a node would start with. Raises what `WalWriter.open` raises."""
+    """Recover the log on `disk` and return its hard state and entries. Raises the errors of
+    `WalWriter.open`."""
     recent = RecentEntries(1 << 30)
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS)
     found = journal.recovered
@@ -65,28 +66,30 @@ def state_of(disk: MemoryDisk) -> State:
     return found.hard_state, tuple(entries)
 
 
-def twin_state(twin: MemoryStorage) -> State:
-    return twin.hard_state, tuple(twin.entries(Index(1), twin.last_index, 1 << 30))
+def reference_state(reference: MemoryStorage) -> State:
+    return reference.hard_state, tuple(reference.entries(Index(1), reference.last_index, 1 << 30))
 
 
 def states_within(before: State, batch: Sequence[Append]) -> list[State]:
-    """Every state on the way from `before` through the records of `batch`."""
-    twin = MemoryStorage(before[0], before[1])
+    """Return `before` and the state after each record of `batch`."""
+    reference = MemoryStorage(before[0], before[1])
     found = [before]
     for state, entries in batch:
         for step in [(state, []), *((None, [one]) for one in entries)]:
-            twin.append(*step)
-            found.append(twin_state(twin))
+            reference.append(*step)
+            found.append(reference_state(reference))
     return found
 
 
 def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]]:
-    """A log of several segments with overwritten entries. Also the states that the last batch may leave
-    behind, first the one before it, last the one with it; and the file and position where that batch
-    begins."""
+    """Build a log of several segments with overwritten entries.
+
+    Returns the disk, the states that the last batch may leave (from none of it to all of it), and the file
+    and position at which that batch starts.
+    """
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    twin = MemoryStorage()
+    reference = MemoryStorage()
     batches: list[list[Append]] = [
         [(hard_state(1), []), (None, [entry(1, 1), entry(2, 1)])],
         [(None, [entry(3, 1, b"x" * 300), entry(4, 1)])],
@@ -101,15 +104,15 @@ def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]
     begins = (segment_name(1), 0)
     for batch in batches:
         written = journal.write(batch)
-        allowed = states_within(twin_state(twin), batch)
+        allowed = states_within(reference_state(reference), batch)
         for append in batch:
-            twin.append(*append)
+            reference.append(*append)
         begins = (segment_name(written.segment), journal._position - written.bytes_written)
     if sealed:
         assert journal.seal()
         assert not journal.seal()
     assert len(disk.names) >= 3
-    assert allowed[-1] == twin_state(twin) == state_of(disk.copy())
+    assert allowed[-1] == reference_state(reference) == state_of(disk.copy())
     return disk, allowed, begins
 
 
@@ -143,7 +146,7 @@ def test_one_damaged_byte_anywhere_is_harmless_or_refused(sealed: bool, flip: in
 
 @pytest.mark.parametrize("sealed", [False, True])
 @some_and_all
-def test_a_file_cut_at_any_byte_is_refused_unless_nothing_is_missing(sealed: bool, step: int) -> None:
+def test_segment_truncated_at_any_byte_is_refused(sealed: bool, step: int) -> None:
     disk, allowed, _ = small_log(sealed=sealed)
     for name in disk.list():
         for size in range(0, len(disk.names[name].current), step):
@@ -155,7 +158,7 @@ def test_a_file_cut_at_any_byte_is_refused_unless_nothing_is_missing(sealed: boo
 
 
 @some_and_all
-def test_zeros_from_any_byte_on_cut_nothing_but_the_last_batch(step: int) -> None:
+def test_zeroed_tail_loses_at_most_the_last_batch(step: int) -> None:
     disk, allowed, (last_name, last_position) = small_log(sealed=False)
     for name in disk.list():
         for position in range(last_position if name == last_name else 0, SEGMENT_BYTES, step):
@@ -177,7 +180,7 @@ def test_a_missing_segment_is_refused(missing: int) -> None:
         state_of(disk)
 
 
-def test_segments_in_each_others_place_are_refused() -> None:
+def test_swapped_segments_are_refused() -> None:
     disk, _, _ = small_log(sealed=True)
     one, two = segment_name(1), segment_name(2)
     disk.names[one], disk.names[two] = disk.names[two], disk.names[one]
@@ -191,7 +194,7 @@ def test_another_identity_is_a_configuration_error() -> None:
         WalWriter.open(disk, "c/0001-009", SEGMENT_BYTES)
 
 
-def test_a_record_written_to_another_place_is_no_record() -> None:
+def test_record_at_the_wrong_position_is_invalid() -> None:
     seed = segment_seed(IDENTITY, 1)
     record = b"".join(encode_record(seed, 64, 64, 17, 1, 1, b"value"))
     assert decode_record(seed, record, 0, 64) is not None
@@ -212,7 +215,7 @@ def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_b
 
 
 @pytest.mark.parametrize("pages", range(2**6))
-def test_any_pages_of_the_unsynced_batch_leave_what_was_acknowledged(pages: int) -> None:
+def test_any_subset_of_unsynced_pages_keeps_acknowledged_writes(pages: int) -> None:
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     acked: list[Append] = [(hard_state(1), [entry(1, 1), entry(2, 1)])]
@@ -251,8 +254,8 @@ def test_a_hard_state_torn_at_every_byte_is_the_old_pair_or_the_new_one() -> Non
     assert seen == {hard_state(7, "0001-001"), hard_state(8, "0001-003")}
 
 
-def random_batch(rng: random.Random, twin: MemoryStorage) -> list[Append]:
-    shadow = MemoryStorage(twin.hard_state, twin.entries(Index(1), twin.last_index, 1 << 30))
+def random_batch(rng: random.Random, reference: MemoryStorage) -> list[Append]:
+    shadow = MemoryStorage(reference.hard_state, reference.entries(Index(1), reference.last_index, 1 << 30))
     batch: list[Append] = []
     for _ in range(rng.randint(1, 3)):
         term = Term(shadow.hard_state.term)
@@ -273,12 +276,12 @@ def random_batch(rng: random.Random, twin: MemoryStorage) -> list[Append]:
 
 
 @pytest.mark.parametrize("seed", seeds(20, 60))
-def test_power_cuts_at_any_moment_never_take_what_was_acknowledged(seed: int) -> None:
-    """Write, seal, idle and recover; the power goes at a random operation; every write that returned is
-    there."""
+def test_power_cuts_never_lose_acknowledged_writes(seed: int) -> None:
+    """Cut the power at a random operation during writes, sync markers, idle work or recovery. Every write
+    that returned must survive."""
     rng = random.Random(seed)
     disk = MemoryDisk()
-    twin = MemoryStorage()
+    reference = MemoryStorage()
     for _ in range(12):
         disk.trip_at = disk.operations + rng.randint(1, 25)
         batch: list[Append] = []
@@ -290,18 +293,18 @@ def test_power_cuts_at_any_moment_never_take_what_was_acknowledged(seed: int) ->
                     journal.idle()
                 if rng.random() < 0.2:
                     journal.seal()
-                batch = random_batch(rng, twin)
+                batch = random_batch(rng, reference)
                 journal.write(batch)
                 for append in batch:
-                    twin.append(*append)
+                    reference.append(*append)
         except PowerCut:
             if rng.random() < 0.5:
                 disk = disk.after_power_cut(rng)
         disk.trip_at = None
-        allowed = states_within(twin_state(twin), batch)
+        allowed = states_within(reference_state(reference), batch)
         state = state_of(disk)
         assert state in allowed
-        twin = MemoryStorage(*state)
+        reference = MemoryStorage(*state)
 
 
 def test_a_segment_whose_name_was_lost_was_never_acknowledged() -> None:
@@ -338,7 +341,7 @@ def test_idle_makes_the_next_segment_before_it_is_needed() -> None:
 
 
 class Crowded(MemoryDisk):
-    """As a real one, it keeps the name of a file for which it had no room."""
+    """A disk that can be full. Like a real one, it keeps the name of a file that it could not allocate."""
 
     has_room = True
 
@@ -349,7 +352,7 @@ class Crowded(MemoryDisk):
         return file
 
 
-def test_no_room_for_the_next_segment_is_no_harm_until_it_is_needed() -> None:
+def test_full_disk_is_harmless_until_the_next_segment_is_needed() -> None:
     disk = Crowded()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     disk.has_room = False
@@ -374,7 +377,7 @@ def test_no_room_for_the_next_segment_is_no_harm_until_it_is_needed() -> None:
 
 @given(st.binary(max_size=9), st.integers(0, 2), st.integers(-2, 2))
 def test_used_bytes_end_where_the_trailing_zeros_begin(end: bytes, blocks: int, more: int) -> None:
-    """Around the edges of the blocks in which they are looked for."""
+    """The sizes are near the edges of the blocks that `used_bytes` compares."""
     zeros = bytes(max(0, (blocks << 16) + more))
     for data in (end + zeros, zeros + end, zeros + end + zeros):
         assert used_bytes(data) == len(data.rstrip(b"\0"))
@@ -390,20 +393,20 @@ def test_an_entry_larger_than_a_segment_has_one_of_its_own() -> None:
     assert len(disk.names) == 3
 
 
-def test_recovery_writes_the_last_unsealed_batch_again_and_seals_it() -> None:
+def test_recovery_rewrites_a_last_batch_that_has_no_sync_marker() -> None:
     """After an fsync error a restarted process may read pages that never reached the disk."""
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     journal.write([(hard_state(1), [entry(1, 1)])])
     file = disk.names[segment_name(1)]
     start = header_bytes(IDENTITY, KEYS)
-    file.durable[start:] = bytes(len(file.durable) - start)  # the cache has it, the platter does not
+    file.durable[start:] = bytes(len(file.durable) - start)  # only the page cache has the batch
     expected = state_of(disk)
     assert state_of(disk.after_power_cut(random.Random(3))) == expected
     assert expected[1] == (entry(1, 1),)
 
 
-def test_reading_back_rotten_entries_is_refused() -> None:
+def test_reading_a_corrupt_entry_raises() -> None:
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     written = journal.write([(hard_state(1), [entry(1, 1), entry(2, 1)])])
@@ -419,25 +422,25 @@ def test_reading_back_rotten_entries_is_refused() -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 1 << 30), st.integers(0, 1500))
-def test_reads_equal_the_twin_whatever_was_overwritten(seed: int, bytes_max: int) -> None:
+def test_reads_match_the_reference_after_overwrites(seed: int, bytes_max: int) -> None:
     rng = random.Random(seed)
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    twin = MemoryStorage()
+    reference = MemoryStorage()
     positions = LogPositions()
     for _ in range(12):
-        batch = random_batch(rng, twin)
+        batch = random_batch(rng, reference)
         journal.write(batch).put_into(positions)
         for append in batch:
-            twin.append(*append)
-    assert positions.last_index == twin.last_index
+            reference.append(*append)
+    assert positions.last_index == reference.last_index
     reader = WalReader(disk, IDENTITY, positions, KEYS)
-    for low in range(1, twin.last_index + 1):
-        assert positions.term(low) == twin.term(Index(low))
-        high = Index(rng.randint(low, twin.last_index))
-        assert reader.entries(low, high, bytes_max) == list(twin.entries(Index(low), high, bytes_max))
+    for low in range(1, reference.last_index + 1):
+        assert positions.term(low) == reference.term(Index(low))
+        high = Index(rng.randint(low, reference.last_index))
+        assert reader.entries(low, high, bytes_max) == list(reference.entries(Index(low), high, bytes_max))
     with pytest.raises(KeyError):
-        positions.term(twin.last_index + 1)
+        positions.term(reference.last_index + 1)
     with pytest.raises(KeyError):
         positions.term(-1)
 
@@ -452,7 +455,7 @@ def test_an_encrypted_log_shows_no_payload_and_no_vote() -> None:
 
 
 def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_encrypted() -> None:
-    """A torn one it cannot be: its checksum is right."""
+    """The record cannot be a torn write, because its checksum is valid."""
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
     written = journal.write([(hard_state(1), [entry(1, 1)])])
@@ -479,7 +482,7 @@ def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_en
             WalWriter.open(altered, IDENTITY, SEGMENT_BYTES, keys=file_keys())
 
 
-def test_a_log_says_in_one_line_that_it_is_encrypted_or_is_not() -> None:
+def test_wrong_encryption_setting_or_key_gives_a_clear_error() -> None:
     plain, sealed = MemoryDisk(), MemoryDisk()
     WalWriter.open(plain, IDENTITY, SEGMENT_BYTES)
     WalWriter.open(sealed, IDENTITY, SEGMENT_BYTES, keys=file_keys())
@@ -491,8 +494,8 @@ def test_a_log_says_in_one_line_that_it_is_encrypted_or_is_not() -> None:
         WalWriter.open(sealed.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys(2))
 
 
-def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
-    """After a torn write it is: with one nonce twice, both could be read."""
+def test_rewrite_at_the_same_position_uses_another_nonce() -> None:
+    """A torn write is repeated at the same position, and reusing the nonce would expose both plaintexts."""
     cipher, _ = file_keys().make()
     first, second = cipher.seal(64, b"\0" * 32), cipher.seal(64, b"\0" * 32)
     assert first[:8] != second[:8]
@@ -502,8 +505,8 @@ def test_what_is_written_again_at_the_same_place_has_another_nonce() -> None:
         cipher.open(72, first)
 
 
-def test_a_borrower_that_is_lent_the_log_writes_no_zeros_over_it() -> None:
-    """A batch that is larger than what was zeroed ahead may end in the segment's last page."""
+def test_handoff_never_lets_the_native_path_zero_written_records() -> None:
+    """A batch larger than the zero-filled area may end in the segment's last page."""
     disk = MemoryDisk()
     journal = WalWriter.open(disk, IDENTITY, 3 << 20, keys=KEYS)
     while journal.idle():
