@@ -1,16 +1,16 @@
-"""Sabotage: proves that the regressions, and the random sweep, would notice if a rule were broken.
+"""Mutation tests: prove that the regressions and the random sweep would notice a broken rule.
 
     make mutants                                   all of them, about ten minutes
     python -m tests.sim.mutants --seeds 0          the regression scripts alone, as in `make nightly-pure`
     python -m tests.sim.mutants --only 13,20 --seeds 200 --jobs 2
 
-A *mutant* is one line of ours changed so that it breaks one rule. For each, the tree is copied to a scratch
-directory, the line is changed there, and two things must turn red: the regression script of its number, and
-some seed of the random sweep (the same runs as `azimuth sim sweep`, from seed 0 up). A mutant that the sweep
-cannot find says why (`reason`).
+A *mutant* changes one line of the product so that it breaks one rule. For each mutant the tree is copied to a
+scratch directory and changed there. Then the regression script with its number must fail, and so must some
+seed of the random sweep (the same runs as `azimuth sim sweep`, from seed 0 up). A mutant that the sweep
+cannot find explains why in `reason`.
 
-`old` must occur exactly once in its file: tests/sim/test_regressions.py checks that for all of them, so no
-mutant rots unnoticed. Exit code 1 if a script stays green, or if the sweep finds nothing where it should.
+`old` must occur exactly once in its file. tests/sim/test_regressions.py checks that, so no mutant goes stale
+unnoticed. The exit code is 1 if a script still passes, or if the sweep misses a mutant that it should find.
 """
 
 import argparse
@@ -34,20 +34,20 @@ from tests.sim.mutant_table import MUTANTS, Mutant, sabotage
 
 ROOT = Path(__file__).resolve().parents[2]
 COPIED = ("cluster", "cli", "src", "tests", "scenarios", "pyproject.toml")
-SCRIPT_LIMIT_S, SEED_LIMIT_S = 60, 120  # of processor time: a mutant may make a run go round in circles
+SCRIPT_LIMIT_S, SEED_LIMIT_S = 60, 120  # CPU time; a mutant may cause an endless loop
 
 # -- a scratch copy ----------------------------------------------------------------------------------------
 
 
 @contextmanager
 def scratch(parent: Path, mutant: Mutant) -> Iterator[Path]:
-    """A copy of the tree with this line changed. Gone afterwards."""
+    """Yield a temporary copy of the tree with the mutant applied."""
     directory = Path(tempfile.mkdtemp(prefix=f"mutant-{mutant.number}-", dir=parent))
     try:
         for name in COPIED:
             source = ROOT / name
             if source.is_dir():
-                shutil.copytree(source, directory / name, symlinks=True)  # with what is compiled already
+                shutil.copytree(source, directory / name, symlinks=True)  # including compiled files
             else:
                 shutil.copy2(source, directory / name)
         target = directory / mutant.file
@@ -58,7 +58,7 @@ def scratch(parent: Path, mutant: Mutant) -> Iterator[Path]:
 
 
 class Children:
-    """Processes under way, so that they can be ended when somebody presses Ctrl-C."""
+    """The running child processes, tracked so that Ctrl-C can end them."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -66,7 +66,7 @@ class Children:
         self.stopped = False
 
     def ask(self, directory: Path, *words: str) -> dict[str, Any]:
-        """Run this module in the scratch copy; the last line it prints is the answer."""
+        """Run this module in the scratch copy and return the last line of its output, parsed as JSON."""
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(directory / "src"), str(directory)))}
         command = [sys.executable, "-m", "tests.sim.mutants", *words]
         with self._lock:
@@ -128,7 +128,7 @@ def run_sweep(seeds: int) -> dict[str, Any]:
 
 @contextmanager
 def limited(seconds: int) -> Iterator[list[str]]:
-    """What goes round in circles, or breaks the simulator itself, is a finding too."""
+    """Limit the block's CPU time. A timeout or any other exception is added to the yielded list."""
     ended: list[str] = []
 
     def give_up(*_: object) -> None:
@@ -144,15 +144,15 @@ def limited(seconds: int) -> Iterator[list[str]]:
         signal.setitimer(signal.ITIMER_PROF, 0)
 
 
-# -- all of them -------------------------------------------------------------------------------------------
+# -- running all mutants --
 
 
 @dataclass(slots=True)
 class Verdict:
     mutant: Mutant
-    lines: list[str]  # what the regression said
+    lines: list[str]  # the regression's failures
     swept: bool
-    seed: int | None = None  # the first red one
+    seed: int | None = None  # the first failing seed
     found: str = ""
     wall_s: float = 0.0
 
@@ -193,7 +193,8 @@ def row(verdict: Verdict, seeds: int) -> str:
 
 
 def run_all(chosen: Sequence[Mutant], seeds: int, jobs: int) -> list[Verdict]:
-    """In the order of the table. KeyboardInterrupt ends every child and removes every copy."""
+    """Test the mutants and return their verdicts in order. KeyboardInterrupt ends all children and cleans
+    up."""
     children = Children()
     verdicts: dict[int, Verdict] = {}
     with tempfile.TemporaryDirectory(prefix="azimuth-mutants-") as parent, ThreadPoolExecutor(jobs) as pool:

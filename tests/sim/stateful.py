@@ -1,9 +1,9 @@
-"""How hard the state machines are worked: little and always the same in CI, more and ever new by hand.
+"""The example budget of the state machine tests: small and fixed in CI, larger and random on request.
 
     AZIMUTH_EXAMPLES=2000 .venv/bin/pytest tests/sim/test_stateful_raft.py --timeout 0
 
-A red example is shrunk to the fewest steps and printed as a script of the machine's own methods. Without
-AZIMUTH_EXAMPLES the examples are derived from the machine itself, so a red CI is red at home as well.
+A failing example is shrunk to the fewest steps and printed as a script of the machine's methods. Without
+AZIMUTH_EXAMPLES the examples are derived from the machine itself, so a CI failure reproduces locally.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Several subjects in one run: outcomes to compare, and runs that go on where Azimuth's would end."""
+"""Running several subjects: comparable outcomes, and runs that continue after a violation."""
 
 from dataclasses import replace
 
@@ -41,7 +41,7 @@ keys = 3
 """
 
 
-def test_the_same_faults_cost_async_writes_and_azimuth_time() -> None:
+def test_same_faults_make_async_lose_writes_and_azimuth_only_unavailable() -> None:
     lossy, ours = (run_config(SMALL, subject=subject) for subject in ("async", "azimuth"))
     assert (lossy.subject, ours.subject) == ("async", "azimuth")
     assert lossy.lost == sum(violation.kind == LOST_WRITE for violation in lossy.violations) >= 1
@@ -72,7 +72,7 @@ def test_every_subject_is_made_under_its_own_name() -> None:
         run_config(SMALL, subject="redis")
 
 
-def test_a_violation_ends_azimuth_s_run_at_once_and_another_subject_s_goes_on() -> None:
+def test_violation_ends_the_run_only_for_azimuth() -> None:
     for name, ends in (("azimuth", True), ("async", False)):
         sim = Simulation(SimConfig(seed=1, shards=1), subject=SUBJECTS[name]())
         sim._boot()
@@ -111,7 +111,7 @@ def test_drills_differ_by_seed_and_use_faults_that_exist() -> None:
         assert all(fault.at_us + fault.duration_us < first.duration_us for fault in first.faults)
 
 
-def test_a_drill_s_line_has_the_columns_of_its_title() -> None:
+def test_drill_row_has_as_many_columns_as_the_header() -> None:
     line = DrillResult("kill", "async", runs=40, runs_that_lost=2, unavailable_ms=4_000).line()
     assert line.count("|") == LINE_TITLES.count("|")
     assert "2 of 40" in line and "0.1" in line

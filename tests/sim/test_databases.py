@@ -1,4 +1,4 @@
-"""Random worlds in which all clients have selected another database."""
+"""Random runs in which all clients use a database other than 0."""
 
 from dataclasses import replace
 from typing import Any
@@ -18,7 +18,7 @@ SNAPSHOTS = [seed for seed in range(300) if 0 < swarm.draw_config(seed).snapshot
     "seed", [*SNAPSHOTS[:6], *(pytest.param(seed, marks=pytest.mark.nightly) for seed in SNAPSHOTS[6:60])]
 )
 def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log says SELECT once a term. Restarts, new members and snapshots begin behind it."""
+    """The log has one SELECT per term. Restarts, new members and snapshots start after it."""
     begin, build = ClientLane.__init__, ShardReplica.__init__
 
     def in_another_database(lane: ClientLane, **options: Any) -> None:
@@ -30,6 +30,7 @@ def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(ClientLane, "__init__", in_another_database)
     monkeypatch.setattr(ShardReplica, "__init__", with_databases)
     monkeypatch.setattr("azimuth.cluster.sim.faults.restore.DATABASE", 3)
-    outcome = Simulation(replace(swarm.draw_config(seed), native=False)).run()  # it has database 0 only
+    # The native path supports only database 0
+    outcome = Simulation(replace(swarm.draw_config(seed), native=False)).run()
     assert outcome.violations == []
-    assert outcome.acked > 0, "or it shows nothing"
+    assert outcome.acked > 0, "a run without acknowledged operations proves nothing"

@@ -1,4 +1,4 @@
-"""A seed is a run: twice, in two processes whose sets and dicts are ordered differently, it is the same."""
+"""A seed gives the same run in two processes with different PYTHONHASHSEED values."""
 
 import json
 import subprocess
@@ -19,7 +19,7 @@ from tests.support.programs import AZIMUTH
     ],
     ids=str,
 )
-def test_a_run_is_its_seed_and_nothing_else(options: tuple[str, ...]) -> None:
+def test_run_depends_only_on_its_seed(options: tuple[str, ...]) -> None:
     command = [*AZIMUTH, "sim", "determinism", *options, "--json"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr

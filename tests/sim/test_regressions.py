@@ -1,6 +1,6 @@
-"""Every regression scenario holds, and every one has a sabotage that turns it red.
+"""Every regression scenario passes and has a mutant.
 
-That the sabotages do turn them red is shown by `make mutants`, which takes minutes.
+`make mutants`, which takes minutes, shows that the mutants make the scenarios fail.
 """
 
 import ast
@@ -25,11 +25,11 @@ def test_regression(number: int) -> None:
     assert regression.run() == [], regression.holds
 
 
-def test_there_is_one_for_each() -> None:
+def test_regression_numbers_are_consecutive() -> None:
     assert sorted(REGRESSIONS) == list(range(1, len(REGRESSIONS) + 1))
 
 
-def test_what_is_held_on_real_processes_is_there() -> None:
+def test_referenced_process_tests_exist() -> None:
     named = [regression.on_processes for regression in REGRESSIONS.values() if regression.on_processes]
     assert named
     for test in named:
@@ -42,9 +42,9 @@ def test_every_script_has_a_mutant() -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: f"{mutant.number}-{Path(mutant.file).stem}")
-def test_a_mutant_changes_one_place_and_is_python(mutant: Mutant) -> None:
+def test_mutant_changes_one_place_and_is_valid_python(mutant: Mutant) -> None:
     assert mutant.file.startswith("cluster/") and not mutant.file.startswith("cluster/sim/"), (
-        "of our own code"
+        "mutants must change the product, not the simulator"
     )
     source = (ROOT / mutant.file).read_text(encoding="utf-8")
     changed = mutant.apply(source)
@@ -53,4 +53,4 @@ def test_a_mutant_changes_one_place_and_is_python(mutant: Mutant) -> None:
     for file, old, new in mutant.behind:
         source = changed if file == mutant.file else (ROOT / file).read_text(encoding="utf-8")
         ast.parse(sabotage(source, file, old, new))
-    assert mutant.sweep != bool(mutant.reason), "what the sweep need not find says why"
+    assert mutant.sweep != bool(mutant.reason), "a mutant that is not swept needs a reason"

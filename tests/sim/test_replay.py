@@ -1,4 +1,4 @@
-"""A run as a file: back exactly as it was, or one line that says what is wrong."""
+"""Replay files round-trip exactly, and an invalid file gives a one-line error."""
 
 import json
 from collections.abc import Callable
@@ -12,20 +12,20 @@ from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
 from azimuth.cluster.sim.replay import dump, load
 
 
-def test_every_drawn_run_comes_back_as_it_was() -> None:
+def test_drawn_configurations_round_trip() -> None:
     for seed in range(60):
         config = draw_config(seed)
         assert load(dump(config, "async"), "x") == (config, "async")
 
 
-def test_every_fault_can_be_kept() -> None:
+def test_every_fault_kind_round_trips() -> None:
     faults = tuple(PlannedFault(1, kind, 0.25, 2, 1) for kind in sorted(FAULTS))
     config = SimConfig(seed=1, faults=faults, ops_max=3)
     assert load(dump(config, "azimuth"), "x")[0] == config
 
 
 def edited(change: Callable[[dict[str, Any]], object]) -> str:
-    """A good file, but for this."""
+    """Return a valid replay file after applying `change` to its JSON."""
     value = json.loads(dump(draw_config(1), "azimuth"))
     change(value)
     return json.dumps(value)
@@ -57,14 +57,14 @@ def edited(change: Callable[[dict[str, Any]], object]) -> str:
         (lambda file: file["config"]["faults"].append(3), r"config.faults\[\d+\] must be an object"),
     ],
 )
-def test_what_is_wrong_is_one_line(change: Callable[[dict[str, Any]], object], words: str) -> None:
+def test_invalid_field_gives_a_one_line_error(change: Callable[[dict[str, Any]], object], words: str) -> None:
     with pytest.raises(ConfigError, match=words) as caught:
         load(edited(change), "x")
     assert str(caught.value).startswith("x: ") and str(caught.value).isprintable()
 
 
 @pytest.mark.parametrize("text", ["", "[", "3", "null", "[]", "{}", "[" * 100_000, '{"format": 1e999}'])
-def test_what_is_no_replay_is_one_line(text: str) -> None:
+def test_text_that_is_not_a_replay_gives_a_one_line_error(text: str) -> None:
     with pytest.raises(ConfigError, match=r"^x: ") as caught:
         load(text, "x")
     assert str(caught.value).isprintable()

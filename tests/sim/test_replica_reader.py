@@ -1,4 +1,4 @@
-"""Clients that read from replicas, as the simulator plays them."""
+"""The simulated clients that read from replicas."""
 
 from azimuth.cluster.sim.client import Pending
 from azimuth.cluster.sim.kernel.config import SimConfig
@@ -8,8 +8,8 @@ from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.types import ShardId
 
 
-def test_a_reply_that_a_former_connection_lost_does_not_end_the_present_one() -> None:
-    """Two connections at a time were one reader to the checks: what one had seen, the other did not show."""
+def test_timeout_on_an_old_connection_does_not_close_the_current_one() -> None:
+    """Otherwise one reader would have two connections, and their reads would look stale to the check."""
     reader = ReplicaReader(Simulation(SimConfig(seed=1)), 0)
     reader.start()
     former = reader._connection

@@ -1,5 +1,7 @@
-"""Seeds and scenario files that must hold: 100 seeds and ten files in `make test`. With what
-`make nightly-pure` adds it is 300 seeds and all files."""
+"""Seeds and scenario files that must pass.
+
+`make test` runs 100 seeds and ten files. `make nightly-pure` extends that to 300 seeds and all files.
+"""
 
 from pathlib import Path
 
@@ -25,7 +27,7 @@ QUICK |= {"engine_death", "planned_failover", "az_drain", "uses_az_loss"}
 
 
 def quick_first() -> list[object]:
-    """`make test` has the hundred shortest runs, and among them every kind of fault and of client."""
+    """Return 300 seeds, all marked nightly except 100 short ones that cover every fault and workload kind."""
     runs = {seed: swarm.draw_config(seed) for seed in range(300)}
 
     def work(seed: int) -> float:
@@ -43,10 +45,10 @@ def quick_first() -> list[object]:
 
 @pytest.mark.apart
 @pytest.mark.parametrize("seed", quick_first())
-def test_nothing_is_lost_in_a_random_world(seed: int) -> None:
+def test_random_run_has_no_violations(seed: int) -> None:
     outcome = Simulation(swarm.draw_config(seed)).run()
     assert outcome.violations == [], f"azimuth sim run --seed {seed}"
-    assert outcome.acked > 0, "or it shows nothing"
+    assert outcome.acked > 0, "a run without acknowledged operations proves nothing"
 
 
 @pytest.mark.apart

@@ -1,4 +1,4 @@
-"""A failing run becomes exactly what is guilty of it, in few runs and always in the same ones."""
+"""The shrinker reduces a failing run to its cause, deterministically and in few runs."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -41,7 +41,7 @@ def kinds_of(config: SimConfig) -> list[str]:
 
 @pytest.fixture
 def pretend(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[SimConfig], str]], list[SimConfig]]:
-    """Instead of running a configuration, ask a function which kind of violation it has ("": none)."""
+    """Replace simulation with a function that returns a configuration's violation kind, or "" for none."""
 
     def install(judge: Callable[[SimConfig], str]) -> list[SimConfig]:
         ran: list[SimConfig] = []
@@ -66,11 +66,11 @@ def shrunk(config: SimConfig, runs_max: int = 400) -> Shrunk:
     return shrink(config, AzimuthSubject, runs_max=runs_max)
 
 
-# -- what is left ------------------------------------------------------------------------------------------
+# -- results --
 
 
 @pytest.mark.parametrize("guilty", [(), (7,), (0, 39), (3, 4, 30), tuple(range(0, 40, 8))])
-def test_exactly_the_guilty_faults_are_left(pretend: Pretend, guilty: tuple[int, ...]) -> None:
+def test_only_the_necessary_faults_remain(pretend: Pretend, guilty: tuple[int, ...]) -> None:
     whole = config_of(*(f"kind{number}" for number in range(40)))
     wanted = {f"kind{number}" for number in guilty}
     pretend(lambda config: "lost_write" if wanted <= set(kinds_of(config)) else "")
@@ -80,7 +80,7 @@ def test_exactly_the_guilty_faults_are_left(pretend: Pretend, guilty: tuple[int,
     assert found.config.faults == tuple(fault for fault in whole.faults if fault.kind in wanted)
 
 
-def test_operations_workloads_shards_and_time_are_as_few_as_will_do(pretend: Pretend) -> None:
+def test_operations_workloads_shards_and_duration_are_minimized(pretend: Pretend) -> None:
     def judge(config: SimConfig) -> str:
         kinds = [work.kind for work in config.workloads]
         guilty = "list" in kinds and config.shards >= 2 and config.duration_us >= 1_000_000
@@ -96,8 +96,8 @@ def test_operations_workloads_shards_and_time_are_as_few_as_will_do(pretend: Pre
     assert found.drop_percent == 0.0
 
 
-def test_what_only_a_later_pass_makes_superfluous_goes_too(pretend: Pretend) -> None:
-    """With three shards it takes two faults, with one it takes one."""
+def test_passes_repeat_until_nothing_shrinks(pretend: Pretend) -> None:
+    """The failure needs two faults with three shards, and none with one shard."""
     pretend(lambda config: "lost_write" if len(config.faults) >= config.shards - 1 else "")
     found = shrunk(config_of("kill", "pause", "slow"))
     assert (found.config.shards, found.config.faults) == (1, ())
@@ -121,10 +121,10 @@ def test_exceptions_of_different_functions_are_different_bugs() -> None:
     assert sort_of(Violation("lost_write", "k", "0001-001: A: b (c, line 1)")) == "lost_write"
 
 
-# -- how ---------------------------------------------------------------------------------------------------
+# -- procedure --
 
 
-def test_it_always_takes_the_same_way(pretend: Pretend) -> None:
+def test_shrinking_is_deterministic_and_repeats_no_run(pretend: Pretend) -> None:
     def judge(config: SimConfig) -> str:
         return "order" if len(config.faults) % 3 == 1 and config.shards != 2 else ""
 
@@ -137,7 +137,7 @@ def test_it_always_takes_the_same_way(pretend: Pretend) -> None:
     assert len(set(way)) == len(way), "nothing is run twice"
 
 
-def test_it_stops_when_its_runs_are_spent_with_the_best_so_far(pretend: Pretend) -> None:
+def test_run_limit_returns_the_best_result_so_far(pretend: Pretend) -> None:
     ran = pretend(lambda config: "order" if "a" in kinds_of(config) else "")
     whole = config_of(*"abcdefghij")
     found = shrunk(whole, runs_max=4)
@@ -145,19 +145,19 @@ def test_it_stops_when_its_runs_are_spent_with_the_best_so_far(pretend: Pretend)
     assert "a" in kinds_of(found.config) and len(found.config.faults) < 10
 
 
-def test_each_step_is_told_with_the_run_that_it_leads_to(pretend: Pretend) -> None:
+def test_each_step_is_reported_with_its_configuration(pretend: Pretend) -> None:
     pretend(lambda config: "order" if "a" in kinds_of(config) else "")
-    told: list[tuple[Step, SimConfig]] = []
+    reported: list[tuple[Step, SimConfig]] = []
     counts: list[int] = []
     found = shrink(
         config_of("a", "b"),
         AzimuthSubject,
         on_run=counts.append,
-        on_step=lambda step, config: told.append((step, config)),
+        on_step=lambda step, config: reported.append((step, config)),
     )
-    assert [step for step, _ in told] == found.steps
-    assert told[-1][1] == found.config
-    assert told[0][0].text == "1 faults are left"
+    assert [step for step, _ in reported] == found.steps
+    assert reported[-1][1] == found.config
+    assert reported[0][0].text == "1 faults are left"
     assert counts == list(range(1, found.runs + 1))
 
 
@@ -170,11 +170,11 @@ def test_a_run_that_does_not_fail_cannot_be_shrunk(pretend: Pretend) -> None:
         shrink(config_of("kill"), AzimuthSubject, lambda summary: summary.lost > 0)
 
 
-# -- for real ----------------------------------------------------------------------------------------------
+# -- with real simulations --
 
 
 class Sabotaged(AzimuthSubject):
-    """Its node cannot start while a node's clock has been set, once any node was paused."""
+    """A subject whose nodes fail to start after both a wall clock jump and a pause have occurred."""
 
     def make_node(self, process: SimProcess) -> AzimuthNode:
         done = " ".join(text for _, text in process.sim.trace.faults)

@@ -1,19 +1,18 @@
-"""The Raft core under a hypothesis state machine: an acknowledged write is in every later read, whatever
-happens between.
+"""The Raft core under a hypothesis state machine: every read includes all earlier acknowledged writes.
 
 Every choice is a step that hypothesis draws and shrinks: which packet arrives when and how often, which disk
-finishes its oldest write, which member crashes with what still unwritten, whose clock jumps. Nothing arrives
-and nothing is written by itself; `calm` lets both happen, for some of the nodes and some of the disks, so
-that a few steps are a whole story (a leader that only one follower hears, a crash of both, another leader …).
+finishes its oldest write, which member crashes with what unwritten, and whose clock jumps. Nothing is
+delivered or written by itself. `calm` does both for some of the nodes and disks, so that a few steps form a
+whole scenario (a leader that reaches only one follower, a crash of both, another leader …).
 
-Two judges. `Safety` (tests/raft/safety.py) sees inside every node after every step. `Clients` sees what a
-client would: it is told of a write when the leader that took it has it committed in the same term, and it
-reads where a lease or a confirmed round allows it. At the end the healed group must elect a leader, commit,
-and hold everything that any client was told.
+There are two checkers. `Safety` (tests/raft/safety.py) inspects every node after every step. `Clients` takes
+a client's view: a write is acknowledged when the leader that accepted it commits it in the same term, and
+reads happen whenever a lease or a confirmed round allows. At the end the healed group must elect a leader,
+commit, and hold every acknowledged write.
 
-**Clock jumps** have a budget. A promise also counts ticks, of which a jump may fake two (`RaftNode.tick`),
-and a lease is 40 ms shorter than a promise: so a clock may jump once in the time of a promise, not at every
-tick.
+**Clock jumps** are rate-limited. Leader stickiness also counts ticks, of which a jump can fake two
+(`RaftNode.tick`), and a lease is 40 ms shorter than the stickiness period. So a clock may jump once per
+stickiness period, not at every tick.
 """
 
 import random
@@ -36,16 +35,16 @@ PICK = st.integers(0, 63)
 NODE = st.integers(1, 5)  # in a group of three, 4 and 5 are 1 and 2 again
 SOME = st.frozensets(NODE, min_size=1)
 FEW = st.frozensets(NODE, max_size=2)
-THEN_MS = st.sampled_from([0, 0, 0, 20, 60, 400])  # a calm that follows a step
+THEN_MS = st.sampled_from([0, 0, 0, 20, 60, 400])  # fault-free time after a step
 FATE = st.sampled_from(["arrives", "arrives twice", "is lost", "is late"])
-PROMISE_MS = 150
+STICKINESS_MS = 150
 TICK_MS = 10
 JUMP_EVERY_US = 200 * MS
 
 
 @dataclass
 class Write:
-    """A write whose client waits."""
+    """A write that is waiting to be acknowledged."""
 
     node: RaftNode
     term: Term
@@ -83,9 +82,11 @@ class Clients:
         self.cluster.safety.begin_read(node)
         self.reads.append(Read(node, node.read_round(), len(self.acknowledged)))
 
-    def hear(self) -> None:
-        """What the nodes would tell them now. A client that a dead or deposed node would have told stays in
-        doubt."""
+    def collect_replies(self) -> None:
+        """Complete the pending writes and reads that their nodes would answer now, and check the reads.
+
+        Operations on a dead or deposed node stay in doubt.
+        """
         running = self.cluster.running()
         for write in list(self.writes):
             if write.node not in running or write.node.term != write.term or not write.node.is_leader:
@@ -104,13 +105,12 @@ class Clients:
                 self._judge(node, len(self.acknowledged))
 
     def judge_all(self) -> None:
-        """When everything is healed: on every node."""
+        """Check that every running node has applied all acknowledged writes. Call it after healing."""
         for node in self.cluster.running():
             self._judge(node, len(self.acknowledged))
 
     def _judge(self, node: RaftNode, known: int) -> None:
-        """A read of everything that `node` has applied, by a client that knows of the first `known`
-        writes."""
+        """Check that `node` has applied the first `known` acknowledged writes."""
         applied = self.cluster.members[node.node_id].applied
         for index, payload in self.acknowledged[:known]:
             assert len(applied) >= index, f"{node.node_id} answers a read without acknowledged entry {index}"
@@ -126,7 +126,8 @@ def is_pre_vote(packet: Packet) -> bool:
 class RaftGroup(RuleBasedStateMachine):
     @initialize(seed=st.integers(0, 255), voters=st.sampled_from([3, 3, 3, 5]))
     def begin(self, seed: int, voters: int) -> None:
-        """`seed`: limits, often tiny ones; clocks up to 10 % apart; election timeouts."""
+        """Create the group. `seed` draws limits (often tiny), election timeouts and up to 10 % clock
+        drift."""
         self.chaos = Chaos(random.Random(seed), voters)
         self.cluster = self.chaos.cluster
         self.cluster.trace = note
@@ -143,7 +144,7 @@ class RaftGroup(RuleBasedStateMachine):
         return sorted({self._name(number) for number in numbers})
 
     def _node(self, number: int) -> RaftNode | None:
-        """If it runs."""
+        """Return member `number`'s node, or None if it is down or paused."""
         member = self.cluster.members[self._name(number)]
         return None if member.paused else member.node
 
@@ -151,8 +152,10 @@ class RaftGroup(RuleBasedStateMachine):
 
     @rule(ms=st.integers(1, 400), among=st.none() | SOME, held=FEW)
     def calm(self, ms: int, among: frozenset[int] | None, held: frozenset[int]) -> None:
-        """Among these nodes (None: all) everything arrives, and every disk writes that is not `held`. The
-        others do nothing. A leader that has no writes under way gets one."""
+        """Run the nodes in `among` (None: all) normally for `ms`, except that the `held` disks do not write.
+
+        The other nodes do nothing. A leader without a pending write gets one.
+        """
         self._calm(ms, among, held)
 
     def _calm(self, ms: int, among: frozenset[int] | None = None, held: frozenset[int] = frozenset()) -> None:
@@ -173,7 +176,7 @@ class RaftGroup(RuleBasedStateMachine):
                 self.cluster.act(node.node_id, self.clients.write)
 
     def _run(self, names: Collection[NodeId], ms: int) -> None:
-        """Time passes for all members, only these notice."""
+        """Advance time for all members, but tick only those in `names`."""
         self.cluster.now_us += ms * MS
         for name in names:
             self.cluster.tick(name)
@@ -182,7 +185,7 @@ class RaftGroup(RuleBasedStateMachine):
 
     @rule(members=st.none() | SOME, ms=st.integers(1, 300), then_ms=THEN_MS)
     def advance(self, members: frozenset[int] | None, ms: int, then_ms: int) -> None:
-        """Only these (None: all) run, and nothing arrives."""
+        """Tick only `members` (None: all), and deliver no messages."""
         self._advance(members, ms)
         self._calm(then_ms)
 
@@ -192,12 +195,15 @@ class RaftGroup(RuleBasedStateMachine):
 
     @rule(members=SOME)
     def campaign(self, members: frozenset[int]) -> None:
-        """All promises end, then the patience of these, and they win their pre-votes: candidates, of one term
-        perhaps, whose requests wait for their disks or are on their way."""
-        self._advance(None, PROMISE_MS + TICK_MS)
+        """Let leader stickiness expire, then let `members` time out and win their pre-votes.
+
+        They become candidates, possibly of the same term, whose requests are in flight or waiting for their
+        disks.
+        """
+        self._advance(None, STICKINESS_MS + TICK_MS)
         names = self._names(members)
         nodes = [node for node in self.cluster.running() if node.node_id in names]
-        for _ in range(PROMISE_MS // TICK_MS):
+        for _ in range(STICKINESS_MS // TICK_MS):
             if all(node.role is Role.PRE_CANDIDATE for node in nodes):
                 break
             self._run(names, TICK_MS)
@@ -221,7 +227,7 @@ class RaftGroup(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.packets)
     @rule(sender=NODE, receiver=NODE, fate=FATE, writes=st.booleans(), then_ms=THEN_MS)
     def link(self, sender: int, receiver: int, fate: str, writes: bool, then_ms: int) -> None:
-        """All that is under way from one to the other; `writes`: then the receiver's disk finishes."""
+        """Apply `fate` to all packets on one link. With `writes`, then finish the receiver's disk writes."""
         ends = (self._name(sender), self._name(receiver))
         self._meet([packet for packet in self.cluster.packets if (packet.from_node, packet.to) == ends], fate)
         while writes and self.cluster.write_one(ends[1]):
@@ -249,14 +255,14 @@ class RaftGroup(RuleBasedStateMachine):
 
     @rule(sender=NODE, receiver=NODE, then_ms=THEN_MS)
     def cut(self, sender: int, receiver: int, then_ms: int) -> None:
-        """One direction."""
+        """Cut one direction of a link."""
         self.cluster.cut.add((self._name(sender), self._name(receiver)))
         self._calm(then_ms)
 
     @precondition(lambda self: self.cluster.cut)
     @rule(pick=st.none() | PICK)
     def mend(self, pick: int | None) -> None:
-        """One of them, or all."""
+        """Repair one cut link, or all if `pick` is None."""
         links = sorted(self.cluster.cut)
         self.cluster.cut -= set(links if pick is None else [links[pick % len(links)]])
 
@@ -264,13 +270,13 @@ class RaftGroup(RuleBasedStateMachine):
 
     @rule(member=NODE, count=st.integers(1, 3))
     def disk(self, member: int, count: int) -> None:
-        """Its oldest writes finish."""
+        """Finish the member's oldest `count` disk writes."""
         for _ in range(count):
             self.cluster.write_one(self._name(member))
 
     @rule(members=SOME, kept=st.integers(0, 2), restart=st.booleans(), then_ms=THEN_MS)
     def crash(self, members: frozenset[int], kept: int, restart: bool, then_ms: int) -> None:
-        """Unwritten writes are lost, except the oldest `kept`, of which the node was not told."""
+        """Crash members. Pending writes are lost, except that the oldest `kept` reach the disk unreported."""
         for name in self._names(members):
             if self.cluster.members[name].node is not None:
                 self.cluster.crash(name, kept)
@@ -286,7 +292,7 @@ class RaftGroup(RuleBasedStateMachine):
     @precondition(lambda self: len(self.cluster.running()) < len(self.chaos.ids))
     @rule(then_ms=THEN_MS)
     def restart(self, then_ms: int) -> None:
-        """Every member that is down or stopped."""
+        """Restart or resume every member that is down or paused."""
         self._restart()
         self._calm(then_ms)
 
@@ -310,7 +316,7 @@ class RaftGroup(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.leaders())
     @rule()
     def read(self) -> None:
-        """Of every member that believes to lead."""
+        """Start a read on every member that believes it is leader."""
         for node in self.cluster.leaders():
             if node in self.cluster.running():
                 self.cluster.act(node.node_id, self.clients.read)
@@ -326,10 +332,10 @@ class RaftGroup(RuleBasedStateMachine):
     @invariant()
     def promises_hold(self) -> None:
         self.cluster.check_leases()
-        self.clients.hear()
+        self.clients.collect_replies()
 
     def teardown(self) -> None:
-        if hasattr(self, "chaos") and sys.exc_info()[0] is None:  # a red example is red already
+        if hasattr(self, "chaos") and sys.exc_info()[0] is None:  # skip if the example has already failed
             self.chaos.undelay()
             self.chaos.check_recovery()
             self.clients.judge_all()

@@ -1,14 +1,12 @@
-"""One whole shard under a hypothesis state machine: an acknowledged write is in every later read, whatever
-crashes come between.
+"""A whole shard under a hypothesis state machine: every read includes all earlier acknowledged writes.
 
-The shard is the simulator's (`Stage`: three nodes, their journals on disks that lose what was not synced,
-real sessions, the model engine), without its dice for faults: what breaks, when, and when it is mended are
-steps that hypothesis draws and shrinks.
+The shard is a `Stage`: three nodes, WALs on disks that lose unsynced data, real sessions and the model
+engine. Hypothesis, not the simulator, draws and shrinks which faults happen, when, and for how long.
 
-Judges: `Durable` compares every read with what had been acknowledged before it began, as soon as its client
-has it; the simulator's own `Safety` and the reply watch end the run at the first broken promise; at the end
-everything is healed, replicas must converge within a minute of virtual time, and the checkers get the whole
-history. Nothing here rots: destroyed synced bytes need a budget (`cluster/sim/faults/basic.py`).
+`Durable` compares every read with the writes acknowledged before it began. The simulator's `Safety` ends the
+run at the first broken invariant. At the end everything is healed, the replicas must converge within a minute
+of virtual time, and the checkers get the whole history. Synced data is never corrupted here, because that
+needs a fault budget (`cluster/sim/faults/basic.py`).
 """
 
 from collections.abc import Callable
@@ -36,14 +34,14 @@ FOR_US = st.integers(0, 4 * MS) | st.integers(10 * MS, 100 * MS) | st.integers(1
 LASTS_US = st.integers(0, 10 * MS) | st.integers(100 * MS, 500 * MS) | st.integers(500 * MS, 3 * SECOND)
 CLIENT = st.integers(0, 2)
 JUMP_EVERY_US = 200 * MS
-OPS_PER_SECOND = 40.0  # of each driver
+OPS_PER_SECOND = 40.0  # per driver
 
 
 @dataclass
 class Durable:
-    """What clients were told, and what every read that began later must therefore show."""
+    """A checker that every read includes the writes acknowledged before it began."""
 
-    judged: set[int] = field(default_factory=set)  # operations whose end has been taken in
+    judged: set[int] = field(default_factory=set)  # operations already processed
     pushed: list[Op] = field(default_factory=list)  # acknowledged RPUSHes
     counted: list[Op] = field(default_factory=list)  # acknowledged INCRs
     reads: int = 0
@@ -93,8 +91,10 @@ class Shard(RuleBasedStateMachine):
         tiny_log: bool,
         tiny_messages: bool,
     ) -> None:
-        """`seed`: delays, sync times, election timeouts. Tiny: segments of 4 kB and nothing cached; entries
-        one by one."""
+        """Boot the shard. `seed` draws delays, sync times and election timeouts.
+
+        `tiny_log` uses 4 kB segments and no cache. `tiny_messages` sends entries one by one.
+        """
         raft = RaftConfig()
         if tiny_messages:
             raft = RaftConfig(
@@ -120,7 +120,7 @@ class Shard(RuleBasedStateMachine):
         self._work()
 
     def _work(self) -> None:
-        """Clients that never rest, beside those whose operations are steps."""
+        """Start background clients, in addition to the operations that hypothesis draws."""
         self.sim.accepting = True
         self.drivers = [
             Driver(self.stage.client(), self.stage.workload(kind), OPS_PER_SECOND, 2)
@@ -132,34 +132,35 @@ class Shard(RuleBasedStateMachine):
     # -- which node, and for how long ---------------------------------------------------------------------
 
     def _machine(self, node: str) -> Machine:
-        """`primary`: the node that serves; else the one that leads; else the first."""
+        """Return the machine for a target name. "primary" falls back to the leader, then to the first
+        node."""
         machines = self.sim.machines_in_order
         if node == "primary":
             return self.sim.primary_of(SHARD) or self.sim.leader_of(SHARD) or machines[0]
         return machines[TARGETS.index(node) - 1]
 
     def _guarded(self, act: Callable[[], object]) -> None:
-        """What the simulator finds ends the example, in its own words."""
+        """Run `act`, and fail the example if the simulator has found a violation."""
         try:
             act()
         except Broken:
             pass
         if self.sim.violations:
-            self._tell()
+            self._report_failure()
             raise AssertionError("; ".join(f"{item.kind}: {item.text}" for item in self.sim.violations))
 
-    def _tell(self) -> None:
-        """It is red: print what clients saw, and leave out the peaceful end."""
+    def _report_failure(self) -> None:
+        """Mark the example as failed, which skips the final checks, and print the history."""
         self.red = True
         for op in self.sim.history:
             note(str(op))
 
     def _go(self, us: int) -> None:
-        """Time until the next step. Meanwhile the drivers work."""
+        """Advance time until the next step. The background clients keep working."""
         self._guarded(lambda: self.sim.go(us))
 
     def _break(self, undo: Undo, lasts_us: int, us: int) -> None:
-        """Something is broken for that long, whatever else happens."""
+        """Schedule `undo` after `lasts_us`, then advance time by `us`."""
         self.sim.world.after(lasts_us, undo)
         self._go(us)
 
@@ -167,7 +168,7 @@ class Shard(RuleBasedStateMachine):
 
     @rule(client=CLIENT, kinds=st.lists(st.sampled_from(KINDS), min_size=1, max_size=8), us=FOR_US)
     def write(self, client: int, kinds: list[str], us: int) -> None:
-        """Some writes in one burst; the test does not wait for their ends."""
+        """Start a burst of writes without waiting for their replies."""
         acts = {
             "list": self.stage.rpush,
             "counter": self.stage.incr,
@@ -180,8 +181,8 @@ class Shard(RuleBasedStateMachine):
 
     @rule(client=CLIENT, kind=st.sampled_from(KINDS), at=st.none() | TARGET, us=FOR_US)
     def read(self, client: int, kind: str, at: str | None, us: int) -> None:
-        """Sent to `at`, it must answer from committed data or redirect; None: to any node that the client
-        likes."""
+        """Start a read at the node `at`, which must return committed data or redirect. None lets the client
+        choose."""
         self._read(kind, at, self.clients[client])
         self._go(us)
 
@@ -192,13 +193,13 @@ class Shard(RuleBasedStateMachine):
 
     @rule()
     def wait(self) -> None:
-        """Until there is a primary and all clients know what became of their operations."""
+        """Wait until there is a primary and the drawn operations have finished."""
 
-        def at_rest() -> bool:
+        def is_idle() -> bool:
             return self.sim.all_serve() and not any(client.outstanding for client in self.clients)
 
-        if not at_rest():
-            self._guarded(lambda: self.sim.go(5 * SECOND, at_rest))
+        if not is_idle():
+            self._guarded(lambda: self.sim.go(5 * SECOND, is_idle))
 
     # -- what breaks, for how long, and how long until the next step -------------------------------------
 
@@ -212,13 +213,13 @@ class Shard(RuleBasedStateMachine):
 
     @rule(node=TARGET, point=st.sampled_from(KILL_POINTS), power=st.booleans(), us=FOR_US)
     def kill_at(self, node: str, point: str, power: bool, us: int) -> None:
-        """When it comes there; a supervisor starts it again."""
+        """Kill the node when it next reaches the kill point. The supervisor restarts it."""
         self.sim.faults.kill_at(self._machine(node), KILL_POINTS.index(point), lose_unsynced=power)
         self._go(us)
 
     @rule(node=TARGET, ahead_us=st.just(0) | FOR_US, lasts_us=LASTS_US, us=FOR_US)
     def stop(self, node: str, ahead_us: int, lasts_us: int, us: int) -> None:
-        """SIGSTOP, or the machine sleeps and wakes with clocks that have jumped."""
+        """Pause the node, and resume it with its clocks advanced by `ahead_us`."""
         self._break(self.sim.faults.suspend([self._machine(node)], ahead_us), lasts_us, us)
 
     @rule(
@@ -232,7 +233,7 @@ class Shard(RuleBasedStateMachine):
 
     @rule(sender=TARGET, receiver=TARGET, lasts_us=LASTS_US, us=FOR_US)
     def cut(self, sender: str, receiver: str, lasts_us: int, us: int) -> None:
-        """One direction."""
+        """Cut one direction of a link."""
         undo = self.sim.faults.cut([self._machine(sender)], [self._machine(receiver)])
         self._break(undo, lasts_us, us)
 
@@ -266,7 +267,7 @@ class Shard(RuleBasedStateMachine):
 
     @rule(node=TARGET, ahead_us=FOR_US, us=FOR_US)
     def jump_clock(self, node: str, ahead_us: int, us: int) -> None:
-        """Seldom enough: see test_stateful_raft.py."""
+        """Jump the node's clock ahead, subject to the rate limit explained in test_stateful_raft.py."""
         machine, now = self._machine(node), self.sim.world.now
         if now - self.jumped_us.get(machine.id, -JUMP_EVERY_US) >= JUMP_EVERY_US:
             self.jumped_us[machine.id] = now
@@ -286,7 +287,7 @@ class Shard(RuleBasedStateMachine):
             try:
                 self.durable.take_in(self.sim.history)
             except AssertionError:
-                self._tell()
+                self._report_failure()
                 raise
 
     def teardown(self) -> None:

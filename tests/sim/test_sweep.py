@@ -1,4 +1,4 @@
-"""Seeds as people write them, and what a sweep keeps of a run."""
+"""Parsing of seed lists, and the summaries that a sweep keeps."""
 
 import pickle
 from typing import get_args
@@ -17,7 +17,7 @@ from azimuth.cluster.sim.workloads.history import Violation
 
 
 def small_config(seed: int) -> SimConfig:
-    """A run that takes a few hundredths of a second."""
+    """Return a configuration that runs in a few hundredths of a second."""
     work = WorkloadConfig("register", clients=1, ops_per_second=50.0, keys=1)
     return SimConfig(seed=seed, shards=1, workloads=(work,), duration_us=300_000, engine_boot_us=1_000)
 
@@ -32,11 +32,11 @@ def small_config(seed: int) -> SimConfig:
         (" 9, 1..3 ,9", [9, 1, 2]),
     ],
 )
-def test_seeds_as_people_write_them(text: str, seeds: list[int]) -> None:
+def test_seed_lists_and_ranges_are_parsed(text: str, seeds: list[int]) -> None:
     assert list(parse_seeds(text)) == seeds
 
 
-def test_a_long_range_is_not_written_out() -> None:
+def test_long_range_is_not_expanded() -> None:
     assert parse_seeds("0..1000000000000") == range(1_000_000_000_000)
 
 
@@ -44,14 +44,14 @@ def test_a_long_range_is_not_written_out() -> None:
     "text",
     ["", "x", "-1", "1..", "..3", "3..3", "9..2", "1,,2", "1...3", "٣", "1" * 5000, "0..10000000,1", "1\n2"],
 )
-def test_nonsense_is_one_line(text: str) -> None:
+def test_invalid_seeds_give_a_one_line_error(text: str) -> None:
     with pytest.raises(ConfigError) as caught:
         parse_seeds(text)
     assert str(caught.value).startswith("seeds ")
     assert str(caught.value).isprintable() and len(str(caught.value)) < 250
 
 
-def test_a_summary_is_what_its_seed_says_and_small_when_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_summary_is_deterministic_and_small_when_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(swarm, "draw_config", small_config)
     first, second = map(run_summarized, [3, 4])
     assert [first.seed, second.seed] == [3, 4]
@@ -62,7 +62,7 @@ def test_a_summary_is_what_its_seed_says_and_small_when_pickled(monkeypatch: pyt
     assert len(pickle.dumps(first)) < 1_000
 
 
-def test_where_the_simulator_breaks_the_seed_has_failed_and_the_sweep_goes_on(
+def test_simulator_exception_fails_only_its_seed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def draw(seed: int) -> SimConfig:
@@ -76,7 +76,7 @@ def test_where_the_simulator_breaks_the_seed_has_failed_and_the_sweep_goes_on(
     assert bad.violations == (Violation(SIMULATOR_ERROR, "", "RuntimeError: two lines"),)
 
 
-def test_a_scenario_knows_the_subjects_that_there_are() -> None:
+def test_scenario_subjects_match_the_registry() -> None:
     assert set(SUBJECTS) == set(get_args(Subject))
     assert sweep.make_subject("azimuth").name == "azimuth"
 
@@ -88,8 +88,8 @@ def test_a_traced_run_is_the_same_run() -> None:
     assert traced.trace_hash == Simulation(small_config(1)).run().trace_hash
 
 
-def test_a_run_without_operations_is_asked_all_the_same_whether_it_serves() -> None:
-    """The probe of the liveness phase does not count: with `ops_max` 0 a healthy cluster is no violation."""
+def test_liveness_probe_runs_even_with_ops_max_zero() -> None:
+    """The probe's operations do not count towards `ops_max`, so a healthy cluster passes."""
     from dataclasses import replace
 
     outcome = Simulation(replace(small_config(1), ops_max=0)).run()

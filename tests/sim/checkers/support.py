@@ -1,12 +1,12 @@
-"""Histories for the checkers' tests: written as stories, drawn at random, and judged by a dumb twin.
+"""Histories for the checkers' tests: a text notation, random generators, and brute-force reference checkers.
 
-A story has one operation a line, numbered from 0:
+The notation that `story` parses has one operation per line, numbered from 0:
 
     0-10 SET a              acknowledged; began at 0 µs, ended at 10 µs
     20-30 GET = a           with its reply: a word, a number, or [a list]
-    40-50 SET b ?           in doubt; whatever follows the time, it may happen later
+    40-50 SET b ?           in doubt; it may happen even after its end time
     60-70 SET c !           failed
-    80-90 GET = a final     read when all faults were over
+    80-90 GET = a final     read after all faults have ended
     0-9 TXN RPUSH x a; LRANGE y = 1; [b c]
 """
 
@@ -34,8 +34,8 @@ def _op(workload: str, number: int, line: str) -> Op:
     if result is not Result.OK:
         words.pop()
     began, _, ended = words[0].partition("-")
-    said, _, returned = " ".join(words[1:]).partition(" = ")
-    command, _, argument = said.partition(" ")
+    request, _, returned = " ".join(words[1:]).partition(" = ")
+    command, _, argument = request.partition(" ")
     op = Op(number, number, workload, command, "k", argument or None, int(began), int(ended), result)
     op.final = final
     if command == "TXN":
@@ -64,7 +64,7 @@ def findings(history: Sequence[Op]) -> Found:
     return [(one.kind, one.ops) for one in check_history(history)]
 
 
-# The objects. Each takes a state that can be hashed and returns the next one and the reply.
+# Sequential models. Each takes a hashable state and returns the next state and the reply.
 
 State = Hashable
 Step = tuple[State, object]
@@ -128,11 +128,11 @@ OBJECTS: dict[str, tuple[State, Callable[[State, str, object], Step]]] = {
 READS = {"GET", "LRANGE", "SMEMBERS"}
 
 
-# The dumb twin.
+# Brute-force reference checkers.
 
 
 def is_explained(history: Sequence[Op]) -> bool:
-    """Whether any order explains a history of one object, by trying all of them."""
+    """Return whether any order explains a history of one object, by backtracking over all orders."""
     state, step = OBJECTS[history[0].workload]
     acked = [op for op in history if op.result is Result.OK]
     doubts = [op for op in history if op.result is Result.DOUBT and op.command not in READS]
@@ -156,7 +156,8 @@ def is_explained(history: Sequence[Op]) -> bool:
 
 
 def is_explained_by_permutation(history: Sequence[Op]) -> bool:
-    """The same from the definition: all permutations of all choices of operations in doubt."""
+    """Return whether any order explains the history, trying every permutation and subset of writes in
+    doubt."""
     start, step = OBJECTS[history[0].workload]
     acked = [op for op in history if op.result is Result.OK]
     doubts = [op for op in history if op.result is Result.DOUBT]
@@ -188,7 +189,7 @@ def _fits(state: State, step: Callable[[State, str, object], Step], order: Seque
 
 
 def draw(rng: random.Random, workload: str, fresh: Iterator[str]) -> tuple[str, object]:
-    """Some command and its argument."""
+    """Return a random command of the workload and its argument."""
     writes = rng.random() < 0.55
     match workload:
         case "register":
@@ -212,7 +213,7 @@ def draw(rng: random.Random, workload: str, fresh: Iterator[str]) -> tuple[str, 
 
 
 def simulate(rng: random.Random, workload: str, *, clients: int, count: int, step_us: int = 4) -> list[Op]:
-    """What clients of a correct object may see; short steps make many times equal."""
+    """Return a random history of a correct object. A small `step_us` makes many times equal."""
     fresh = (f"v{number}" for number in itertools.count())
     free_at = [rng.randint(0, step_us) for _ in range(clients)]
     ops: list[Op] = []
@@ -246,7 +247,7 @@ def simulate(rng: random.Random, workload: str, *, clients: int, count: int, ste
 
 
 def _read_all(ops: list[Op], step: Callable[[State, str, object], Step], state: State) -> None:
-    """A final read, after which only operations in doubt may still happen; those have happened already."""
+    """Append a final read of `state`, which includes every operation in doubt that will ever take effect."""
     workload = ops[0].workload
     command, argument = {
         "list": ("LRANGE", None),
@@ -267,7 +268,7 @@ def in_order(ops: list[Op]) -> list[Op]:
 
 
 def spoil(rng: random.Random, history: list[Op]) -> list[Op]:
-    """The same history with something changed, which may or may not make it wrong."""
+    """Make up to two random changes to a history, which may or may not make it invalid."""
     for _ in range(rng.choice((0, 1, 1, 2))):
         op = rng.choice(history)
         match rng.randrange(6):
@@ -284,7 +285,7 @@ def spoil(rng: random.Random, history: list[Op]) -> list[Op]:
             case 3:
                 op.reply = _other_reply(rng, op.reply)
                 if op.command == "SMEMBERS" and isinstance(op.reply, list):
-                    op.reply.sort()  # as the twin's
+                    op.reply.sort()  # the reference model returns sorted members
             case 4:
                 op.final = not op.final
             case 5:

@@ -1,8 +1,7 @@
-"""Sessions, leaderboards, streams, places and a bank: planted histories, good and bad. The file is
-long because they are many.
+"""Hand-written valid and invalid histories of the session, leaderboard, stream, geo and bank workloads.
 
 A line is `began-ended COMMAND argument = reply`, with argument and reply as JSON; see support.py for `?`, `!`
-and `final`. Times are milliseconds in stories about sessions, else microseconds.
+and `final`. Times are milliseconds for sessions and microseconds otherwise.
 """
 
 import json
@@ -85,7 +84,7 @@ GOOD = {
             0-1000 SET ["a", 100]
             10-20 SET ["b", 9000]
             1200-1210 GET final""",
-        "a read across the end of a life shows either": """
+        "a read across the expiry shows either": """
             0-1 SET ["a", 1000]
             500-2000 GET
             500-2000 GET = "a" """,
@@ -200,7 +199,7 @@ BAD: dict[str, dict[str, tuple[str, Found]]] = {
             40-50 GET = "a" final""",
             [(LOST_WRITE, (1, 2))],
         ),
-        "each lost one is told once": (
+        "each lost one is reported once": (
             """
             0-10 SET ["a", 9000]
             20-30 GET final
@@ -227,7 +226,7 @@ BAD: dict[str, dict[str, tuple[str, Found]]] = {
             600-610 GET = "a" """,
             [(STALE_READ, (0, 1))],
         ),
-        "shown, hidden, shown at the end of its life": (
+        "shown, hidden, shown just before its expiry": (
             """
             0-10 SET ["a", 1000]
             960-970 GET
@@ -386,7 +385,7 @@ BAD: dict[str, dict[str, tuple[str, Found]]] = {
             2-3 XRANGE = []""",
             [(STALE_READ, (0, 1))],
         ),
-        "a stale look at the newest": (
+        "a stale read of the newest entries": (
             """
             0-1 XADD "a" = "1-0"
             2-3 XADD "b" = "2-0"
@@ -577,20 +576,20 @@ BAD: dict[str, dict[str, tuple[str, Found]]] = {
 @pytest.mark.parametrize(
     ("kind", "name"), [(kind, name) for kind, stories in GOOD.items() for name in stories]
 )
-def test_what_may_be_shown(kind: str, name: str) -> None:
+def test_valid_app_history_is_accepted(kind: str, name: str) -> None:
     assert check_history(story(kind, GOOD[kind][name])) == []
 
 
 @pytest.mark.parametrize(
     ("kind", "name"), [(kind, name) for kind, stories in BAD.items() for name in stories]
 )
-def test_what_may_not_be_shown(kind: str, name: str) -> None:
+def test_invalid_app_history_is_reported(kind: str, name: str) -> None:
     text, expected = BAD[kind][name]
     assert sorted(findings(story(kind, text))) == sorted(expected)
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_an_unknown_command_is_red(kind: str) -> None:
+def test_unknown_app_command_is_a_violation(kind: str) -> None:
     for end in ("?", "!", "= 1"):
         assert findings(story(kind, f"0-1 FLUSHALL {end}")) == [(NOT_LINEARIZABLE, (0,))]
 
@@ -614,7 +613,7 @@ def test_an_unknown_command_is_red(kind: str) -> None:
         ("bank", '0-1 TRANSFER "v1:0:x:1" = [1, 1, 1]'),
     ],
 )
-def test_a_command_without_its_argument_is_red(kind: str, line: str) -> None:
+def test_missing_or_malformed_argument_is_a_violation(kind: str, line: str) -> None:
     assert (NOT_LINEARIZABLE, (0,)) in findings(story(kind, line))
 
 
@@ -656,7 +655,7 @@ POSSIBLE = [("ZINCRBY", 1), ("GEOADD", 1)]
 
 @pytest.mark.parametrize("reply", ODD, ids=lambda odd: "object" if type(odd) is object else repr(odd))
 @pytest.mark.parametrize("command", COMMANDS)
-def test_an_impossible_reply_is_red_and_no_crash(command: str, reply: object) -> None:
+def test_impossible_app_reply_is_reported_without_crashing(command: str, reply: object) -> None:
     argument, kind = COMMANDS[command]
     violations = check_history([Op(0, 0, kind, command, "k", argument, 0, 1, Result.OK, reply)])
     possible = reply is not True and any((command, reply) == one for one in POSSIBLE)
@@ -664,7 +663,7 @@ def test_an_impossible_reply_is_red_and_no_crash(command: str, reply: object) ->
     assert all(violation.ops == (0,) and "\n" not in violation.text for violation in violations)
 
 
-def test_findings_about_sessions_say_how_far_off_they_are() -> None:
+def test_session_violations_report_the_time_difference() -> None:
     early, late = (
         check_history(story("session", f'0-10 SET ["a", 1000]\n{read}'))
         for read in ("500-510 GET", '2000-2010 GET = "a"')
@@ -673,7 +672,7 @@ def test_findings_about_sessions_say_how_far_off_they_are() -> None:
     assert [one.text for one in late] == ["#1 shows 'a' of #0 990000 µs after its 1000 ms were over"]
 
 
-def test_a_broken_bank_says_what_its_total_is() -> None:
+def test_bank_violation_reports_the_total() -> None:
     (violation,) = check_history(story("bank", "0-1 AUDIT = [[-5, 0], []]"))
     assert violation.text == (
         "#0 shows -5 on account 0, its ledger of 0 entries says 0; 1 accounts are wrong, the total is -5"

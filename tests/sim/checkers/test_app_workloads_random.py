@@ -1,8 +1,8 @@
-"""Random sessions, leaderboards, streams, places and banks: what a correct one shows is accepted, and what no
-order explains is refused, where the checker says that it is exact.
+"""Random histories of the session, leaderboard, stream, geo and bank workloads.
 
-The twins are dumb: they try every order. That of sessions also asks whether moments can be found for it at
-which all times to live come out, which is a question of differences (Bellman and Ford).
+Correct histories must be accepted. Where a checker claims to be exact, it must reject every history that no
+order explains. The reference checkers try every order. For sessions they also solve the difference
+constraints that the TTLs impose (Bellman-Ford).
 """
 
 import itertools
@@ -23,7 +23,7 @@ Step = Callable[[Any, str, Any], tuple[Any, Any]]
 MS = 1000
 
 
-# -- objects: (state, command, argument) -> (state, reply) -------------------------------------------------
+# -- sequential models: (state, command, argument) -> (state, reply) --
 
 
 def board(state: Any, command: str, argument: Any) -> tuple[Any, Any]:
@@ -38,7 +38,7 @@ def board(state: Any, command: str, argument: Any) -> tuple[Any, Any]:
 
 
 def stream(state: Any, command: str, argument: Any) -> tuple[Any, Any]:
-    """Ids skip some numbers, as those of a clock do."""
+    """Apply a stream command. The generated ids have gaps, like ids taken from a clock."""
     if command == "XADD":
         name = f"{len(state) // 3}-{len(state) % 3 + 1}"
         return (*state, (name, argument)), name
@@ -77,7 +77,7 @@ LAST = {"leaderboard": "ZRANGE", "stream": "XRANGE", "geo": "GEOSEARCH", "bank":
 
 
 def draw(rng: random.Random, kind: str, number: int) -> tuple[str, Any]:
-    """Some command and its argument."""
+    """Return a random command of the workload and its argument."""
     writes, value, other = rng.random() < 0.55, f"v{number}", f"v{rng.randrange(number + 1)}"
     match kind:
         case "leaderboard":
@@ -93,7 +93,7 @@ def draw(rng: random.Random, kind: str, number: int) -> tuple[str, Any]:
 
 
 def simulate(rng: random.Random, kind: str, *, clients: int, count: int, step_us: int = 4) -> list[Op]:
-    """What clients of a correct object may see."""
+    """Return a random history of a correct object."""
     state, step = OBJECTS[kind]
     free_at = [rng.randint(0, step_us) for _ in range(clients)]
     ops: list[Op] = []
@@ -125,7 +125,7 @@ def simulate(rng: random.Random, kind: str, *, clients: int, count: int, step_us
 
 
 def spoil(rng: random.Random, history: list[Op]) -> list[Op]:
-    """The same history with something changed, which may or may not make it wrong."""
+    """Make up to three random changes to a history, which may or may not make it invalid."""
     for _ in range(rng.choice((0, 1, 2, 3))):
         op = rng.choice(history)
         match rng.randrange(5):
@@ -163,12 +163,14 @@ def _other_reply(rng: random.Random, op: Op) -> Any:
     return reply
 
 
-# -- twins -------------------------------------------------------------------------------------------------
+# -- reference checkers --
 
 
 def orders(history: Sequence[Op], may_come: Callable[[Any, Op], Any], state: Any) -> bool:
-    """Whether the acknowledged operations, and some in doubt, can be put in an order. `may_come` gives the
-    state after an operation, None if its reply does not fit."""
+    """Return whether the acknowledged operations, plus some in doubt, have a valid order.
+
+    `may_come` returns the state after an operation, or None if its reply does not fit.
+    """
     acked = [op for op in history if op.result is Result.OK]
     doubts = [op for op in history if op.result is Result.DOUBT and op.command in WRITES]
 
@@ -193,7 +195,10 @@ def fits(state: Any, op: Op) -> Any:
 
 
 def fits_stream(state: Any, op: Op) -> Any:
-    """Ids are not those of `stream`: any that rise. One in doubt has its id when it is first shown."""
+    """Return the stream after `op`, or None if its reply does not fit.
+
+    Any increasing ids are accepted. An entry in doubt gets its id when it is first read.
+    """
     reply: Any = op.reply
     if op.command == "XADD" and op.result is Result.DOUBT:
         return (*state, (None, op.argument))
@@ -231,7 +236,7 @@ def is_explained(history: Sequence[Op]) -> bool:
 
 
 def simulate_sessions(rng: random.Random, *, clients: int, count: int, step_ms: int) -> list[Op]:
-    """As `simulate`, with expiries that come a little early or late."""
+    """Return a random history of correct sessions, whose expiries are slightly early or late."""
     free_at = [rng.randint(0, step_ms) for _ in range(clients)]
     ops: list[Op] = []
     points: list[tuple[int, float, Op]] = []
@@ -284,7 +289,7 @@ def sessions_explained(history: Sequence[Op]) -> bool:
     acked = [op for op in history if op.result is Result.OK]
     doubts = [op for op in history if op.result is Result.DOUBT and op.command == "SET"]
     return any(
-        _moments_exist(order)
+        _times_exist(order)
         for count in range(len(doubts) + 1)
         for chosen in itertools.combinations(doubts, count)
         for order in _orders([*acked, *chosen])
@@ -301,8 +306,11 @@ def _orders(ops: list[Op]) -> Iterator[list[Op]]:
                 yield [op, *rest]
 
 
-def _moments_exist(order: list[Op]) -> bool:
-    """Edges (a, b, most): moment b - moment a <= most. Moment -1 is 0."""
+def _times_exist(order: list[Op]) -> bool:
+    """Return whether the operations can take effect in `order` at times that fit their intervals and TTLs.
+
+    An edge (a, b, most) means time[b] - time[a] <= most. Index -1 is time 0.
+    """
     edges: list[tuple[int, int, int]] = []
     write, over = None, False
     for at, op in enumerate(order):
@@ -341,14 +349,14 @@ def raw(history: Sequence[Op]) -> str:
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
-def test_whatever_a_correct_one_shows_is_accepted(kind: str) -> None:
+def test_random_correct_app_history_is_accepted(kind: str) -> None:
     for seed in range(300):
         rng = random.Random(f"{kind} {seed}")
         history = simulate(rng, kind, clients=rng.randint(1, 6), count=rng.randint(1, 40))
         assert check_history(history) == [], f"seed {seed}\n{raw(history)}"
 
 
-def test_whatever_correct_sessions_show_is_accepted() -> None:
+def test_random_correct_session_history_is_accepted() -> None:
     for seed in range(1500):
         rng = random.Random(f"session {seed}")
         step_ms = rng.choice((5, 20, 100))
@@ -359,8 +367,8 @@ def test_whatever_correct_sessions_show_is_accepted() -> None:
 @pytest.mark.parametrize(
     ("kind", "missed_max"), [("stream", 0), ("bank", 10), ("geo", 10), ("leaderboard", 10)]
 )
-def test_verdicts_are_those_of_trying_all_orders(kind: str, missed_max: int) -> None:
-    """Where the checker leaves something out, it may miss a few; it never refuses what can be explained."""
+def test_app_checkers_agree_with_brute_force(kind: str, missed_max: int) -> None:
+    """An inexact checker may miss a few violations, but never rejects a valid history."""
     verdicts: Counter[tuple[bool, bool]] = Counter()
     for seed in range(1500):
         rng = random.Random(f"{kind} {seed}")
@@ -390,7 +398,7 @@ def test_sessions_are_refused_only_if_no_order_explains_them() -> None:
     assert verdicts[False, False] > 150 and verdicts[True, True] > 150, verdicts
 
 
-def test_the_twin_of_sessions_knows_times() -> None:
+def test_session_reference_checker_respects_ttl_bounds() -> None:
     write = Op(0, 0, "session", "SET", "k", ["a", 1000], 0, 10 * MS, Result.OK)
     read = Op(1, 1, "session", "GET", "k", None, 0, 0, Result.OK)
     for began_ms, ended_ms, reply, expected in (

@@ -1,4 +1,4 @@
-"""Queues of jobs, scripts and messages: planted histories, good and bad."""
+"""Hand-written valid and invalid histories of the queue, script, message and broadcast workloads."""
 
 import pytest
 
@@ -66,7 +66,7 @@ GOOD: dict[str, tuple[str, str]] = {
         2-3 RPUSH b = 2
         4-5 LRANGE = [a b] final""",
     ),
-    "a client that listens hears some": (
+    "a subscriber receives some messages": (
         "message",
         """
         0-20 LISTEN = [a c]
@@ -205,12 +205,14 @@ BAD: dict[str, tuple[str, str, Found]] = {
 
 
 @pytest.mark.parametrize(("workload", "text"), GOOD.values(), ids=GOOD.keys())
-def test_what_may_be_seen(workload: str, text: str) -> None:
+def test_valid_queue_script_or_message_history_is_accepted(workload: str, text: str) -> None:
     assert found(workload, text) == []
 
 
 @pytest.mark.parametrize(("workload", "text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_may_not_be_seen(workload: str, text: str, expected: Found) -> None:
+def test_invalid_queue_script_or_message_history_is_reported(
+    workload: str, text: str, expected: Found
+) -> None:
     assert sorted(found(workload, text)) == sorted(expected)
 
 
@@ -223,5 +225,5 @@ def test_what_may_not_be_seen(workload: str, text: str, expected: Found) -> None
         ("message", "0-1 LISTEN = 5"),
     ],
 )
-def test_what_cannot_be_a_reply_is_told(workload: str, text: str) -> None:
+def test_malformed_reply_or_command_is_reported(workload: str, text: str) -> None:
     assert len(found(workload, text)) == 1

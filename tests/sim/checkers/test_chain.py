@@ -62,7 +62,7 @@ GOOD = {
         4-5 SETGET d = c
         5-6 SETGET y = x
         8-9 GET = d final""",
-    "what an operation in doubt returned says nothing": """
+    "what an operation in doubt returned is ignored": """
         0-1 SETGET a = z ?
         0-1 GET = z ?
         0-1 GET = z !""",
@@ -300,10 +300,10 @@ BAD: dict[str, tuple[str, Found]] = {
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_a_chain_may_show(text: str) -> None:
+def test_valid_chain_history_is_accepted(text: str) -> None:
     assert found("chain", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_a_chain_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_chain_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("chain", text)) == sorted(expected)

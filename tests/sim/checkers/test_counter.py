@@ -30,7 +30,7 @@ GOOD = {
         2-3 INCR = 1
         4-5 GET = 1
         6-7 GET = 2 final""",
-    "what an operation in doubt returned says nothing": """
+    "what an operation in doubt returned is ignored": """
         0-1 INCR = 7 ?
         0-1 GET = 7 ?
         0-1 GET = 7 !""",
@@ -88,7 +88,7 @@ BAD: dict[str, tuple[str, Found]] = {
         6-7 GET = 0 final""",
         [(STALE_READ, (1, 2)), (STALE_READ, (1, 3))],
     ),
-    "every lost increment is told, once": (
+    "every lost increment is reported once": (
         """
         0-1 INCR = 1
         2-3 INCR = 2
@@ -146,7 +146,7 @@ BAD: dict[str, tuple[str, Found]] = {
         5-6 INCR ?""",
         [(DOUBLE_APPLY, (1,))],
     ),
-    "the first that cannot be accounted for is told": (
+    "the first that cannot be accounted for is reported": (
         """
         0-1 INCR = 2
         2-3 INCR = 4""",
@@ -162,16 +162,16 @@ BAD: dict[str, tuple[str, Found]] = {
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_a_counter_may_show(text: str) -> None:
+def test_valid_counter_history_is_accepted(text: str) -> None:
     assert found("counter", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_a_counter_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_counter_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("counter", text)) == sorted(expected)
 
 
-def test_what_cannot_be_accounted_for_is_told_with_figures() -> None:
+def test_unexplained_increments_are_reported_with_counts() -> None:
     (violation,) = check_history(story("counter", "0-1 INCR = 2\n2-3 INCR = 5\n4-5 INCR ?"))
     assert violation.text == (
         "#0 returned 2; with 2 acknowledged and 1 in doubt, 3 increments cannot be accounted for"

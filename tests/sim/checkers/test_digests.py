@@ -15,7 +15,7 @@ def test_different_digests_at_one_offset() -> None:
     assert violation.text == "at offset 5: x on n1, n2 but y on n3"
 
 
-def test_each_offset_is_told() -> None:
+def test_each_diverging_offset_is_reported() -> None:
     digests = {"n4": (5, "x"), "n3": (5, "y"), "n2": (7, "x"), "n1": (7, "y")}
     texts = [violation.text for violation in check_digests("0001", digests, at_end=False)]
     assert texts == ["at offset 5: x on n4 but y on n3", "at offset 7: x on n2 but y on n1"]

@@ -1,4 +1,4 @@
-"""Whole histories: many workloads and keys, and what should not be in one."""
+"""Checks of whole histories: mixed workloads and keys, and malformed operations."""
 
 from dataclasses import replace
 
@@ -19,7 +19,7 @@ def test_an_empty_history_is_fine() -> None:
     assert check_history([]) == []
 
 
-def test_keys_and_workloads_are_judged_apart() -> None:
+def test_keys_and_workloads_are_checked_separately() -> None:
     register = story("register", STALE)
     other = story("register", STALE)
     small = story("small", STALE)
@@ -34,38 +34,38 @@ def test_keys_and_workloads_are_judged_apart() -> None:
     ]
 
 
-def test_the_values_of_one_key_mean_nothing_on_another() -> None:
+def test_value_written_to_another_key_is_an_aborted_read() -> None:
     ops = story("register", "0-1 SET a\n2-3 GET = a")
     ops[1].key = "j"
     assert [violation.kind for violation in check_history(ops)] == ["aborted_read"]
 
 
-def test_effects_are_not_judged() -> None:
+def test_effects_replies_are_not_checked() -> None:
     assert check_history([Op(0, 0, "effects", "SPOP", "k", ("x",), 0, 1, Result.OK, object())]) == []
 
 
-def test_an_unknown_workload_is_red() -> None:
+def test_unknown_queue_operation_is_a_violation() -> None:
     assert findings([Op(0, 0, "queue", "POP", "k", None, 0, 1, Result.OK)]) == [(NOT_LINEARIZABLE, (0,))]
 
 
-def test_an_end_before_the_begin_is_red() -> None:
+def test_operation_that_ends_before_it_begins_is_a_violation() -> None:
     (violation,) = check_history([Op(0, 0, "register", "SET", "k", "a", 5, 4, Result.OK)])
     assert violation.text == "#0 ended at 4 µs, before it began at 5 µs"
 
 
-def test_a_number_given_twice_is_red() -> None:
+def test_duplicate_operation_number_is_a_violation() -> None:
     ops = [replace(op, number=0) for op in story("register", "0-1 SET a\n2-3 SET b")]
     assert findings(ops) == [(NOT_LINEARIZABLE, (0,))]
 
 
 @pytest.mark.parametrize("workload", ["register", "list", "chain", "set"])
-def test_a_value_written_twice_is_red(workload: str) -> None:
+def test_value_written_twice_is_a_violation(workload: str) -> None:
     command = {"register": "SET", "list": "RPUSH", "chain": "SETGET", "set": "SADD"}[workload]
     assert (NOT_LINEARIZABLE, (0, 1)) in found(workload, f"0-1 {command} a ?\n2-3 {command} a ?")
 
 
 @pytest.mark.parametrize("workload", OBJECTS)
-def test_an_unknown_command_is_red(workload: str) -> None:
+def test_unknown_command_is_a_violation(workload: str) -> None:
     assert found(workload, "0-1 FLUSHALL ?") == [(NOT_LINEARIZABLE, (0,))]
     assert found(workload, "0-1 FLUSHALL !") == [(NOT_LINEARIZABLE, (0,))]
     assert found(workload, "0-1 FLUSHALL = 1") == [(NOT_LINEARIZABLE, (0,))]
@@ -82,7 +82,7 @@ def test_an_unknown_command_is_red(workload: str) -> None:
         ("small", "0-1 SETNX = 1"),
     ],
 )
-def test_a_write_of_nothing_is_red(workload: str, line: str) -> None:
+def test_write_without_a_value_is_a_violation(workload: str, line: str) -> None:
     assert (NOT_LINEARIZABLE, (0,)) in found(workload, line)
 
 
@@ -121,7 +121,7 @@ POSSIBLE: dict[str, list[object]] = {
         ("small", "DEL"),
     ],
 )
-def test_an_impossible_reply_is_red_and_no_crash(workload: str, command: str, reply: object) -> None:
+def test_impossible_reply_is_reported_without_crashing(workload: str, command: str, reply: object) -> None:
     write = {"register": "SET", "list": "RPUSH", "chain": "SETGET", "set": "SADD", "small": "SET"}.get(
         workload
     )
@@ -166,7 +166,7 @@ def test_an_impossible_reply_is_red_and_no_crash(workload: str, command: str, re
     ],
     ids=repr,
 )
-def test_an_odd_transaction_is_red_and_no_crash(argument: object, reply: object) -> None:
+def test_malformed_transaction_is_reported_without_crashing(argument: object, reply: object) -> None:
     history = [
         Op(0, 0, "transaction", "TXN", "x", argument, 0, 1, Result.OK, reply),
         Op(1, 1, "transaction", "TXN", "x", (("RPUSH", "x", "z"),), 0, 1),
@@ -176,7 +176,7 @@ def test_an_odd_transaction_is_red_and_no_crash(argument: object, reply: object)
     assert all(violation.ops == (0,) for violation in violations)
 
 
-def test_a_command_that_is_no_transaction_is_red() -> None:
+def test_transaction_workload_rejects_commands_other_than_txn() -> None:
     history = [Op(0, 0, "transaction", "EXEC", "x", (("RPUSH", "x", "a"),), 0, 1, Result.OK, (1,))]
     assert findings(history) == [(NOT_LINEARIZABLE, (0,))]
 

@@ -40,7 +40,7 @@ GOOD = {
     "a read that begins when a push ends is concurrent with it": """
         0-10 RPUSH a = 1
         10-11 LRANGE = [] final""",
-    "what an operation in doubt returned says nothing": """
+    "what an operation in doubt returned is ignored": """
         0-1 RPUSH a = 7 ?
         0-1 LRANGE = [z] ?
         0-1 LRANGE = [z] !""",
@@ -56,7 +56,7 @@ BAD: dict[str, tuple[str, Found]] = {
         2-3 LRANGE = [] final""",
         [(LOST_WRITE, (0, 1))],
     ),
-    "every lost push is told, once": (
+    "every lost push is reported once": (
         """
         0-1 RPUSH a = 1
         2-3 RPUSH b = 2
@@ -128,7 +128,7 @@ BAD: dict[str, tuple[str, Found]] = {
         8-9 LRANGE = [a d] final""",
         [(LOST_WRITE, (1, 4)), (LOST_WRITE, (2, 4))],
     ),
-    "two pushes were told one position": (
+    "two pushes returned the same position": (
         """
         0-9 RPUSH a = 1
         0-9 RPUSH b = 1""",
@@ -174,7 +174,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 LRANGE = [a b a] final""",
         [(DOUBLE_APPLY, (0, 2))],
     ),
-    "doubled and thrice seen is told once": (
+    "doubled and thrice seen is reported once": (
         """
         0-1 RPUSH a ?
         2-3 LRANGE = [a a a]
@@ -216,7 +216,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 LRANGE = [] final""",
         [(STALE_READ, (1, 2))],
     ),
-    "each stale read is told": (
+    "each stale read is reported": (
         """
         0-1 RPUSH a = 1
         2-3 LRANGE = []
@@ -232,7 +232,7 @@ BAD: dict[str, tuple[str, Found]] = {
         3-4 LRANGE = [b]""",
         [(ORDER, (3, 2))],
     ),
-    "the same deviation is told once": (
+    "the same deviation is reported once": (
         """
         0-9 RPUSH a ?
         0-9 RPUSH b ?
@@ -275,16 +275,16 @@ BAD: dict[str, tuple[str, Found]] = {
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_a_list_may_show(text: str) -> None:
+def test_valid_list_history_is_accepted(text: str) -> None:
     assert found("list", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_a_list_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_list_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("list", text)) == sorted(expected)
 
 
-def test_where_two_reads_disagree_is_told() -> None:
+def test_disagreeing_reads_are_reported_with_the_position() -> None:
     pushes = "\n".join(f"0-9 RPUSH {value} ?" for value in "abcd")
     (violation,) = check_history(story("list", f"{pushes}\n1-2 LRANGE = [a b]\n3-4 LRANGE = [a c d]"))
     assert violation.text == "position 2 is 'b' in #4, 'c' in #5"

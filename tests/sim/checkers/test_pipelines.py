@@ -9,7 +9,7 @@ TRANSACTION = "MULTI RPUSH:a RPUSH:b EXEC"
 
 
 def kinds_found(steps: str, replies: list, first: str = "", second: str = "", ended_us: int = 1) -> list[str]:
-    """Checks one pipeline against final reads of two databases, in which each letter is a value."""
+    """Check one pipeline against final reads of two databases, in which each letter is a value."""
     argument = [step.partition(":")[::2] for step in steps.split()]
     pipeline = Op(0, 0, "pipeline", "PIPELINE", "k", argument, 0, ended_us, Result.OK, replies)
     reads = [("LRANGE", ""), ("SELECT", "1"), ("LRANGE", "")]

@@ -1,6 +1,6 @@
-"""Random histories: what a correct object shows is accepted, and the checkers agree with trying all orders.
+"""Random histories: correct ones are accepted, and the checkers agree with brute force.
 
-The seeds are fixed. To look further, raise HISTORIES; a history that fails is printed as a story's raw form.
+The seeds are fixed. Raise HISTORIES for a longer search. A failing history is printed as a list of `Op`s.
 """
 
 import random
@@ -22,7 +22,7 @@ from tests.sim.checkers.support import (
 
 HISTORIES = 2500
 
-# How often each kind has to turn up at least, or the histories are too tame.
+# The minimum number of violations of each kind, which shows that the histories are varied enough.
 LEAST = {
     "register": {"aborted_read": 100, "lost_write": 20, "stale_read": 10},
     "list": {"aborted_read": 100, "lost_write": 20, "stale_read": 20, "order": 20, "double_apply": 10},
@@ -49,7 +49,7 @@ def raw(history: list[Op]) -> str:
 @pytest.mark.parametrize("workload", OBJECTS)
 @given(rng=st.randoms(use_true_random=False), clients=st.integers(1, 6), count=st.integers(1, 25))
 @settings(max_examples=60)
-def test_whatever_a_correct_object_shows_is_accepted(
+def test_random_correct_history_is_accepted(
     workload: str, rng: random.Random, clients: int, count: int
 ) -> None:
     history = simulate(rng, workload, clients=clients, count=count)
@@ -64,7 +64,7 @@ def test_long_histories_of_a_correct_object_are_accepted(workload: str) -> None:
 
 
 @pytest.mark.parametrize("workload", [workload for workload in OBJECTS if workload != "transaction"])
-def test_verdicts_are_those_of_trying_all_orders(workload: str) -> None:
+def test_checkers_agree_with_brute_force(workload: str) -> None:
     kinds: Counter[str] = Counter()
     for seed in range(HISTORIES):
         history = small_history(f"{workload} {seed}", workload, 6)
@@ -74,7 +74,7 @@ def test_verdicts_are_those_of_trying_all_orders(workload: str) -> None:
     assert all(kinds[kind] >= least for kind, least in LEAST[workload].items()), kinds
 
 
-def test_verdicts_on_transactions_are_those_of_trying_all_orders() -> None:
+def test_transaction_checker_agrees_with_brute_force() -> None:
     kinds: Counter[str] = Counter()
     for seed in range(HISTORIES):
         history = small_history(f"transaction {seed}", "transaction", 5)
@@ -88,18 +88,18 @@ def test_verdicts_on_transactions_are_those_of_trying_all_orders() -> None:
 
 
 def has_gap(history: list[Op]) -> bool:
-    """Whether a length tells of pushes that no client saw; which ones is a question that is left out."""
+    """Return whether a returned length implies pushes that no read saw, a case that the checker skips."""
     seen: Counter[str] = Counter()
-    told: Counter[str] = Counter()
+    returned: Counter[str] = Counter()
     for op in history:
         if op.result is Result.OK:
             assert isinstance(op.argument, tuple) and isinstance(op.reply, tuple)
             for (command, key, _), reply in zip(op.argument, op.reply, strict=True):
                 if command == "RPUSH":
-                    told[key] = max(told[key], reply)
+                    returned[key] = max(returned[key], reply)
                 else:
                     seen[key] = max(seen[key], len(reply))
-    return any(told[key] > seen[key] for key in told)
+    return any(returned[key] > seen[key] for key in returned)
 
 
 def test_the_search_agrees_with_all_permutations() -> None:
@@ -111,7 +111,7 @@ def test_the_search_agrees_with_all_permutations() -> None:
 
 
 def test_zones_agree_with_the_search() -> None:
-    """A register is a small object too, so two checkers can judge one history."""
+    """A register history is also a valid `small` history, so both checkers can check it."""
     for seed in range(HISTORIES):
         history = small_history(f"both {seed}", "register", 12)
         verdict = not check_history(history)

@@ -42,7 +42,7 @@ GOOD = {
         0-1 SET a
         2-3 GET ?
         2-3 GET !""",
-    "what an operation in doubt returned says nothing": """
+    "what an operation in doubt returned is ignored": """
         0-1 SET a = z ?
         0-1 GET = z ?
         0-1 GET = z !""",
@@ -75,7 +75,7 @@ BAD: dict[str, tuple[str, Found]] = {
         2-3 GET""",
         [(STALE_READ, (0, 1))],
     ),
-    "each stale read is told": (
+    "each stale read is reported": (
         """
         0-1 SET a
         2-3 SET b
@@ -109,7 +109,7 @@ BAD: dict[str, tuple[str, Found]] = {
         6-7 GET = a""",
         [(STALE_READ, (2, 3))],
     ),
-    "a lost write is told once, however many final reads lack it": (
+    "a lost write is reported once, however many final reads lack it": (
         """
         0-1 SET a
         2-3 SET b
@@ -234,7 +234,7 @@ BAD: dict[str, tuple[str, Found]] = {
         10-11 GET = a""",
         [(STALE_READ, (2, 3))],
     ),
-    "independent faults are told together": (
+    "independent faults are reported together": (
         """
         0-1 SET a
         2-3 SET b !
@@ -248,16 +248,16 @@ BAD: dict[str, tuple[str, Found]] = {
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_a_register_may_show(text: str) -> None:
+def test_valid_register_history_is_accepted(text: str) -> None:
     assert found("register", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_a_register_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_register_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("register", text)) == sorted(expected)
 
 
-def test_a_stale_read_is_told_with_figures() -> None:
+def test_stale_read_is_reported_with_its_delay() -> None:
     (stale,) = check_history(story("register", "0-1 SET a\n2-3 SET b\n9-12 GET = a"))
     assert stale.text == "#2 shows 'a' of #0, 6 µs after 'b' of #1 had replaced it"
     (stale,) = check_history(story("register", "0-1 SET a\n9-12 GET"))

@@ -46,7 +46,7 @@ GOOD = {
         0-1 SADD a ?
         2-5 SMEMBERS = [a]
         5-6 SMEMBERS = []""",
-    "what an operation in doubt returned says nothing": """
+    "what an operation in doubt returned is ignored": """
         0-1 SADD a = 7 ?
         0-1 SMEMBERS = [z] ?
         0-1 SMEMBERS = [z] !""",
@@ -55,7 +55,7 @@ GOOD = {
         2-3 SMEMBERS = [] final""",
 }
 BAD: dict[str, tuple[str, Found]] = {
-    "every lost member is told, once": (
+    "every lost member is reported once": (
         """
         0-1 SADD a = 1
         2-3 SADD b = 1
@@ -71,7 +71,7 @@ BAD: dict[str, tuple[str, Found]] = {
         4-5 SMEMBERS = [a]""",
         [(STALE_READ, (1, 2))],
     ),
-    "each stale read is told, once": (
+    "each stale read is reported once": (
         """
         0-1 SADD a = 1
         2-3 SADD b = 1
@@ -160,10 +160,10 @@ BAD: dict[str, tuple[str, Found]] = {
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_a_set_may_show(text: str) -> None:
+def test_valid_set_history_is_accepted(text: str) -> None:
     assert found("set", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_a_set_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_set_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("set", text)) == sorted(expected)

@@ -59,7 +59,7 @@ GOOD = {
         0-1 TXN RPUSH x a; RPUSH y b ?
         2-3 TXN LRANGE x = [a]
         10-11 TXN RPUSH y c = 2""",
-    "what a transaction in doubt returned says nothing": """
+    "what a transaction in doubt returned is ignored": """
         0-1 TXN RPUSH x a; LRANGE x = 7; [z] ?
         0-1 TXN LRANGE x = [z] !""",
     "real time alone closes no cycle": """
@@ -180,7 +180,7 @@ BAD: dict[str, tuple[str, Found]] = {
         3-4 TXN RPUSH y b = 1""",
         [(CYCLE, (0, 1, 2))],
     ),
-    "the shortest cycle is told": (
+    "the shortest cycle is reported": (
         """
         0-99 TXN RPUSH x a; LRANGE y = 1; []
         0-99 TXN RPUSH y b; LRANGE z = 1; []
@@ -244,7 +244,7 @@ BAD: dict[str, tuple[str, Found]] = {
         2-3 TXN LRANGE x; LRANGE y = [a]; [] final""",
         [(ORDER, (0, 1))],
     ),
-    "cut: told once, however many final reads lack it": (
+    "cut: reported once, however many final reads lack it": (
         """
         0-1 TXN RPUSH x a; RPUSH y b ?
         2-3 TXN LRANGE x; LRANGE y = [a]; [] final
@@ -292,16 +292,16 @@ BAD: dict[str, tuple[str, Found]] = {
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_transactions_may_show(text: str) -> None:
+def test_valid_transaction_history_is_accepted(text: str) -> None:
     assert found("transaction", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_transactions_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_transaction_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("transaction", text)) == sorted(expected)
 
 
-def test_a_cycle_is_told_with_what_each_step_means() -> None:
+def test_cycle_is_reported_with_its_edge_labels() -> None:
     text = """
         0-20 TXN LRANGE y; LRANGE x = [b]; []
         1-2 TXN RPUSH x a = 1

@@ -1,4 +1,4 @@
-"""The simulator's operator, who does what the command line does while everything goes wrong."""
+"""The simulated operator: node replacement and maintenance while faults are active."""
 
 import random
 from dataclasses import replace
@@ -18,7 +18,7 @@ from tests.sim.regressions.stage import SECOND
 from tests.support.seeds import seeds
 
 
-def test_the_only_engine_of_a_shard_is_lost_for_good_while_slots_come() -> None:
+def test_only_engine_of_a_shard_is_replaced_after_its_loss_during_a_slot_move() -> None:
     move = Move("list", replicas=0, spare_azs=("az-a", "az-b", "az-c"))
     stage, sim = move.stage, move.stage.sim
 
@@ -36,8 +36,10 @@ def test_the_only_engine_of_a_shard_is_lost_for_good_while_slots_come() -> None:
 
 
 class Maintained(Simulation):
-    """The random world of a seed, in which replicas come and go, a zone is drained or all nodes are upgraded.
-    Every fault ends by itself here, so that the operator comes to an end."""
+    """A seed's random run with added maintenance: scaling replicas, draining a zone or upgrading all nodes.
+
+    Every fault ends by itself here, so that the maintenance can finish.
+    """
 
     def __init__(self, seed: int) -> None:
         drawn = swarm.draw_config(seed)
@@ -63,7 +65,7 @@ class Maintained(Simulation):
             maintenance.upgrade(self, self.machines_in_order)
 
     def _liveness_phase(self) -> None:
-        """It is not defined which zones are a quorum while members change."""
+        """Skip the liveness phase, because a quorum of zones is undefined while the members change."""
 
     def _settled(self) -> bool:
         versions = {machine.engine_version for machine in self.machines_in_order}
@@ -71,7 +73,7 @@ class Maintained(Simulation):
         is_over = is_upgraded and not self.scaling_to
         refuses = any(
             machine.corrupt for machine in self.machines_in_order
-        )  # then the operator waits for good
+        )  # the operator would then wait forever
         return (is_over or refuses) and super()._settled()
 
 
@@ -79,12 +81,12 @@ class Maintained(Simulation):
 def test_nothing_is_lost_in_maintenance_under_all_faults(seed: int) -> None:
     outcome = Maintained(seed).run()
     assert outcome.violations == []
-    assert outcome.acked > 0, "or it shows nothing"
+    assert outcome.acked > 0, "a run without acknowledged operations proves nothing"
 
 
-def test_the_end_of_a_connection_does_not_overtake_its_replies(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A removed node ends each connection with a reply, which must not look lost."""
-    sim, heard = Maintained(0), []
+def test_connection_close_arrives_after_its_replies(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A removed node sends a last reply before it closes each connection, and that reply must arrive."""
+    sim, events = Maintained(0), []
     client = SimClient(sim, 99, random.Random(1))
     machine = sim.machines_in_order[0]
     machine.wanted = True
@@ -94,9 +96,9 @@ def test_the_end_of_a_connection_does_not_overtake_its_replies(monkeypatch: pyte
     sim.world.run_until(sim.world.now + SECOND)
     assert connection.open
     monkeypatch.setattr(client, "delay", iter([500, 50]).__next__)
-    monkeypatch.setattr(connection, "_deliver", lambda replies: heard.append("reply"))
-    monkeypatch.setattr(connection, "_closed", lambda: heard.append("end"))
+    monkeypatch.setattr(connection, "_deliver", lambda replies: events.append("reply"))
+    monkeypatch.setattr(connection, "_closed", lambda: events.append("end"))
     connection.write(b"")
     connection.close()
     sim.world.run_until(sim.world.now + 1_000)
-    assert heard == ["reply", "end"]
+    assert events == ["reply", "end"]

@@ -1,4 +1,4 @@
-"""How long a healed quorum has until it must serve: three election timeouts, whatever the rest does."""
+"""A healed quorum must serve within three election timeouts, whatever faults the other nodes have."""
 
 from azimuth.cluster.sim.invariants.deadlines import serve_deadline_us
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
@@ -7,7 +7,7 @@ from azimuth.cluster.sim.simulation import Simulation
 TIMEOUT_US = SimConfig(seed=1).raft.election_timeout_max_ms * 1000
 
 
-def test_three_election_timeouts_whatever_is_lost_and_with_journal_only_nodes() -> None:
+def test_serve_deadline_is_about_three_election_timeouts_despite_loss_or_journal_only_nodes() -> None:
     for config in (SimConfig(seed=1), SimConfig(seed=1, drop_percent=5.0), SimConfig(seed=1, replicas=1)):
         sim = Simulation(config)
         rest = sim.machines_in_order[:1]
@@ -16,7 +16,7 @@ def test_three_election_timeouts_whatever_is_lost_and_with_journal_only_nodes() 
         assert 3 * TIMEOUT_US < serve_deadline_us(sim.config) < 3.2 * TIMEOUT_US
 
 
-def test_fault_that_waits_for_its_moment_does_not_strike_in_the_liveness_phase() -> None:
+def test_triggered_fault_does_not_fire_in_the_liveness_phase() -> None:
     """The only writes of this run are those of the liveness probe, and the power cut waits for a write."""
     config = SimConfig(
         seed=1,

@@ -1,4 +1,4 @@
-"""The simulated disk, and what the journal makes of the worst it can do."""
+"""The simulated disk, and WAL recovery after its worst faults."""
 
 import random
 
@@ -22,7 +22,7 @@ IDENTITY = "c/0001-001"
 
 
 class Bench:
-    """A disk, its journal, and time that passes only when asked."""
+    """A simulated disk with a WAL writer. Time advances only on request."""
 
     def __init__(self, seed: int = 1, segment_bytes: int = 4096) -> None:
         self.world = World(seed)
@@ -37,7 +37,7 @@ class Bench:
         return self.journal
 
     def wait(self) -> None:
-        """Until the disk has done what it was told."""
+        """Advance time until the disk has completed all operations."""
         self.world.run_until(max(self.disk.cursor, self.world.now))
 
     def write(self, index: int, term: int = 1, size: int = 20, count: int = 1) -> None:
@@ -57,14 +57,14 @@ def entry(index: int, term: int = 1, size: int = 20) -> Entry:
     return Entry(Index(index), Term(term), EntryKind.EFFECTS, b"%d" % index * size)
 
 
-def test_a_seal_whose_sync_failed_does_not_make_the_log_corrupt_after_the_next_power_cut() -> None:
+def test_failed_sync_of_a_sync_marker_does_not_corrupt_the_log_after_a_power_cut() -> None:
     bench = Bench()
     bench.write(1)
     bench.wait()
     bench.disk.fail_syncs = 1
     with pytest.raises(OSError):
         bench.journal.seal()
-    bench.disk.on_kill()  # the process exits; the seal is in the page cache, and not on the disk
+    bench.disk.on_kill()  # the process exits; the marker is only in the page cache
     bench.open()
     bench.write(2)
     bench.wait()
@@ -73,9 +73,11 @@ def test_a_seal_whose_sync_failed_does_not_make_the_log_corrupt_after_the_next_p
     assert bench.last_index() == 2
 
 
-def test_a_batch_that_was_cut_in_vain_is_not_taken_for_part_of_what_stands_before_it_now() -> None:
-    """A torn batch at p is cut, but the sync of the cut fails: the zeros are in the page cache only. The next
-    life sees a clean log and seals it at p; after a power cut the rest of the torn batch is back behind that.
+def test_remains_of_a_torn_batch_behind_a_sync_marker_are_discarded() -> None:
+    """A torn batch at p is zeroed, but that sync fails, so the zeros are only in the page cache.
+
+    The next process sees a clean log and writes a sync marker at p. After a power cut the rest of the torn
+    batch reappears behind the marker.
     """
     bench = Bench()
     bench.write(1)
@@ -99,7 +101,7 @@ def test_a_batch_that_was_cut_in_vain_is_not_taken_for_part_of_what_stands_befor
     assert bench.last_index() == 2
 
 
-@pytest.mark.parametrize("zeroed_by", ["a start", "the end of a loan"])
+@pytest.mark.parametrize("zeroed_by", ["a start", "the end of a handoff"])
 def test_zeros_whose_sync_failed_leave_nothing_behind_the_end_of_a_segment(zeroed_by: str) -> None:
     bench = Bench()
     bench.write(1)
@@ -119,7 +121,7 @@ def test_zeros_whose_sync_failed_leave_nothing_behind_the_end_of_a_segment(zeroe
     assert (bench.last_index(), bench.journal.recovered.segment) == (2, 2)
 
 
-def test_what_was_synced_survives_a_power_cut_and_what_was_not_may_go() -> None:
+def test_power_cut_keeps_synced_data_and_may_lose_unsynced_data() -> None:
     survived = set()
     for seed in range(30):
         bench = Bench(seed)
@@ -133,10 +135,10 @@ def test_what_was_synced_survives_a_power_cut_and_what_was_not_may_go() -> None:
     assert survived == {1, 2}
 
 
-def test_a_killed_process_has_written_what_it_wrote_before_and_nothing_later() -> None:
+def test_sigkill_keeps_earlier_writes_and_drops_later_ones() -> None:
     bench = Bench()
     bench.write(1)
-    bench.disk.on_kill()  # at this very moment: the page cache holds it
+    bench.disk.on_kill()  # the write is already in the page cache
     bench.open()
     assert bench.last_index() == 1
     bench.disk.cursor = bench.world.now + 1_000  # the process is busy with something else first
@@ -158,7 +160,7 @@ def test_a_record_of_many_sectors_tears() -> None:
     assert torn > 0
 
 
-def test_a_flipped_bit_in_what_others_follow_is_found() -> None:
+def test_flipped_bit_before_the_last_batch_is_detected() -> None:
     bench = Bench()
     for index in range(1, 6):
         bench.write(index)
@@ -169,7 +171,7 @@ def test_a_flipped_bit_in_what_others_follow_is_found() -> None:
         bench.open()
 
 
-def test_a_disk_that_is_full_refuses_new_files_only() -> None:
+def test_full_disk_refuses_only_new_files() -> None:
     bench = Bench()
     bench.disk.full = True
     bench.write(1)
@@ -183,7 +185,7 @@ def test_a_disk_that_is_full_refuses_new_files_only() -> None:
     assert bench.last_index() >= 1
 
 
-def test_a_stall_that_ends_lets_go_what_waits() -> None:
+def test_ending_a_stall_completes_the_waiting_write() -> None:
     bench = Bench()
     bench.disk.stall_until = bench.world.now + 30_000_000
     bench.write(1)

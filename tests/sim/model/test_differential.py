@@ -1,7 +1,7 @@
-"""The model against the real Valkey, command by command: same replies, same effects, same data in the end.
+"""Compare the model engine with real Valkey, command by command: replies, effects and final data.
 
-Not compared, since they differ by nature: times to the millisecond, ids made from the clock, the order of
-unordered replies, and which members SPOP takes when it does not take all.
+These inherently differ and are not compared: times to the millisecond, ids taken from the clock, the order of
+unordered replies, and which members SPOP removes when it does not remove all.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from tests.support.engine_driver import (
     until_offset,
 )
 
-# What the letters of a template stand for.
+# The values for each placeholder in a template.
 WORDS: dict[str, list[str]] = {
     "K": ["k1", "k2", "k3"],
     "V": ["a", "", "1", "-7", "10", "01", " 1", "9223372036854775807", "\r\n*1\r\n", "x" * 40],
@@ -86,7 +86,7 @@ SCORES_THAT_ARE_NO_PLACES = (
     "GEOSEARCH k1 FROMLONLAT 15 37 BYRADIUS 30000 km",
 )
 
-Command = tuple[int, tuple[str, ...]]  # which of two clients, and the words
+Command = tuple[int, tuple[str, ...]]  # (client 0 or 1, command words)
 
 
 def filled(template: str) -> st.SearchStrategy[tuple[str, ...]]:
@@ -107,7 +107,7 @@ commands = st.lists(
 
 
 def without_times(data: bytes) -> bytes:
-    """Milliseconds since 1970 of our time, and stream ids made of them, as T."""
+    """Replace current Unix times in milliseconds, and stream ids made from them, with T."""
     return re.sub(rb"\b1[0-9]{12}(-[0-9]+)?\b", b"T", data)
 
 
@@ -123,7 +123,7 @@ async def answered(client: Client, command: tuple[str, ...]) -> bytes:
 
 
 async def dump(client: Client) -> dict[bytes, object]:
-    """All keys with type and content, in an order that is the same for equal data."""
+    """Return the type, TTL and content of every key, in a form that is equal for equal data."""
     reads = {
         b"string": ("GET", "{}"),
         b"list": ("LRANGE", "{}", "0", "-1"),
@@ -149,14 +149,14 @@ async def dump(client: Client) -> dict[bytes, object]:
 
 
 class Side:
-    """One primary, and what it has said in this example."""
+    """One of the two compared engines, with its recorded events."""
 
     def __init__(self, engine: Engine, recorder: Recorder) -> None:
         self.engine, self.recorder = engine, recorder
         self.start = 0
 
     async def begin(self, resp3: bool) -> None:
-        """An empty primary, just promoted, so that its first effect selects the database again."""
+        """Reset the engine to an empty, newly promoted primary, so that its first effect has a SELECT."""
         self.engine.demote()
         await self.recorder.until_event("feed_requested")
         self.engine.feed_full(Offset(0), None)
@@ -218,7 +218,7 @@ class Pair:
             side.end()
 
     async def check_replica_of(self, side: Side, client: Client) -> None:
-        """A model fed with the side's effects, in small pieces, holds the same."""
+        """Check that a model replica fed with the side's effects in small pieces holds the same data."""
         stream = await side.effects()
         recorder = Recorder()
         replica = new_engine("model", self.directory, recorder)
@@ -234,7 +234,7 @@ class Pair:
 
 
 def failing_at_once() -> None:
-    """The model runs in callbacks. If it raises there, no reply comes, and the test need not wait for one."""
+    """Cancel the test as soon as a model callback raises, instead of waiting for a reply that never comes."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().set_exception_handler(lambda _, context: task.cancel(str(context)))
@@ -271,7 +271,7 @@ def pair() -> Iterator[Pair]:
     resp3=False,
 )
 @example(story=[(0, tuple(line.split())) for line in SCORES_THAT_ARE_NO_PLACES], resp3=False)
-def test_the_model_does_as_valkey_does(pair: Pair, story: list[Command], resp3: bool) -> None:
+def test_model_matches_valkey(pair: Pair, story: list[Command], resp3: bool) -> None:
     try:
         pair.runner.run(pair.compare(story, resp3))
     except asyncio.CancelledError as error:
@@ -301,11 +301,11 @@ def test_the_model_does_as_valkey_does(pair: Pair, story: list[Command], resp3: 
         ("TYPE", "k"),
     ],
 )
-def test_a_command_that_meets_an_expired_key_deletes_it_first(pair: Pair, command: tuple[str, ...]) -> None:
-    """With Valkey's timer off, so that the command is what finds it."""
+def test_command_that_accesses_an_expired_key_deletes_it_first(pair: Pair, command: tuple[str, ...]) -> None:
+    """Valkey's active expiry is disabled, so that the command itself finds the expired key."""
 
     async def story() -> None:
-        said = []
+        replies_and_effects = []
         for side in pair.sides:
             await side.begin(resp3=False)
             client = side.clients[0]
@@ -317,9 +317,9 @@ def test_a_command_that_meets_an_expired_key_deletes_it_first(pair: Pair, comman
                 while await client.call("KEYS", "*"):  # noqa: ASYNC110 (only asking tells)
                     await asyncio.sleep(0.001)
             reply = await answered(client, command)
-            said.append((reply, without_times(await side.effects())))
+            replies_and_effects.append((reply, without_times(await side.effects())))
             side.end()
-        assert said[0] == said[1]
-        assert pack("UNLINK", "k") in said[0][1]
+        assert replies_and_effects[0] == replies_and_effects[1]
+        assert pack("UNLINK", "k") in replies_and_effects[0][1]
 
     pair.runner.run(story())

@@ -1,4 +1,4 @@
-"""What only the model has: its command table, its clock, its crashes."""
+"""Features specific to the model engine: its command table, clock and simulated crashes."""
 
 import itertools
 from collections import deque
@@ -28,7 +28,7 @@ class HandClock:
 
 
 class Later:
-    """A `defer` that runs what it holds when told to."""
+    """A `defer` that queues callables until `run` is called."""
 
     def __init__(self) -> None:
         self.acts: deque[Callable[[], None]] = deque()
@@ -42,7 +42,7 @@ class Later:
 
 
 class Events:
-    """`EngineEvents` as a plain list."""
+    """An `EngineEvents` that records the events in a list."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[object, ...]] = []
@@ -55,7 +55,7 @@ class Events:
 
 
 class Bench:
-    """A model engine under full control."""
+    """A model engine whose clock and deferred work the test controls."""
 
     def __init__(self) -> None:
         self.clock, self.later, self.events = HandClock(), Later(), Events()
@@ -81,7 +81,7 @@ class Bench:
         return replies, send
 
 
-async def test_the_command_table_is_valkeys_word_for_word(make_valkey: Maker) -> None:
+async def test_command_table_matches_valkey(make_valkey: Maker) -> None:
     _, recorder = await make_valkey()
     assert isinstance(recorder.command_table, list)
     real = {entry[0]: entry for entry in recorder.command_table}
@@ -99,7 +99,7 @@ def test_every_handler_is_in_the_table() -> None:
     assert set(HANDLERS) <= {entry[0] for entry in COMMAND_TABLE}
 
 
-def test_the_timer_deletes_what_has_expired_in_key_order() -> None:
+def test_tick_deletes_expired_keys_in_key_order() -> None:
     bench = Bench().promoted()
     _, send = bench.client()
     for key in (b"b", b"a"):
@@ -128,7 +128,7 @@ def test_a_replica_never_expires() -> None:
     assert replies == [b"$-1\r\n", b":1\r\n"]
 
 
-def test_nothing_is_called_from_inside_a_method() -> None:
+def test_callbacks_never_run_inside_an_engine_method() -> None:
     bench = Bench().promoted()
     closed: list[str] = []
     lane = bench.engine.open_lane(lambda data: closed.append("data"), lambda: closed.append("closed"))
@@ -176,7 +176,7 @@ def test_a_broken_feed_forgets_a_dangling_transaction() -> None:
     assert replies == [b"$2\r\n1x\r\n"]
 
 
-def test_bytes_that_are_no_command_close_the_lane() -> None:
+def test_invalid_resp_closes_the_lane() -> None:
     bench = Bench().promoted()
     replies: list[bytes] = []
     lane = bench.engine.open_lane(replies.append, lambda: replies.append(b"closed"))
@@ -228,7 +228,7 @@ def test_the_command_reader_finds_the_same_commands_however_they_are_cut(
 
 
 @given(st.lists(st.lists(st.binary(max_size=30), min_size=1, max_size=5), max_size=8), st.integers(1, 300))
-def test_a_piece_of_whole_commands_is_cut_at_once_and_no_other(commands: list[list[bytes]], cut: int) -> None:
+def test_cut_whole_parses_only_complete_commands(commands: list[list[bytes]], cut: int) -> None:
     whole = [pack(argv) for argv in commands]
     assert cut_whole(b"".join(whole)) == tuple(
         (tuple(argv), len(raw)) for argv, raw in zip(commands, whole, strict=True)
@@ -271,5 +271,5 @@ def test_replies_are_encoded_for_both_protocols(reply: object, resp2: bytes, res
     ],
 )
 def test_scores_are_printed_as_valkey_prints_them(score: float, printed: str) -> None:
-    """Each was seen on Valkey 9.1.2."""
+    """Each expected value was observed on Valkey 9.1.2."""
     assert encode(score) == b"$%d\r\n%b\r\n" % (len(printed), printed.encode())

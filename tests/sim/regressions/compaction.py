@@ -1,4 +1,4 @@
-"""A log that is cut behind a snapshot, and the power fails in the middle: parts of scenarios 3, 6 and 7."""
+"""Power cuts during log compaction: parts of scenarios 3, 6 and 7."""
 
 import itertools
 import random
@@ -11,11 +11,11 @@ from tests.sim.regressions.journals import entry, open_journal, voted
 from tests.support.memory_disk import MemoryDisk, PowerCut
 
 VOTED = voted(5, "0001-003")
-LAST, COVERED = 30, 25  # entries, and those in a snapshot
+LAST, COVERED = 30, 25  # last entry of the log, and of the snapshot
 
 
 def _long_log() -> MemoryDisk:
-    """Five segments. Term and vote were written in the first, and never again."""
+    """Return a disk with a log of at least five segments, whose term and vote are only in the first."""
     disk = MemoryDisk()
     journal = open_journal(disk)
     journal.write([(VOTED, [entry(1, 1)])])
@@ -26,7 +26,7 @@ def _long_log() -> MemoryDisk:
 
 
 def _survivors(disk: MemoryDisk) -> Iterator[MemoryDisk]:
-    """What a power cut may leave: of the names that were not synced any may be there, and any not."""
+    """Yield the disk after a power cut, for every subset of the unsynced directory changes."""
     files = {**disk.durable_names, **disk.names}
     open_names = [name for name in sorted(files) if disk.names.get(name) is not disk.durable_names.get(name)]
     for there in itertools.product((True, False), repeat=len(open_names)):
@@ -39,7 +39,7 @@ def _survivors(disk: MemoryDisk) -> Iterator[MemoryDisk]:
 
 
 def _cut_short() -> Iterator[tuple[str, MemoryDisk]]:
-    """A snapshot is marked and the log cut behind it; the power fails at each step."""
+    """Yield a description and a disk for a power cut at each step of marking a snapshot and compacting."""
     whole = _long_log()
     for steps in itertools.count(1):
         disk = whole.copy()
@@ -57,8 +57,8 @@ def _cut_short() -> Iterator[tuple[str, MemoryDisk]]:
             yield f"power cut at step {steps} of compaction, case {number}", survivor
 
 
-def _lives(disk: MemoryDisk) -> Iterator[Recovered]:
-    """The process that starts next, and the one that starts after that one has finished the work."""
+def _recoveries(disk: MemoryDisk) -> Iterator[Recovered]:
+    """Yield the state recovered after a restart, and after another restart once compaction has finished."""
     journal = open_journal(disk)
     yield journal.recovered
     journal.mark_snapshot(COVERED, 1)
@@ -69,30 +69,32 @@ def _lives(disk: MemoryDisk) -> Iterator[Recovered]:
 def keeps_hard_state() -> list[str]:
     lines = []
     for where, disk in _cut_short():
-        for found in _lives(disk):
+        for found in _recoveries(disk):
             if found.hard_state != VOTED:
                 lines.append(f"{where}: {found.hard_state} instead of {VOTED}")
     return lines
 
 
 def keeps_names() -> list[str]:
-    """The segments that are left follow one another, and hold what no snapshot covers."""
+    """Check that the remaining segments are contiguous and hold every entry after the snapshot."""
     lines = []
     for where, disk in _cut_short():
         try:
-            for found in _lives(disk):
+            for found in _recoveries(disk):
                 first, last = found.positions.first_index, found.positions.last_index
                 if first > COVERED + 1 or last != LAST:
                     lines.append(f"{where}: entries {first} to {last} are left")
         except WalCorrupt as error:
-            lines.append(f"{where}: it does not start: {error}")
+            lines.append(f"{where}: recovery failed: {error}")
     return lines
 
 
 def tears_at_a_beginning() -> list[str]:
-    """The batch that tears was to begin a segment, and a snapshot covers all before it. So what is before it
-    may go, and then only this segment can tell how the log goes on, and which candidate the node voted
-    for."""
+    """Tear the first batch of a segment whose predecessors are all covered by a snapshot.
+
+    The earlier segments may then be deleted, so this segment alone must preserve the log position and the
+    vote.
+    """
     return [
         f"torn as by {seed}{', then a newer snapshot' if newer else ''}: {line}"
         for seed in range(16)
@@ -106,7 +108,7 @@ def _torn_beginning(rng: random.Random, *, newer: bool) -> list[str]:
     journal = open_journal(disk)
     journal.write([(VOTED, [entry(index, 1, b"x" * 100) for index in (1, 2, 3)])])
     journal.mark_snapshot(3, 1)
-    disk.trip_at = disk.operations + 6  # the new segment is there by then
+    disk.trip_at = disk.operations + 6  # the new segment exists by then
     try:
         journal.write([(None, [entry(4, 1, b"y" * 700)])])
     except PowerCut:
@@ -122,7 +124,7 @@ def _torn_beginning(rng: random.Random, *, newer: bool) -> list[str]:
         journal.compact(3)
         found = open_journal(disk).recovered
     except WalCorrupt as error:
-        return [f"it does not start: {error}"]
+        return [f"recovery failed: {error}"]
     lines = [] if found.hard_state == VOTED else [f"{found.hard_state} instead of {VOTED}"]
     if found.positions.last_index != last:
         lines.append(f"the last entry is {found.positions.last_index}, not {last}")

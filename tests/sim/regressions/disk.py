@@ -1,5 +1,6 @@
-"""Disks that lose, tear, rot, refuse and hang: of the journal alone where every byte is tried, of a whole
-cluster where it matters what a node then says.
+"""Disks that lose, tear or corrupt data, fail or hang.
+
+Byte-level cases run on the WAL alone. Cases about a node's behaviour run on a whole cluster.
 """
 
 import itertools
@@ -17,7 +18,7 @@ from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 from tests.support.memory_disk import MemoryDisk, PowerCut
 
-# -- the journal alone -------------------------------------------------------------------------------------
+# -- the WAL alone --
 
 
 def _term_vote_torn() -> list[str]:
@@ -61,7 +62,7 @@ def _dirent_lost() -> list[str]:
             acked = 2
         except PowerCut:
             pass
-        survivor = MemoryDisk()  # every name that was not synced with its directory is gone
+        survivor = MemoryDisk()  # every unsynced directory entry is lost
         for name, file in disk.durable_names.items():
             survivor.names[name] = file.survivor(survivor, random.Random(1))
         left = len(state_of(survivor)[1])
@@ -75,7 +76,7 @@ def scenario_06_dirent_lost() -> list[str]:
 
 
 def _torn_tail() -> list[str]:
-    """The last batch has three records; of its sectors any may be there and any not."""
+    """Tear a last batch of three records by losing every subset of its sectors."""
     disk = MemoryDisk()
     journal = open_journal(disk)
     journal.write([(voted(1, "0001-001"), [entry(1, 1), entry(2, 1)])])
@@ -96,8 +97,10 @@ def _torn_tail() -> list[str]:
 
 
 def _goes_on(disk: MemoryDisk, torn: list[Entry]) -> list[str]:
-    """It starts with what was acknowledged and a prefix of the rest; what is written then is there, alone,
-    wherever it ends."""
+    """Check that recovery keeps the acknowledged entries and a prefix of `torn`.
+
+    An entry of any size that is appended afterwards must not bring back any other.
+    """
     try:
         _, found = state_of(disk)
         if list(found[:2]) != [entry(1, 1), entry(2, 1)] or list(found[2:]) != torn[: len(found) - 2]:
@@ -111,7 +114,7 @@ def _goes_on(disk: MemoryDisk, torn: list[Entry]) -> list[str]:
                     f"entries {[item.index for item in again]} after one more was written to {len(found)}"
                 ]
     except WalCorrupt as error:
-        return [f"it does not start: {error}"]
+        return [f"recovery failed: {error}"]
     return []
 
 
@@ -124,8 +127,10 @@ def scenario_07_torn_tail() -> list[str]:
 
 @played_on(lambda: Stage("list", "register", sync_min_us=5 * MS, sync_max_us=20 * MS))
 def scenario_04_all_restart_cold(stage: Stage) -> None:
-    """All die at once, and start in every order, some of them late. Replicas are asked all the while. Their
-    disks are slow, so that a leader is known for a while before anything of its term is committed."""
+    """Kill all nodes at once and restart them in every order, with delays, while reading from replicas.
+
+    The disks are slow, so that a leader is known for a while before it commits an entry of its term.
+    """
     term = 0
     value = str(stage.acked(stage.set()).argument)
     for number, order in enumerate(itertools.permutations(stage.others())):
@@ -143,7 +148,7 @@ def scenario_04_all_restart_cold(stage: Stage) -> None:
 
 
 def _ask_replicas(stage: Stage) -> set[str]:
-    """READONLY GETs to every node, until all replicas are up to date: what they showed."""
+    """Send READONLY GETs to every node until all replicas are up to date, and return the values read."""
     wires = [stage.wire(machine) for machine in stage.others() if machine.node is not None]
     for wire in wires:
         wire.send("READONLY")
@@ -159,7 +164,7 @@ def _ask_replicas(stage: Stage) -> set[str]:
 
 @played_on(lambda: Stage("list", sync_min_us=5 * MS, sync_max_us=20 * MS))
 def scenario_05_ack_before_fsync(stage: Stage) -> None:
-    """Slow disks; the instant a client hears of its write all nodes lose what is not synced."""
+    """With slow disks, cut the power of all nodes at the instant a write is acknowledged."""
     stage.spoil_disks()
     for _ in range(6):
         stage.acked(stage.rpush())
@@ -169,8 +174,10 @@ def scenario_05_ack_before_fsync(stage: Stage) -> None:
 
 
 def _rot(segment_bytes: int) -> list[str]:
-    """A bit flips in a committed record of one node, which is then needed for a majority. No node keeps
-    snapshots, as in a shard too small for a member to recover: it stays out."""
+    """Flip a bit in a committed record of a node that is then needed for a majority.
+
+    Snapshots are disabled, as in a shard too small for a member to recover, so the node must stay down.
+    """
     stage = Stage("list", segment_bytes=segment_bytes)
 
     def script() -> None:
@@ -203,14 +210,16 @@ def _is_refused(stage: Stage, machine: Machine) -> bool:
 
 
 def scenario_08_mid_log_rot() -> list[str]:
-    """In a segment that was finished, and in the one in use."""
+    """Corrupt a finished segment and the active one, without and with snapshots."""
     return _rot(4 << 10) + _rot(64 << 10) + snapshots.scenario_08_with_snapshots()
 
 
 @played_on(lambda: Stage("list", restart_us=50 * MS))
 def scenario_09_fsync_eio_once(stage: Stage) -> None:
-    """A replica whose ack counts gets EIO once. Then the page cache lies: what it read back after its restart
-    is on no disk unless it was written again."""
+    """Fail one fsync with EIO on a replica whose acknowledgement is needed.
+
+    Data that the replica reads from the page cache after its restart is not on disk unless it is rewritten.
+    """
     stage.spoil_disks()
     stage.acked(stage.rpush())
     stage.settle()
@@ -224,7 +233,7 @@ def scenario_09_fsync_eio_once(stage: Stage) -> None:
     stage.expect(not stage.is_over(op), "acknowledged although one fsync of two failed")
     stage.until(lambda: victim.incarnations > incarnations and victim.node is not None, "its restart")
     stage.acked(op)
-    # All power goes, and the old primary does not come back: now only the victim's disk has it.
+    # Cut all power and keep the old primary down, so that only the victim's disk has the write.
     stage.kill(primary, victim, power=True)
     stage.start(victim, away)
     stage.primary(but=primary)
@@ -233,12 +242,13 @@ def scenario_09_fsync_eio_once(stage: Stage) -> None:
 
 
 def scenario_10_disk_full_and_stall() -> list[str]:
-    return _disk_full() + _disk_stall() + snapshots.no_room_for_a_snapshot()
+    return _disk_full() + _disk_stall() + snapshots.no_space_for_a_snapshot()
 
 
 @played_on(lambda: Stage("list", segment_bytes=4 << 10))
 def _disk_full(stage: Stage) -> None:
-    """The primary's disk is full when its log needs another segment: it goes, another serves in time."""
+    """Fill the primary's disk. It must exit when it needs a new segment, and another node must serve in
+    time."""
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
@@ -255,16 +265,16 @@ def _disk_full(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list", op_timeout_us=4 * SECOND))
 def _disk_stall(stage: Stage) -> None:
-    """Disks hang: no ack that would need one of them, and service as long as a majority writes."""
+    """Stall disks. The shard must serve while a majority can write, and acknowledge nothing otherwise."""
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
     slow, other = stage.others(primary)
-    # The leader's own disk: the other two write.
+    # Stall the leader's disk. The other two still write.
     unstall = stage.sim.faults.disk_stall([primary], 30 * SECOND)
     stage.acked(stage.rpush(primary), 900 * MS)
-    # And a replica's: what is written is on one disk, and no client may hear that it is safe. The leader
-    # gives way, so its client hears that it is in doubt.
+    # Also stall a replica's disk. A write now reaches only one disk and must not be acknowledged. The leader
+    # steps down, so the write ends in doubt.
     unstall_both = stage.sim.faults.disk_stall([slow], 30 * SECOND)
     op = stage.rpush(primary)
     stage.go(2 * SECOND)
@@ -299,27 +309,33 @@ REGRESSIONS = (
         scenario_05_ack_before_fsync,
     ),
     Regression(
-        6, "dirent-lost", "A segment whose name was lost was never acknowledged.", scenario_06_dirent_lost
+        6,
+        "dirent-lost",
+        "A segment whose directory entry was lost held nothing acknowledged.",
+        scenario_06_dirent_lost,
     ),
     Regression(
-        7, "torn-tail", "Only what was not acknowledged goes, and the node starts.", scenario_07_torn_tail
+        7,
+        "torn-tail",
+        "A torn tail loses only unacknowledged entries, and the node starts.",
+        scenario_07_torn_tail,
     ),
     Regression(
         8,
         "mid-log-rot",
-        "What has rotted is not believed: its node gets it again from the others, and has no vote meanwhile.",
+        "Corrupt data is detected and fetched from peers, and the node does not vote meanwhile.",
         scenario_08_mid_log_rot,
     ),
     Regression(
         9,
         "fsync-eio-once",
-        "After a failed fsync a node stops, and believes no page cache.",
+        "After a failed fsync a node stops, and does not trust the page cache.",
         scenario_09_fsync_eio_once,
     ),
     Regression(
         10,
         "disk-full-and-stall",
-        "No acknowledgement rests on a disk that refuses or hangs, and others serve in time.",
+        "No acknowledgement depends on a full or stalled disk, and other nodes serve in time.",
         scenario_10_disk_full_and_stall,
     ),
 )

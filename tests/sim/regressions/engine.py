@@ -1,5 +1,4 @@
-"""Engines and writes: what a client may conclude from a reply, what a replica holds, and which node may
-answer."""
+"""Engines and writes: what a reply guarantees, what a replica holds, and which node may answer."""
 
 from collections.abc import Callable
 
@@ -15,8 +14,10 @@ from tests.sim.regressions.table import Regression
 
 
 class Chopper:
-    """Stands between an engine and its node and cuts the tap: of the next effects only the first `keep` bytes
-    arrive, until `release`."""
+    """A proxy between an engine and its node that splits the tap.
+
+    It delivers only the first `keep(data)` bytes of the next effects, and holds the rest until `release`.
+    """
 
     def __init__(self, stage: Stage, machine: Machine) -> None:
         engine = stage.node(machine).engine
@@ -25,7 +26,7 @@ class Chopper:
         self._held: list[bytes] = []
         self.keep: Callable[[bytes], int] | None = None
         self.arrived = 0
-        engine.events = self  # type: ignore[assignment]  # the rest of it is passed on
+        engine.events = self  # type: ignore[assignment]  # other events are forwarded
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._events, name)
@@ -54,8 +55,10 @@ class Chopper:
 
 @played_on(lambda: Stage("register", "counter", "transaction"))
 def _ambiguous(stage: Stage, begin: Callable[[Stage, Machine], Op], *, survives: bool) -> None:
-    """The primary appends, and loses its role before it can commit. `survives`: a replica has the entry, so
-    the next primary commits it; else it is gone. The client must not be told that nothing happened."""
+    """Depose a primary between appending and committing a write, which must then end in doubt.
+
+    With `survives`, a replica has the entry and the next primary commits it. Otherwise the entry is lost.
+    """
     stage.acked(stage.set())
     stage.settle()
     primary = stage.primary()
@@ -70,9 +73,9 @@ def _ambiguous(stage: Stage, begin: Callable[[Stage, Machine], Op], *, survives:
     read = stage.get(primary)
     stage.done(op)
     stage.done(read)
-    stage.expect(op.result is Result.DOUBT, f"told that a write {op.result.value}")
-    if begin is Stage.set:  # the key that is read; of others nothing is in doubt
-        stage.expect(read.result is Result.FAIL, f"told that a read {read.result.value}")
+    stage.expect(op.result is Result.DOUBT, f"the write ended as {op.result.value}")
+    if begin is Stage.set:  # only SET writes the key that is read
+        stage.expect(read.result is Result.FAIL, f"the read ended as {read.result.value}")
     stage.heal()
     stage.primary()
 
@@ -87,12 +90,14 @@ def scenario_23_ambiguous_write() -> list[str]:
     ]
 
 
-# -- once, and whole ---------------------------------------------------------------------------------------
+# -- exactly once, and atomically --
 
 
 def _killed_at(point: str, *, power: bool) -> list[str]:
-    """Three INCRs are under way when a process dies at this point of the code; where it must make a snapshot
-    to get there, as many as that takes."""
+    """Kill a process at the kill point `point` while three INCRs are in flight.
+
+    For a kill point that requires a snapshot, send as many INCRs as it takes.
+    """
     stage = Stage("counter", restart_us=50 * MS, snapshot_bytes=400 if point in SNAPSHOT_POINTS else 0)
 
     def script() -> None:
@@ -128,7 +133,7 @@ def _killed_at(point: str, *, power: bool) -> list[str]:
 
 @played_on(lambda: Stage("counter"))
 def _feed_breaks_inside_an_entry(stage: Stage) -> None:
-    """A replica's engine has applied the first of five INCRs of one entry when its feed breaks."""
+    """Break a replica's feed after its engine has applied the first of five INCRs of one entry."""
     stage.acked(stage.incr())
     stage.settle()
     primary = stage.primary()
@@ -150,8 +155,8 @@ def _feed_breaks_inside_an_entry(stage: Stage) -> None:
 
 @played_on(lambda: Stage("counter"))
 def _replaced_entry(stage: Stage) -> None:
-    """The primary has executed INCRs that a newer leader's entries replace: its engine must forget them. It
-    is primary again afterwards."""
+    """Replace entries that a primary has already executed, then fail over again. Its engine must drop
+    them."""
     stage.acked(stage.incr())
     stage.settle()
     old = stage.primary()
@@ -176,7 +181,7 @@ def scenario_24_apply_once() -> list[str]:
 
 @played_on(lambda: Stage("transaction"))
 def _transaction_cut(stage: Stage, keep: Callable[[bytes], int]) -> None:
-    """Part of a transaction's effects have come out of the tap when the primary dies."""
+    """Kill the primary when only part of a transaction's effects has come out of the tap."""
     stage.acked(stage.transaction())
     stage.settle()
     primary = stage.primary()
@@ -184,7 +189,7 @@ def _transaction_cut(stage: Stage, keep: Callable[[bytes], int]) -> None:
     chopper.keep = keep
     op = stage.transaction(primary)
     stage.go(20 * MS)
-    stage.expect(chopper.arrived == 1, "the story has gone wrong")
+    stage.expect(chopper.arrived == 1, "test setup failed")
     stage.expect(not stage.is_over(op), "acknowledged before all of it was there")
     stage.kill(primary)
     stage.acked(stage.transaction(stage.primary(but=primary)))
@@ -192,7 +197,7 @@ def _transaction_cut(stage: Stage, keep: Callable[[bytes], int]) -> None:
 
 
 def scenario_30_transaction_cut() -> list[str]:
-    """At the first byte, behind the MULTI, between the two RPUSHes, before the last byte."""
+    """Cut a transaction after its first byte, after MULTI, between its RPUSHes, and before its last byte."""
     cuts: list[Callable[[bytes], int]] = [
         lambda data: 1,
         lambda data: data.index(b"MULTI\r\n") + 7,
@@ -207,7 +212,7 @@ def scenario_30_transaction_cut() -> list[str]:
 
 @played_on(lambda: Stage("effects"))
 def _effects(stage: Stage) -> None:
-    """Commands whose effects differ from what was asked, while primaries change; digests must agree."""
+    """Run commands with rewritten effects while primaries change. The digests must agree."""
     driver = Driver(stage.client(), stage.workload("effects"), 400.0, 8, probe=True)
     driver.start()
     for turn in range(4):
@@ -227,7 +232,7 @@ def _effects(stage: Stage) -> None:
 
 @played_on(lambda: Stage("effects"))
 def _expiry_without_clients(stage: Stage) -> None:
-    """A key expires and no client sends anything: the deletion goes through the log all the same."""
+    """Check that an expiry goes through the log even when no client sends anything."""
     wire = stage.wire(stage.primary())
     wire.send("SET", stage.key("effects"), "soon gone", "PX", "40")
     stage.until(lambda: wire.raw == b"+OK\r\n", "the reply")
@@ -237,7 +242,7 @@ def _expiry_without_clients(stage: Stage) -> None:
 
 
 def _diverged_halts() -> list[str]:
-    """A replica is given a committed entry that does not continue its stream: it stops and serves nothing."""
+    """Give a replica a committed entry that does not continue its stream. Its process must stop."""
     stage = Stage("register")
     stage.allow(lambda violation: "StreamDiverged" in violation.text)
 
@@ -262,8 +267,10 @@ def _diverged_halts() -> list[str]:
 
 @played_on(lambda: Stage("register"))
 def _older_engines(stage: Stage) -> None:
-    """In an upgrade the newest engine writes what older ones do not know. These serve nothing from then on,
-    whichever node leads, until they are newer themselves."""
+    """Let a newer engine write commands that older ones do not know.
+
+    The older ones must then serve nothing, whichever node leads, until they are upgraded.
+    """
     stage.acked(stage.set())
     stage.settle()
     first = stage.primary()
@@ -278,8 +285,8 @@ def _older_engines(stage: Stage) -> None:
     stage.kill(newest)
     stage.go(SECOND)
     for machine in older:
-        told = stage.done(stage.get(machine))
-        stage.expect(told.result is not Result.OK, f"{machine.id} is too old, and answers {told.reply}")
+        answer = stage.done(stage.get(machine))
+        stage.expect(answer.result is not Result.OK, f"{machine.id} is too old, and answers {answer.reply}")
     stage.sim.faults.change_engine(older)
     stage.acked(stage.get())
     stage.start(newest)
@@ -289,11 +296,11 @@ def scenario_28_engine_divergence() -> list[str]:
     return _effects() + _expiry_without_clients() + _diverged_halts() + _older_engines()
 
 
-# -- an engine alone ---------------------------------------------------------------------------------------
+# -- engine failures --
 
 
 def _engine_killed(role: str) -> list[str]:
-    """Its engine dies and the node lives: until it holds everything again it answers with errors."""
+    """Kill only a node's engine. The node must return no wrong data until the engine is rebuilt."""
     stage = Stage("register", engine_boot_us=100 * MS)
 
     def script() -> None:
@@ -314,8 +321,8 @@ def _engine_killed(role: str) -> list[str]:
             answers += wire.take()
         shown = {value, *(str(op.argument) for op in writes)}
         stage.expect(b"$-1" not in answers, f"an empty engine answered on {victim.id}")
-        told = {line.decode() for line in answers.split(b"\r\n") if line.startswith(b"v")}
-        stage.expect(told <= shown, f"{victim.id} answered {sorted(told - shown)}")
+        answer = {line.decode() for line in answers.split(b"\r\n") if line.startswith(b"v")}
+        stage.expect(answer <= shown, f"{victim.id} answered {sorted(answer - shown)}")
         for op in writes:
             stage.done(op)
         stage.settle()
@@ -326,7 +333,7 @@ def _engine_killed(role: str) -> list[str]:
 
 @played_on(lambda: Stage("register", op_timeout_us=20 * SECOND))
 def _engine_hangs(stage: Stage, duration_us: int) -> None:
-    """It is stopped: no ack and no read; it wakes, or is declared dead."""
+    """Hang the primary's engine. No read or write may complete until it wakes or is declared dead."""
     stage.acked(stage.set())
     stage.settle()
     primary = stage.primary()
@@ -341,7 +348,7 @@ def _engine_hangs(stage: Stage, duration_us: int) -> None:
 
 
 def _slow_feed(stage: Stage, machine: Machine) -> None:
-    """From now on what its engine is fed takes 60 ms to arrive; what it is asked does not."""
+    """Delay the feed of the machine's engine by 60 ms from now on, but not other requests to it."""
     engine, process = stage.node(machine).engine, machine.process
     assert engine is not None and process is not None
     feed = engine.feed
@@ -350,7 +357,7 @@ def _slow_feed(stage: Stage, machine: Machine) -> None:
 
 @played_on(lambda: Stage("register"))
 def _rebuilds_slowly(stage: Stage) -> None:
-    """A replica whose engine died and is fed again: it shows nothing before it has applied that."""
+    """Check that a replica with a slowly rebuilding engine returns no data before it has caught up."""
     value = str(stage.acked(stage.set()).argument)
     stage.settle()
     victim = stage.others(stage.primary())[0]
@@ -369,7 +376,7 @@ def _rebuilds_slowly(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list"))
 def _applies_slowly(stage: Stage) -> None:
-    """A new primary whose engine has been fed and has not applied it yet waits for it."""
+    """Check that a new primary waits until its engine has applied everything that it was fed."""
     stage.acked(stage.rpush())
     stage.settle()
     old = stage.primary()
@@ -384,8 +391,10 @@ def _applies_slowly(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list", op_timeout_us=5 * SECOND))
 def _dies_before_its_commit(stage: Stage) -> None:
-    """The followers' disks hang, so the node stays leader, and its next engine is up before the last write of
-    the dead one is committed."""
+    """Restart the primary's engine before the dead engine's last write is committed.
+
+    The followers' disks are stalled, so the node stays leader without committing.
+    """
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
@@ -410,16 +419,16 @@ REGRESSIONS = (
     Regression(
         23,
         "ambiguous-write",
-        "A write whose fate is open is INDOUBT, never a definite error.",
+        "A write with an unknown outcome is INDOUBT, never a definite error.",
         scenario_23_ambiguous_write,
     ),
-    Regression(24, "apply-once", "Whatever dies in between, an INCR counts once.", scenario_24_apply_once),
+    Regression(24, "apply-once", "An INCR is applied once, whichever process dies.", scenario_24_apply_once),
     Regression(
         28,
         "engine-divergence",
         "Digests of all replicas are equal at equal offset, and one that diverged halts.",
         scenario_28_engine_divergence,
-        # Nothing is ever evicted: engines are told not to.
+        # Eviction is not covered, because it is disabled in the engines.
         on_processes="tests/runtime/valkey/test_engine.py::test_what_a_script_drew_is_the_same_everywhere",
     ),
     Regression(

@@ -1,4 +1,4 @@
-"""A journal on a disk in memory, and what a node would start with."""
+"""Helpers for a WAL on an in-memory disk."""
 
 from azimuth.cluster.raft import Entry, EntryKind, HardState
 from azimuth.cluster.types import Index, NodeId, Term
@@ -26,7 +26,7 @@ def open_journal(disk: MemoryDisk) -> WalWriter:
 
 
 def state_of(disk: MemoryDisk) -> State:
-    """What a node would start with."""
+    """Return the hard state and entries that a node would recover from `disk`."""
     found = open_journal(disk).recovered
     reader = WalReader(disk, IDENTITY, found.positions)
     return found.hard_state, tuple(reader.entries(1, found.positions.last_index, 1 << 30))

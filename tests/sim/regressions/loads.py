@@ -1,4 +1,4 @@
-"""A data file takes the place of a running shard's data (cluster/shard/snapshot/bulk_load.py)."""
+"""Bulk loads, in which a data file replaces a running shard's data (cluster/shard/snapshot/bulk_load.py)."""
 
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
 from azimuth.cluster.sim.faults.restore import Loading
@@ -37,7 +37,8 @@ def _expect(stage: Stage, loading: Loading, *, is_loaded: bool) -> None:
 
 
 def _all_or_nothing() -> list[str]:
-    """The power fails everywhere, at one moment after the other. From some moment on the file is there."""
+    """Cut all power at increasing delays. From some delay on the load must be complete, and before it
+    absent."""
     lines, outcomes = list[str](), list[bool]()
 
     @played_on(lambda: _stage(replicas=1))
@@ -83,7 +84,7 @@ def _written_behind(stage: Stage) -> None:
 
 @played_on(_stage)
 def _snapshot_among_pieces(stage: Stage) -> None:
-    """A member that is given one there would lack the pieces before it."""
+    """Check that no snapshot ends inside a load. A member installing it would lack the earlier chunks."""
     primary, loading = _begin(stage, but_steps=1)
     stage.go(50 * MS)
     snapshots, made = stage.node(primary).inner.snapshots, list[int]()
@@ -98,7 +99,7 @@ def _snapshot_among_pieces(stage: Stage) -> None:
 
 @played_on(_stage)
 def _snapshot_rots(stage: Stage) -> None:
-    """The log is there from its beginning, so an engine could be filled from that."""
+    """Corrupt the loaded snapshot. The engine must not be rebuilt from the complete log without the file."""
     _, loading = _begin(stage)
     stage.go(SECOND)
     stage.settle()
@@ -122,8 +123,9 @@ def _one_is_away(stage: Stage) -> None:
 
 
 @played_on(_stage)
-def _short_of_room(stage: Stage) -> None:
-    """Of what is kept for the log. Before the file comes, that is a refusal; afterwards it must not be."""
+def _short_of_space(stage: Stage) -> None:
+    """Leave only the space reserved for the log. A load is refused if that happens before its upload, not
+    after."""
     for but_steps in (1 << 20, 1):
         _, loading = _begin(stage, but_steps=but_steps)
         for machine in stage.others():
@@ -140,7 +142,7 @@ def _slow_engines() -> Stage:
 
 @played_on(_slow_engines)
 def _clients_wait(stage: Stage) -> None:
-    """One that is blocked, and at each node one that reads."""
+    """Check that a blocked client, and a reader on each node, wait for a load instead of failing."""
     primary, loading = _begin(stage, but_steps=2)
     key, blocked = loading.key.decode(), stage.wire(primary)
     blocked.send("BLPOP", f"{key}:jobs", "0")
@@ -155,14 +157,14 @@ def _clients_wait(stage: Stage) -> None:
         reader.send("GET", key)
     stage.until(lambda: all(reader.raw for reader in readers), "all readers have a reply")
     for reply in (reader.take() for reader in readers):
-        stage.expect(reply.startswith((b"$6\r\nloaded", b"-MOVED")), f"a reader hears {reply!r}")
+        stage.expect(reply.startswith((b"$6\r\nloaded", b"-MOVED")), f"a reader received {reply!r}")
     _expect(stage, loading, is_loaded=True)
-    stage.expect(blocked.raw[:6] in (b"", b"-MOVED"), f"the blocked client hears {blocked.raw!r}")
+    stage.expect(blocked.raw[:6] in (b"", b"-MOVED"), f"the blocked client received {blocked.raw!r}")
 
 
 @played_on(_slow_engines)
 def _clients_wait_in_vain(stage: Stage) -> None:
-    """Meanwhile they do not count as idle."""
+    """Check that a client waiting for a load that never finishes gets CLUSTERDOWN, not an idle timeout."""
     primary, loading = _begin(stage)
     stage.go(50 * MS)
     stage.kill(*stage.others(primary))
@@ -175,7 +177,7 @@ def _clients_wait_in_vain(stage: Stage) -> None:
 def scenario_42_bulk_load() -> list[str]:
     plays = (
         _written_before, _written_between, _written_behind, _snapshot_among_pieces, _snapshot_rots,
-        _one_is_away, _short_of_room, _all_or_nothing, _clients_wait, _clients_wait_in_vain,
+        _one_is_away, _short_of_space, _all_or_nothing, _clients_wait, _clients_wait_in_vain,
     )  # fmt: skip
     return [line for play in plays for line in play()]
 
@@ -184,7 +186,7 @@ REGRESSIONS = (
     Regression(
         42,
         "bulk-load",
-        "A data file replaces a running shard's data on all members or on none, and takes no write away.",
+        "A data file replaces a running shard's data on all members or on none, and discards no write.",
         scenario_42_bulk_load,
     ),
 )

@@ -1,5 +1,4 @@
-"""Members that come and go: no two majorities that know nothing of each other, and no word of a member that
-has left."""
+"""Membership changes: majorities always overlap, and a removed member has no influence."""
 
 import random
 
@@ -15,7 +14,7 @@ from tests.sim.regressions.table import Regression
 
 
 def _ask(stage: Stage, leader: Machine, *voters: NodeId) -> str:
-    """Let it begin to go over to these. Why it will not, or ""."""
+    """Ask `leader` to change the voters to `voters`. Returns the reason for a refusal, or ""."""
     try:
         stage.raft(leader).change_membership(Membership(frozenset(voters)))
     except (NotLeader, ValueError) as error:
@@ -25,7 +24,7 @@ def _ask(stage: Stage, leader: Machine, *voters: NodeId) -> str:
 
 
 def _replacement(stage: Stage, goes: Machine) -> Replacement:
-    """By the machine that stands ready."""
+    """Start replacing `goes` with the next spare machine."""
     comes = stage.sim.spares.pop(0)
     replacement = Replacement(stage.sim, comes, goes, random.Random(1))
     replacement.begin(lost=False)
@@ -34,8 +33,10 @@ def _replacement(stage: Stage, goes: Machine) -> Replacement:
 
 @played_on(lambda: Stage("list"))
 def scenario_16_single_server_2015(stage: Stage) -> None:
-    """A leader that has committed nothing yet does not know what its predecessor has begun (Ongaro, raft-dev,
-    10 July 2015)."""
+    """Check that a leader refuses membership changes until it has committed an entry of its term.
+
+    Until then it may not know of its predecessor's change (Ongaro, raft-dev, 10 July 2015).
+    """
     stage.acked(stage.rpush())
     stage.settle()
     first = stage.primary()
@@ -48,14 +49,16 @@ def scenario_16_single_server_2015(stage: Stage) -> None:
 
     stage.until(fresh, "a leader whose no-op is not committed")
     leader = second if stage.raft(second).is_leader else third
-    said = _ask(stage, leader, second.id, third.id)
-    stage.expect("committed nothing" in said, f"a change began before the no-op was committed: {said!r}")
+    refusal = _ask(stage, leader, second.id, third.id)
+    stage.expect(
+        "committed nothing" in refusal, f"a change began before the no-op was committed: {refusal!r}"
+    )
     stage.start(first)
 
 
 @played_on(lambda: Stage("list", spare_azs=("az-c",)))
 def scenario_17_removed_node_returns(stage: Stage) -> None:
-    """It slept while it was replaced. With it alone for company, a member is no majority."""
+    """Restart a node that was replaced while down. It must not form a majority with one current member."""
     stage.acked(stage.rpush())
     stage.settle()
     gone = next(machine for machine in stage.others() if machine.az == "az-c")
@@ -82,15 +85,15 @@ def scenario_17_removed_node_returns(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list"))
 def scenario_18_island(stage: Stage) -> None:
-    """A leader that is cut off is told to remove all the others."""
+    """Ask an isolated leader to remove all other members. It must commit nothing."""
     client = stage.client()
     stage.acked(stage.rpush(client=client))
     stage.settle()
     island = stage.primary()
     stage.isolate(island)
     before = stage.raft(island).commit_index
-    said = _ask(stage, island, island.id)
-    stage.expect(said == "", f"the leader does not know yet, and refuses: {said}")
+    refusal = _ask(stage, island, island.id)
+    stage.expect(refusal == "", f"the leader does not know yet, and refuses: {refusal}")
     alone = stage.rpush(island)
     stage.go(100 * MS)
     stage.expect(stage.raft(island).commit_index == before, "a lone leader has committed something")
@@ -104,9 +107,10 @@ def scenario_18_island(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list", spare_azs=("az-c",)))
 def scenario_27_swizzle(stage: Stage) -> None:
-    """Links are clogged one after the other while a node is replaced, and unclogged in another order. Then
-    the leader is cut off in the middle of the next change: that is undone, and every member goes by the old
-    members."""
+    """Clog links one by one during a replacement, and unclog them in another order.
+
+    Then isolate the leader during the next change. That change must be rolled back on every member.
+    """
     stage.acked(stage.rpush())
     stage.settle()
     gone = next(machine for machine in stage.others() if machine.az == "az-c")
@@ -140,7 +144,8 @@ def scenario_27_swizzle(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list", replicas=4, spare_azs=("az-a",), auto_replace_after_us=2 * SECOND))
 def scenario_39_node_that_stays_away(stage: Stage) -> None:
-    """Five members in three zones: two in az-a and az-b, one in az-c."""
+    """Check which absent nodes are replaced automatically, with two members each in az-a and az-b, one in
+    az-c."""
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
@@ -159,7 +164,7 @@ def scenario_39_node_that_stays_away(stage: Stage) -> None:
             stage.go(100 * MS)
             stage.expect(lost() is None, f"{lost()} is to be replaced")
 
-    stay_away(alone)  # its zone as a whole
+    stay_away(alone)  # a whole zone
     stage.start(alone)
     stage.settle()
     stay_away(second, third)  # two at a time
@@ -239,7 +244,7 @@ REGRESSIONS = (
     Regression(
         39,
         "node-that-stays-away",
-        "It is replaced, one at a time in a shard, and never when its zone as a whole is away.",
+        "Absent nodes are replaced one at a time per shard, and never when their whole zone is down.",
         scenario_39_node_that_stays_away,
     ),
     Regression(

@@ -1,20 +1,19 @@
-"""Links that work in one direction only, and leadership that is moved on purpose: service in a bound, nothing
-lost, no term storm."""
+"""One-way links and leader transfers: service within a deadline, no lost writes, and few elections."""
 
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import Result
 from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage, played_on
 from tests.sim.regressions.table import Regression
 
-ELECTION_US = 300 * MS  # the longest patience
+ELECTION_US = 300 * MS  # the maximum election timeout
 AZS = ("az-a", "az-b", "az-c", "az-d", "az-e")
-SERVES_US = 3 * ELECTION_US + 300 * MS  # three of them, and a client that finds its way
+SERVES_US = 3 * ELECTION_US + 300 * MS  # three timeouts, plus time for a client to find the primary
 
-# -- half of a network -------------------------------------------------------------------------------------
+# -- partial partitions --
 
 
 def _links(name: str, terms_max: int) -> list[str]:
-    """Some directions of some links are dead for five seconds. A connected majority is left."""
+    """Cut some link directions for five seconds, leaving a connected majority that must serve."""
     stage = Stage("list")
 
     def script() -> None:
@@ -25,8 +24,8 @@ def _links(name: str, terms_max: int) -> list[str]:
         term = stage.highest_term()
         for sender, receiver in LINKS[name](primary, other, third):
             stage.cut(sender, receiver)
-        stage.go(2 * SECOND)  # no client writes: every log is as long as the others
-        _expect_calm(stage, term, terms_max)
+        stage.go(2 * SECOND)  # without writes, all logs are equally long
+        _expect_few_terms(stage, term, terms_max)
         began, acked = stage.sim.world.now, 0
         until = began + 3 * SECOND
         while stage.sim.world.now < until:
@@ -36,16 +35,16 @@ def _links(name: str, terms_max: int) -> list[str]:
                     acked += 1
                 stage.go(50 * MS)
         stage.expect(acked > 30, f"only {acked} writes in three seconds")
-        _expect_calm(stage, term, terms_max)
+        _expect_few_terms(stage, term, terms_max)
         stage.heal()
         stage.acked(stage.rpush(stage.primary()))
 
     return [f"{name}: {line}" for line in stage.play(script)]
 
 
-def _expect_calm(stage: Stage, term: int, terms_max: int) -> None:
+def _expect_few_terms(stage: Stage, term: int, terms_max: int) -> None:
     risen = stage.highest_term() - term
-    stage.expect(risen <= terms_max, f"a storm: {risen} terms")
+    stage.expect(risen <= terms_max, f"the term rose by {risen}")
 
 
 LINKS = {
@@ -62,7 +61,7 @@ def scenario_25_half_dead_link() -> list[str]:
     return [line for name in LINKS for line in _links(name, terms_max=2)]
 
 
-# -- handing over ------------------------------------------------------------------------------------------
+# -- leader transfers --
 
 
 def _transfer(stage: Stage, machine: Machine, to: Machine) -> None:
@@ -71,7 +70,7 @@ def _transfer(stage: Stage, machine: Machine, to: Machine) -> None:
 
 @played_on(lambda: Stage("list"))
 def _target_sleeps(stage: Stage) -> None:
-    """The successor is stopped before it hears that it is to lead: given up after one election timeout."""
+    """Pause the target of a transfer. The leader must abandon the transfer after one election timeout."""
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
@@ -87,7 +86,7 @@ def _target_sleeps(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list"))
 def _leader_falls(stage: Stage) -> None:
-    """It loses its role in the middle of handing over, is elected again, and hands over once more."""
+    """Depose a leader during a transfer. Once re-elected, it must accept writes and transfer again."""
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
@@ -98,14 +97,14 @@ def _leader_falls(stage: Stage) -> None:
     stage.until(lambda: not stage.raft(primary).is_leader, "its fall")
     stage.kill(target)
     stage.heal()
-    # Of the two that are left it has the newest log, or asks first: make sure that it leads again.
+    # Either remaining node may win. Transfer leadership until the old primary leads again.
     for _ in range(10):
         leader = stage.primary()
         if leader is primary:
             break
         _transfer(stage, leader, primary)
         stage.go(ELECTION_US)
-    stage.expect(stage.primary() is primary, "the story has gone wrong: it leads no more")
+    stage.expect(stage.primary() is primary, "test setup failed: the old primary was not re-elected")
     stage.acked(stage.rpush(primary), 4 * ELECTION_US)
     _transfer(stage, primary, third)
     stage.acked(stage.rpush(stage.primary(but=primary, within_us=SERVES_US)))
@@ -114,7 +113,7 @@ def _leader_falls(stage: Stage) -> None:
 
 @played_on(lambda: Stage("list"))
 def _target_dies(stage: Stage) -> None:
-    """The successor has heard and dies at once; the shard elects."""
+    """Kill the target of a transfer as soon as it starts its campaign. The shard must elect a leader."""
     stage.acked(stage.rpush())
     stage.settle()
     primary = stage.primary()
@@ -131,8 +130,7 @@ def scenario_26_transfer_interrupted() -> list[str]:
 
 @played_on(lambda: Stage("register", "counter", "list", op_timeout_us=5 * SECOND))
 def _under_load(stage: Stage) -> None:
-    """Three planned failovers while clients write and read; no client is left in doubt, nothing rolls
-    back."""
+    """Run three planned failovers under load. No operation may end in doubt or be rolled back."""
     ops = []
     for _ in range(3):
         stage.settle()
@@ -149,14 +147,18 @@ def _under_load(stage: Stage) -> None:
         stage.done(op)
     doubts = [op.number for op in ops if op.result is Result.DOUBT]
     stage.expect(not doubts, f"{len(doubts)} operations are in doubt after planned failovers")
-    stage.expect(sum(op.result is Result.OK for op in ops) > 300, "too few acknowledged: a weak story")
+    stage.expect(
+        sum(op.result is Result.OK for op in ops) > 300, "too few acknowledged: the scenario is too weak"
+    )
 
 
 @played_on(lambda: Stage("register", op_timeout_us=3 * SECOND))
 def _late_timeout_now(stage: Stage) -> None:
-    """The word to campaign is stuck on its way; the leader gives the transfer up; then the word arrives. The
-    successor is elected at once, past all promises, and the old leader, which hears nothing of it, must not
-    answer by its lease."""
+    """Deliver TimeoutNow after the leader has abandoned the transfer.
+
+    The target is elected at once, bypassing leader stickiness. The old leader does not notice, and must not
+    serve reads from its lease.
+    """
     stage.acked(stage.set())
     stage.settle()
     old = stage.primary()
@@ -178,7 +180,7 @@ def _late_timeout_now(stage: Stage) -> None:
         stage.go(MS)
         if written is None and target in stage.sim.primaries_of(SHARD):
             written = stage.set(target)
-    stage.expect(written is not None, "the story has gone wrong: the word did not arrive")
+    stage.expect(written is not None, "test setup failed: TimeoutNow did not arrive")
     stage.heal()
 
 
@@ -187,7 +189,7 @@ def scenario_33_planned_failover() -> list[str]:
 
 
 def _goes_on(stage: Stage, client: ScriptClient, primary: Machine) -> None:
-    """The client gets a write through in time, and all nodes that live name this primary."""
+    """Check that the client completes a write in time, and that all running nodes redirect to `primary`."""
     by = stage.sim.world.now + 2 * SECOND
     while stage.done(stage.rpush(client=client)).result is not Result.OK:
         if stage.sim.world.now > by:
@@ -207,8 +209,11 @@ def _goes_on(stage: Stage, client: ScriptClient, primary: Machine) -> None:
 
 @played_on(lambda: Stage("list", shards=2, azs=AZS, replicas=4, op_timeout_us=500 * MS))
 def scenario_34_two_failovers(stage: Stage) -> None:
-    """The second primary dies while the first is still away. One client that knew only the first goes on, and
-    every node, also of another shard, names the newest primary."""
+    """Kill the second primary while the first is still down.
+
+    A client that knew only the first must continue, and every node of every shard must name the newest
+    primary.
+    """
     client = stage.client()
     first = stage.primary()
     stage.acked(stage.rpush(first, client))
@@ -228,13 +233,13 @@ REGRESSIONS = (
     Regression(
         25,
         "half-dead-link",
-        "A connected majority serves within a bound, and terms do not storm.",
+        "A connected majority serves within a bound, with few elections.",
         scenario_25_half_dead_link,
     ),
     Regression(
         26,
         "transfer-interrupted",
-        "A leader whose handing over came to nothing, or that is elected again, accepts writes.",
+        "A leader accepts writes after a failed transfer, also when it is re-elected.",
         scenario_26_transfer_interrupted,
     ),
     Regression(

@@ -17,7 +17,7 @@ PIPELINES = (
 
 
 def send(stage: Stage, names: Sequence[str], at: Machine) -> Op:
-    """Sends a pipeline on a new connection and waits for its end. A name may be followed by `:argument`."""
+    """Send a pipeline on a new connection and wait for its end. A name may be followed by `:argument`."""
     workload = stage.workload("pipeline")
     assert isinstance(workload, Pipeline)
     steps = [
@@ -30,7 +30,7 @@ def send(stage: Stage, names: Sequence[str], at: Machine) -> Op:
 
 
 def oversized_commands(*, native: bool) -> list[str]:
-    """Sends oversized commands in random pieces. Their data looks like commands."""
+    """Send oversized commands, whose data looks like commands, in random pieces."""
     stage = Stage("pipeline", native=native, users=True, command_bytes_max=400, split_percent=100.0)
 
     def script() -> None:
@@ -43,7 +43,7 @@ def oversized_commands(*, native: bool) -> list[str]:
 
 
 def recovery_during_pipeline(pipeline: str) -> list[str]:
-    """Restarts a plain cluster and sends a pipeline at once, so that only its first commands time out."""
+    """Restart a plain cluster and send a pipeline at once, so that only its first commands time out."""
     stage = Stage("pipeline", plain=True, engine_boot_us=150 * MS, unavailable_wait_us=100 * MS)
 
     def script() -> None:

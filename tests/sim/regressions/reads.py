@@ -1,7 +1,7 @@
-"""Reads: a leader that is no leader any more, or not yet, must not show anything.
+"""Reads: a deposed leader, or one that has not committed in its term, must not return data.
 
-The usual trap is set for it: it is cut off from its peers but not from its clients, another is elected and
-takes writes, and all the while clients ask the old one.
+Most scripts isolate the leader from its peers but not its clients, and keep reading from it while a new
+leader is elected and accepts writes.
 """
 
 from azimuth.cluster.sim.machine.process import Machine
@@ -12,7 +12,7 @@ from tests.sim.regressions.table import Regression, attempt
 
 
 def _paused(read_mode: str, *, counts: bool) -> list[str]:
-    """Stopped with a GET (and an INCR) in its socket buffer, and woken when others have moved on."""
+    """Pause the primary with a GET (and an INCR) in its socket buffer, and resume it after a failover."""
     stage = Stage("register", "counter", read_mode=read_mode, raft=SHORT)
 
     def script() -> None:
@@ -41,7 +41,7 @@ def scenario_20_paused_leader_read() -> list[str]:
 
 
 def _ask_old_primary(stage: Stage, old: Machine) -> list[Op]:
-    """One read every two milliseconds, sent to the old primary, while others elect and write, and on."""
+    """Read from the old primary every 2 ms until 200 ms after a new primary was sent a write."""
     reads, client = [], stage.client()
     until = stage.sim.world.now + 2 * SECOND
     written = None
@@ -60,7 +60,7 @@ def _ask_old_primary(stage: Stage, old: Machine) -> list[Op]:
 
 @played_on(lambda: Stage("register", raft=SHORT, client_delay_us=100))
 def _drifting(stage: Stage, percents: tuple[float, float]) -> None:
-    """The primary's clock runs that much fast, the others' that much."""
+    """Isolate a primary whose clock drifts by `percents[0]` while the others drift by `percents[1]`."""
     stage.acked(stage.set())
     stage.settle()
     old = stage.primary()
@@ -70,14 +70,15 @@ def _drifting(stage: Stage, percents: tuple[float, float]) -> None:
     stage.acked(stage.get(old))
     stage.isolate(old)
     reads = _ask_old_primary(stage, old)
-    stage.expect(any(op.result is Result.OK for op in reads), "no read within the lease: a weak story")
+    stage.expect(
+        any(op.result is Result.OK for op in reads), "no read within the lease: the scenario is too weak"
+    )
     stage.heal()
 
 
 @played_on(lambda: Stage("register", raft=SHORT))
 def _suspended(stage: Stage, ahead_us: int) -> None:
-    """The machine sleeps: its clock jumps ahead when it wakes. Its lease must be over, whatever it did not
-    live through."""
+    """Suspend the primary's machine. Its lease must have expired when it wakes, although it saw no ticks."""
     stage.acked(stage.set())
     stage.settle()
     old = stage.primary()
@@ -92,7 +93,7 @@ def _suspended(stage: Stage, ahead_us: int) -> None:
 
 @played_on(lambda: Stage("register"))
 def _clock_jumps(stage: Stage) -> None:
-    """The primary's own clock jumps ahead while it works: its leases end early, nothing else."""
+    """Jump the running primary's clock ahead. That may only end its leases early."""
     primary = stage.primary()
     for ahead_us in (50 * MS, 120 * MS, 90 * SECOND):
         stage.acked(stage.set(primary))
@@ -107,30 +108,32 @@ def scenario_21_lease_clock() -> list[str]:
 
 
 def _core_waits() -> list[str]:
-    """In the core: leadership is proven, but the no-op is not committed."""
+    """Check that the Raft core allows no read while leadership is confirmed but the no-op is uncommitted."""
     story = Story("cluster 1 2 3 timeouts 150 300 300; disk 1 term=1 log=1,1; disk 2 term=1 log=1,1")
-    story.tell(
+    story.execute(
         "disk 3 term=1 log=1,1; start; hold 2; hold 3; time 150; deliver; write 2; deliver; read 1; run 50"
     )
     node = story.group.node("1")
-    story.expect(node.is_leader and node.commit_index == 0, "the story has gone wrong")
+    story.expect(node.is_leader and node.commit_index == 0, "test setup failed")
     story.expect(not node.read_confirmed(node.round + 1), "a read confirmed before the no-op")
     story.expect(not any(node.read_confirmed(number) for number in range(1, 50)), "a read before the no-op")
     story.expect(not node.lease_valid(story.group.now_us), "a lease before the no-op")
-    story.tell("release 2; deliver; run 50")
+    story.execute("release 2; deliver; run 50")
     story.expect(node.lease_valid(story.group.now_us), "no lease after it")
     return story.lines
 
 
 @played_on(lambda: Stage("register", op_timeout_us=8 * SECOND, unavailable_wait_us=6 * SECOND))
 def _node_waits(stage: Stage, how: str) -> None:
-    """A whole node: after election, restart or transfer the others' disks hang, so the no-op cannot commit;
-    a GET waits."""
+    """Check that a GET waits while stalled disks keep the new leader's no-op from committing.
+
+    `how` is the way in which the leader changes: election, restart or transfer.
+    """
     stage.acked(stage.set())
     stage.settle()
     old = stage.primary()
     if how == "election":
-        # With a write in its successor's log of which no member knows yet that it is committed.
+        # Leave a write in the successor's log that no member knows to be committed.
         for other in stage.others(old):
             stage.cut(other, old)
         stage.set(old)
@@ -149,7 +152,7 @@ def _node_waits(stage: Stage, how: str) -> None:
     unstall = stage.sim.faults.disk_stall(stage.others(leader), 30 * SECOND)
     raft = stage.raft(leader)
     assert raft._leadership is not None
-    assert raft.commit_index < raft._leadership.noop_index, "the story has gone wrong: too late"
+    assert raft.commit_index < raft._leadership.noop_index, "test setup failed: too late"
     get = stage.get(leader)
     stage.go(250 * MS)
     stage.expect(not stage.is_over(get), f"answered {get.reply} before the no-op was committed")
@@ -160,7 +163,7 @@ def _node_waits(stage: Stage, how: str) -> None:
 
 @played_on(lambda: Stage("register", "counter"))
 def _of_changed_keys(stage: Stage) -> None:
-    """A write is under way that may yet be lost. A client that reads its key waits, and no other does."""
+    """Check that an uncommitted write delays reads of its key, but not reads of other keys."""
     stage.acked(stage.set())
     stage.acked(stage.incr())
     stage.settle()
@@ -189,7 +192,7 @@ REGRESSIONS = (
     Regression(
         20,
         "paused-leader-read",
-        "A primary that slept answers with the newest value or an error.",
+        "A primary that was paused answers with the newest value or an error.",
         scenario_20_paused_leader_read,
     ),
     Regression(

@@ -1,4 +1,4 @@
-"""What was down comes back without surprises: engines that load for long, a disk that was full, a zone."""
+"""Recovery after outages: engines that load slowly, a disk that was full, and a zone that returns."""
 
 from dataclasses import replace
 
@@ -11,7 +11,7 @@ LOADING_US = (9 * SECOND, 8 * SECOND, 10 * SECOND)
 
 
 def _load_until(stage: Stage, machine: Machine, ready_us: int) -> None:
-    """Its engine says nothing of how far it is, as one that reads a large file."""
+    """Keep the machine's engine from reporting its offset until `ready_us`, as if it loaded a large file."""
     engine = stage.replica(machine).engine
     assert engine is not None
     ask = engine.ask_offset
@@ -20,8 +20,10 @@ def _load_until(stage: Stage, machine: Machine, ready_us: int) -> None:
 
 @played_on(lambda: Stage("list"))
 def cold_start(stage: Stage) -> None:
-    """With much data. A leader waits for an engine, its own or another's, instead of trying one after the
-    other."""
+    """Restart all nodes with slowly loading engines.
+
+    The leader must wait for the first ready engine, instead of passing leadership from node to node.
+    """
     stage.acked(stage.rpush())
     stage.settle()
     machines = [stage.primary(), *stage.others(stage.primary())]
@@ -40,9 +42,12 @@ def cold_start(stage: Stage) -> None:
 
 
 @played_on(lambda: make_stage(segment_bytes=4 << 10))
-def room_again(stage: Stage) -> None:
-    """A disk had no room for a snapshot, and so its log was not cut. There is room for one: that must be used
-    before the log has taken it, though another was not due yet, and one snapshot must do."""
+def space_freed(stage: Stage) -> None:
+    """Free space on a disk that was too full for a snapshot, and so could not compact its log.
+
+    The node must take a snapshot before the log uses that space, even though no retry is due. While space is
+    short it keeps only one snapshot.
+    """
     for _ in range(40):
         stage.acked(stage.rpush())
     primary = stage.primary()
@@ -51,18 +56,18 @@ def room_again(stage: Stage) -> None:
     stage.until(lambda: snapshots.job is None and len(snapshots.kept) > 1, "two snapshots")
     primary.disk.capacity_bytes = primary.disk.bytes_used + (4 << 10) + 200
     write_until(stage, lambda: snapshots.failures > 0, "no snapshot was put off", primary)
-    stage.expect(len(snapshots.kept) == 1, "two snapshots are kept while room is short")
+    stage.expect(len(snapshots.kept) == 1, "two snapshots are kept while space is short")
     made = snapshots.made
     primary.disk.capacity_bytes = 1 << 40
     for _ in range(30):
         stage.acked(stage.rpush(primary))
         stage.go(100 * MS)
-    stage.expect(snapshots.made > made, "there is room, and the log is not cut")
+    stage.expect(snapshots.made > made, "space is free, but the log was not compacted")
 
 
 @played_on(lambda: Stage("list", shards=3))
 def share_back(stage: Stage) -> None:
-    """A zone that comes back gets its share of the primaries, and then nothing moves any more."""
+    """Check that a returning zone gets its share of the primaries, and that they then stay put."""
     zone = [one for one in stage.sim.machines_in_order if one.az == stage.sim.machines_in_order[0].az]
     shards = [shard.id for shard in stage.sim.topology.shards]
 
@@ -81,7 +86,7 @@ def share_back(stage: Stage) -> None:
 
 
 def scenario_40_returning() -> list[str]:
-    return cold_start() + room_again() + share_back()
+    return cold_start() + space_freed() + share_back()
 
 
 REGRESSIONS = (

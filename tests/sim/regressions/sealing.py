@@ -1,4 +1,4 @@
-"""An encrypted log: what disks do to it, what somebody else may read, and how a plain one becomes one."""
+"""The encrypted WAL: confidentiality, tampering, and conversion from an unencrypted WAL."""
 
 import random
 
@@ -13,15 +13,17 @@ from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
 
 
-def open_sealed(disk: MemoryDisk) -> WalWriter:
+def open_encrypted(disk: MemoryDisk) -> WalWriter:
     return WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
 
 
 def _one_place_twice() -> list[str]:
-    """A torn batch is cut off, and another one stands in its place. Whoever has copies of both must not see
-    what the two have in common: their XOR is that of the plain texts if the nonce is the same."""
+    """Check that two batches written at the same position, as after a torn write, use different nonces.
+
+    With the same nonce, the XOR of the ciphertexts would equal the XOR of the plaintexts.
+    """
     disk = MemoryDisk()
-    journal = open_sealed(disk)
+    journal = open_encrypted(disk)
     journal.write([(voted(1, "0001-001"), [entry(1, 1)])])
     before, cipher = disk.copy(), journal._codec.cipher
     assert cipher is not None
@@ -40,9 +42,10 @@ def _one_place_twice() -> list[str]:
 
 
 def _altered() -> list[str]:
-    """Somebody changes a record and its checksum. That is no torn batch, so nothing is cut off."""
+    """Forge a record with a valid checksum. Recovery must report corruption, not truncate it as a torn
+    batch."""
     disk = MemoryDisk()
-    journal = open_sealed(disk)
+    journal = open_encrypted(disk)
     written = journal.write([(voted(1, "0001-001"), [entry(1, 1), entry(2, 1)])])
     at, file, seed = written.spans[1][0], disk.names[segment_name(1)], journal._codec.seed
     record = decode_record(seed, bytes(file.current), at, at)
@@ -51,14 +54,14 @@ def _altered() -> list[str]:
     data = b"".join(forged)
     file.current[at : at + len(data)] = data
     try:
-        found = open_sealed(disk).recovered
+        found = open_encrypted(disk).recovered
     except WalCorrupt:
         return []
     return [f"a forged entry is believed, or cut off: the log ends at {found.positions.last_index}"]
 
 
-def _plain_becomes_encrypted() -> list[str]:
-    """With all that the node has promised, whether its log was cut or not."""
+def _log_is_converted() -> list[str]:
+    """Check that encrypting a log keeps its hard state, snapshot mark and entries, compacted or not."""
     lines = []
     for cut in (0, 4):
         plain, sealed = MemoryDisk(), MemoryDisk()
@@ -71,7 +74,7 @@ def _plain_becomes_encrypted() -> list[str]:
             log.compact(cut)
             log.journal.compact(cut)
             log = DurableLog(plain, IDENTITY, SEGMENT_BYTES, 0)
-        copy_log(log, open_sealed(sealed))
+        copy_log(log, open_encrypted(sealed))
         survivor = sealed.after_power_cut(random.Random(cut))
         copy = DurableLog(survivor, IDENTITY, SEGMENT_BYTES, 0, file_keys())
         for name in ("hard_state", "snapshot", "first_index", "last_index"):
@@ -85,14 +88,14 @@ def _plain_becomes_encrypted() -> list[str]:
 
 
 def scenario_38_encrypted_log() -> list[str]:
-    return attempt(_one_place_twice) + attempt(_altered) + attempt(_plain_becomes_encrypted)
+    return attempt(_one_place_twice) + attempt(_altered) + attempt(_log_is_converted)
 
 
 REGRESSIONS = (
     Regression(
         38,
         "encrypted-log",
-        "Nobody reads or forges an encrypted log, and a plain one becomes one without forgetting a promise.",
+        "An encrypted log cannot be read or forged, and converting a log keeps its votes and entries.",
         scenario_38_encrypted_log,
     ),
 )

@@ -1,5 +1,4 @@
-"""Slots that move to another shard while everything that could be in the way is: one owner at any time, no
-key lost, none that comes back."""
+"""Slot moves under faults: a slot has one owner at any time, no key is lost, and no deleted key returns."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -16,10 +15,11 @@ TARGET = ShardId("0002")
 
 
 class Move:
-    """The slot of the stage's keys, on its way from the first shard to the second."""
+    """A two-shard stage with helpers to move the slot of its keys, by default from the first to the
+    second."""
 
     def __init__(self, *kinds: str, **settings: object) -> None:
-        self.stage = Stage(*kinds, shards=2, **settings)  # type: ignore[arg-type]  # as they come
+        self.stage = Stage(*kinds, shards=2, **settings)  # type: ignore[arg-type]  # passed through
 
     @property
     def slot(self) -> Slot:
@@ -32,7 +32,7 @@ class Move:
         return found
 
     def start(self, source: ShardId = SHARD, to: ShardId = TARGET) -> Machine:
-        """Returns the source's primary."""
+        """Start moving the slot and return the source's primary."""
         primary = self.primary(source)
         self.stage.node(primary).inner.moves.start([self.slot], to)
         return primary
@@ -49,7 +49,7 @@ class Move:
         self.stage.until(lambda: self.stage.sim._settled(), "everything is over")
 
     def fill(self, keys: int, owner: ShardId = SHARD) -> None:
-        """More than one piece."""
+        """Write `keys` extra keys into the slot, so that the move needs several batches."""
         wire = self.stage.wire(self.primary(owner))
         for number in range(keys):
             wire.send("SET", f"{{{self.stage.sim.tags[SHARD]}}}filling{number}", "x")
@@ -57,7 +57,7 @@ class Move:
 
 
 def _under_load() -> list[str]:
-    """There and back three times while clients write; no client is left in doubt."""
+    """Move the slot there and back three times under load. Every operation must succeed."""
     move = Move("register", "counter", "list", "queue", op_timeout_us=5 * SECOND)
     stage = move.stage
 
@@ -78,7 +78,7 @@ def _under_load() -> list[str]:
 
 
 def _dies_in(phase: Phase, victims: Sequence[ShardId], lose: bool) -> list[str]:
-    """The primary of one side dies, or of both, when the move is there; another move ends the matter."""
+    """Kill the primaries of `victims` when the move reaches `phase`, and retry the move if it was aborted."""
     move = Move("list", "counter", op_timeout_us=5 * SECOND)
     stage = move.stage
 
@@ -104,8 +104,10 @@ def _dies_in(phase: Phase, victims: Sequence[ShardId], lose: bool) -> list[str]:
 
 
 def _decision_is_cut_off() -> list[str]:
-    """The source's primary reaches the target and none of its own followers: it cannot decide, whatever it
-    says. Its shard elects another, which still owns the slot."""
+    """Cut the source's primary off from its followers, but not from the target, during a move.
+
+    It cannot commit the decision, so its successor still owns the slot.
+    """
     move = Move("register", op_timeout_us=3 * SECOND)
     stage = move.stage
 
@@ -126,8 +128,11 @@ def _decision_is_cut_off() -> list[str]:
 
 
 def _replicas_read() -> list[str]:
-    """After READONLY. A replica of the old owner sleeps until the slot is gone and its keys are deleted; one
-    of the new owner takes long to apply what has come. Neither shows nothing where there is something."""
+    """Read from replicas of both shards during moves. None may return an empty list.
+
+    A replica of the old owner is paused until the slot's keys are deleted, and replicas apply their feed
+    slowly.
+    """
     move = Move("list", engine_lag_us=20 * MS, op_timeout_us=3 * SECOND)
     stage = move.stage
 
@@ -146,7 +151,7 @@ def _replicas_read() -> list[str]:
             assert sleeper.process is not None
             sleeper.process.pause()
             move.until_phase(move.start(source, to), Phase.DECIDE)
-            for _ in range(20):  # behind the record that gives the slot away, before the news of it
+            for _ in range(20):  # after the record that gives the slot away, before the map update
                 stage.go(100)
                 wires[sleeper.id].send("LLEN", stage.key("list"))
             for _ in range(200):
@@ -170,7 +175,7 @@ def scenario_35_slot_move() -> list[str]:
 
 
 def _piece_is_lost() -> list[str]:
-    """Nothing of the first pieces arrives for a while; the source waits until all of them are committed."""
+    """Drop the first batches of a move for a while. The source must wait until all of them are committed."""
     move = Move("list", op_timeout_us=3 * SECOND)
     stage = move.stage
 
@@ -191,8 +196,7 @@ def _piece_is_lost() -> list[str]:
 
 
 def _other_lane() -> list[str]:
-    """A client in RESP3 has a connection to the engine besides that on which keys are copied. What it has
-    sent there before is in the copy."""
+    """Check that a move includes writes of a RESP3 client, which uses a different lane than the copy."""
     move = Move("counter", op_timeout_us=3 * SECOND)
     stage = move.stage
 
@@ -207,18 +211,20 @@ def _other_lane() -> list[str]:
                 wire.send("INCR", stage.key("counter") + "3")
                 stage.go(30)
             move.until_owner(to)
-            heard = [int(number) for number in re.findall(rb"^:(\d+)\r$", wire.take(), re.M)]
+            acknowledged = [int(number) for number in re.findall(rb"^:(\d+)\r$", wire.take(), re.M)]
             reader = stage.wire(move.primary(to))
             reader.send("GET", stage.key("counter") + "3")
             stage.go(10 * MS)
             counted = int(reader.take().split()[1])
-            stage.expect(heard[-1] <= counted, f"{heard[-1]} was acknowledged, and {counted} is there")
+            stage.expect(
+                acknowledged[-1] <= counted, f"{acknowledged[-1]} was acknowledged, and {counted} is there"
+            )
 
     return stage.play(script)
 
 
 def _effects_without_keys() -> list[str]:
-    """The engine writes what its node cannot read keys from, while they are looked for: SCAN has passed."""
+    """Write keys that the node cannot extract from the effects, after the move's SCAN has passed them."""
     move = Move("register")
     stage = move.stage
 
@@ -250,8 +256,7 @@ def scenario_36_slot_copied_whole() -> list[str]:
 
 
 def _given_up(end: Callable[[Move, Machine], None]) -> list[str]:
-    """Half of a slot has come when the move ends. What is deleted at the source then must not come back with
-    the next move."""
+    """Abort a half-finished move, then delete keys at the source. The next move must not bring them back."""
     move = Move("list", op_timeout_us=3 * SECOND)
     stage = move.stage
 
@@ -266,7 +271,7 @@ def _given_up(end: Callable[[Move, Machine], None]) -> list[str]:
         stage.heal()
         stage.start(source)
         stage.settle()
-        stage.expect(stage.sim.owner(move.slot) == SHARD, "the story has gone wrong: it was not given up")
+        stage.expect(stage.sim.owner(move.slot) == SHARD, "test setup failed: the move was not aborted")
         wire = stage.wire(move.primary(SHARD))
         for number in range(120):
             wire.send("DEL", f"{{{stage.sim.tags[SHARD]}}}filling{number}")
@@ -290,8 +295,7 @@ def _lose_source(move: Move, source: Machine) -> None:
 
 
 def _again_at_once() -> list[str]:
-    """The next move begins as soon as the target has heard that the one before is over, again and again: what
-    is deleted there as a leftover must be nothing that has just come."""
+    """Repeatedly start a move right after an aborted one. Cleaning up leftovers must not delete new keys."""
     move = Move("list", op_timeout_us=3 * SECOND)
     stage = move.stage
 
@@ -342,7 +346,7 @@ REGRESSIONS = (
     Regression(
         37,
         "move-given-up",
-        "What a move that was given up has left behind is gone before the next one.",
+        "The leftovers of an aborted move are deleted before the next move.",
         scenario_37_move_given_up,
     ),
 )

@@ -1,4 +1,4 @@
-"""Snapshots that race, break off, rot or fill the disk, and disks that are lost: whole nodes."""
+"""Snapshot races, interrupted transfers, corruption, full disks and lost disks, on whole nodes."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,8 +13,8 @@ from tests.raft import test_recovery
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 
-SNAPSHOT_BYTES = 400  # of log: every few writes
-INSTALL_STEPS = 7  # pieces of work on the disk: more than it takes
+SNAPSHOT_BYTES = 400  # a snapshot every few writes
+INSTALL_STEPS = 7  # more than the disk operations of an installation
 
 
 def make_stage(**settings: Any) -> Stage:
@@ -42,11 +42,12 @@ def write_until(stage: Stage, holds: Callable[[], bool], text: str, at: Machine 
         if holds():
             return
         stage.acked(stage.rpush(at))
-    raise AssertionError(f"the story has gone wrong: {text}")
+    raise AssertionError(f"test setup failed: {text}")
 
 
 def leave_behind(stage: Stage, machine: Machine, last_index: int) -> None:
-    """Write until no other log has what follows this entry, the last that it has."""
+    """Write until all other nodes have compacted the entry after `last_index`, the last that `machine`
+    has."""
     others = stage.others(machine)
 
     def is_left() -> bool:
@@ -55,7 +56,7 @@ def leave_behind(stage: Stage, machine: Machine, last_index: int) -> None:
     write_until(stage, is_left, f"{machine.id} is not left behind")
 
 
-# -- 8: what has rotted, or is gone, is fetched again ------------------------------------------------------
+# -- 8: corrupt or lost data is fetched again --
 
 
 def scenario_08_with_snapshots() -> list[str]:
@@ -65,8 +66,11 @@ def scenario_08_with_snapshots() -> list[str]:
 
 @played_on(lambda: make_stage())
 def rotten_log(stage: Stage) -> None:
-    """A bit flips in a committed record of a node that is then needed for a majority. It votes again when it
-    has heard of both others, and has everything: then one of them may go for good."""
+    """Flip a bit in a committed record of a node that is then needed for a majority.
+
+    The node may vote again only after it has reached both other members and caught up. Then one of them may
+    fail.
+    """
     for _ in range(40):
         stage.acked(stage.rpush())
     stage.settle()
@@ -91,8 +95,10 @@ def rotten_log(stage: Stage) -> None:
 
 @played_on(lambda: make_stage(chunk_bytes=50))
 def asked_too_early(stage: Stage) -> None:
-    """What is committed is on two of three disks. One of them is lost; while it is being filled again, the
-    other dies. The third, which lacks it, asks for the vote of a member that has forgotten."""
+    """Lose one of the two disks that hold committed entries, and kill the other's node during the recovery.
+
+    The third node lacks the entries, and must not be elected with the recovering member's vote.
+    """
     stage.acked(stage.rpush())
     stage.settle()
     leader = stage.primary()
@@ -115,14 +121,17 @@ def asked_too_early(stage: Stage) -> None:
 
 
 def replaced_leader() -> list[str]:
-    """A leader that was replaced and does not know it finds no majority in a member that has forgotten."""
+    """Check that a deposed leader cannot form a majority with a member that has lost its disk."""
     story = test_recovery.test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten
     return attempt(story)
 
 
 def rotten_snapshots(*, both: bool) -> list[str]:
-    """Snapshots rot on a node that runs, and then its engine dies. From the older one it can be filled again.
-    If that has rotted as well, the node begins as one that has lost its disk."""
+    """Corrupt a running node's newest snapshot, or both, and kill its engine.
+
+    The engine is rebuilt from the older snapshot. If that is corrupt too, the node recovers as after a disk
+    loss.
+    """
     stage = make_stage()
 
     def script() -> None:
@@ -136,7 +145,7 @@ def rotten_snapshots(*, both: bool) -> list[str]:
         stage.sim.faults.kill_engine(victim)
         stage.go(SECOND)
         stage.settle()
-        stage.expect((victim.incarnations > 1) == both, f"it is in its life {victim.incarnations}")
+        stage.expect((victim.incarnations > 1) == both, f"the node is in incarnation {victim.incarnations}")
         stage.until(lambda: not victim.recovering, "the end of its recovery")
 
     return [f"{'both' if both else 'newest'} rotten: {line}" for line in stage.play(script)]
@@ -144,8 +153,8 @@ def rotten_snapshots(*, both: bool) -> list[str]:
 
 @played_on(lambda: make_stage(primaries_return_after_us=0))
 def leader_without_snapshot(stage: Stage) -> None:
-    """Damages all snapshots of a leader whose engine keeps running, while a follower needs one. The follower
-    must still catch up."""
+    """Corrupt all snapshots of a running leader while a follower needs one. The follower must still catch
+    up."""
     stage.acked(stage.rpush())
     leader = stage.primary()
     behind = stage.others(leader)[0]
@@ -165,7 +174,7 @@ def leader_without_snapshot(stage: Stage) -> None:
 
 @played_on(lambda: make_stage())
 def killed_at_each_step(stage: Stage, *, power: bool) -> None:
-    """A follower is sent a snapshot, and dies at the first piece of work on its disk, at the second …"""
+    """Kill a follower at each successive disk operation of a snapshot installation."""
     for step in range(1, INSTALL_STEPS + 1):
         stage.settle()
         leader = stage.primary()
@@ -177,7 +186,7 @@ def killed_at_each_step(stage: Stage, *, power: bool) -> None:
         assert victim.process is not None
         victim.kill_loses = power
         if step == INSTALL_STEPS:
-            victim.kill_at = "mark"  # the log is about to be told
+            victim.kill_at = "mark"  # just before the WAL records the snapshot
         else:
             _die_at(victim.process, step)
         incarnations = victim.incarnations
@@ -199,8 +208,7 @@ def _die_at(process: SimProcess, step: int) -> None:
 
 
 def damaged_on_the_way(*, on_disk: bool) -> list[str]:
-    """Pieces arrive with a flipped bit; or the leader's own file has rotted, and every piece of it is sent as
-    it is there. Neither may ever be taken for a snapshot."""
+    """Corrupt snapshot chunks in transit, or the leader's file on disk. Neither may be installed."""
     stage = make_stage(chunk_bytes=50)
 
     def script() -> None:
@@ -212,13 +220,13 @@ def damaged_on_the_way(*, on_disk: bool) -> list[str]:
         stage.kill(victim)
         leave_behind(stage, victim, last)
         if on_disk:
-            rot(stage, leader, _take(stage, leader))  # and none is due that would begin from it
+            rot(stage, leader, _take(stage, leader))  # fresh, so no snapshot based on it is due
         else:
             _flip_pieces(stage)
         stage.start(victim)
         incarnations = victim.incarnations
         stage.go(SECOND)
-        for _ in range(20):  # so that there will be another one
+        for _ in range(20):  # trigger another snapshot
             stage.acked(stage.rpush())
         stage.settle()
         stage.expect(victim.incarnations == incarnations, f"{victim.id} began from what was damaged")
@@ -227,7 +235,7 @@ def damaged_on_the_way(*, on_disk: bool) -> list[str]:
 
 
 def _flip_pieces(stage: Stage) -> None:
-    """Of three pieces of snapshots that are sent one is damaged."""
+    """Corrupt every third snapshot chunk that is sent."""
     network = stage.sim.network
     send = network.send
     pieces = 0
@@ -246,14 +254,14 @@ def _flip_pieces(stage: Stage) -> None:
 
 @played_on(lambda: make_stage())
 def conflicting_entry(stage: Stage) -> None:
-    """A leader that was cut off has an entry of its own where the snapshot ends that it is sent."""
+    """Send a deposed leader a snapshot that ends at an index where it has a conflicting entry."""
     stage.acked(stage.rpush())
     stage.settle()
     old = stage.primary()
     last = stage.raft(old).last_index
     stage.isolate(old)
     wire = stage.wire(old)
-    for _ in range(6):  # each so large that it gets an entry for itself
+    for _ in range(6):  # each is large enough to get its own entry
         wire.send("SET", stage.key("large"), "x" * 40_000)
         stage.go(2 * MS)
     own = stage.raft(old).last_index
@@ -261,21 +269,21 @@ def conflicting_entry(stage: Stage) -> None:
     for _ in range(2):
         stage.acked(stage.rpush(newer))
         newest = _take(stage, newer)
-    stage.expect(last + 1 < stage.raft(newer).first_index, "the story has gone wrong: nothing is cut")
-    stage.expect(newest.index <= own, f"the story has gone wrong: {newest.index} is behind {own}")
+    stage.expect(last + 1 < stage.raft(newer).first_index, "test setup failed: the log was not compacted")
+    stage.expect(newest.index <= own, f"test setup failed: {newest.index} is behind {own}")
     stage.heal()
     stage.settle()
-    stage.expect(stage.sim.trace.marks["began_anew"] > 0, "the story has gone wrong: none is sent")
+    stage.expect(stage.sim.trace.marks["began_anew"] > 0, "test setup failed: no snapshot was installed")
 
 
 def _take(stage: Stage, machine: Machine) -> Snapshot:
-    """One of everything, now."""
+    """Take a snapshot on `machine` now and return it."""
     snapshots, made = snapshots_of(stage, machine), list[Snapshot | None]()
 
     def on_done(snapshot: Snapshot | None, reason: str) -> None:
         made.append(snapshot)
         if snapshot is not None:
-            snapshots.release(snapshot)  # at once, while the log does not know of it
+            snapshots.release(snapshot)  # immediately, before the WAL has recorded it
 
     snapshots.take(on_done)
     stage.until(lambda: bool(made), "a snapshot")
@@ -287,8 +295,7 @@ def _take(stage: Stage, machine: Machine) -> Snapshot:
 
 @played_on(lambda: make_stage(chunk_bytes=10, sync_min_us=8 * MS, sync_max_us=10 * MS))
 def two_at_once(stage: Stage) -> None:
-    """While a follower on a slow link, with a slow disk, fetches a snapshot in small pieces, the leadership
-    changes hands, and the new leader offers its own."""
+    """Change the leader while a slow follower fetches a snapshot, so that the new leader offers another."""
     for _ in range(30):
         stage.acked(stage.rpush())
     for _ in range(4):
@@ -297,19 +304,19 @@ def two_at_once(stage: Stage) -> None:
         last = stage.raft(victim).last_index
         stage.kill(victim)
         leave_behind(stage, victim, last)
-        mend = stage.sim.faults.slow([victim], 20 * MS)
+        repair = stage.sim.faults.slow([victim], 20 * MS)
         stage.start(victim)
         stage.until(lambda: victim.node is not None and stage.node(victim).installing, "a transfer")  # noqa: B023
         stage.sim.faults.transfer(stage.primary())
         stage.go(600 * MS)
-        mend()
+        repair()
     replaced = stage.sim.trace.marks["snapshot_transfer_replaced"]
-    stage.expect(replaced > 1, f"a weak story: {replaced} transfers gave way to another")
+    stage.expect(replaced > 1, f"the scenario is too weak: {replaced} transfers gave way to another")
 
 
 @played_on(lambda: make_stage(chunk_bytes=10))
 def newer_and_newer(stage: Stage) -> None:
-    """While a follower on a slow link fetches a snapshot, its leader makes others: it must come to an end."""
+    """Check that a slow snapshot transfer finishes although the leader keeps taking newer snapshots."""
     for _ in range(150):
         stage.acked(stage.rpush())
     stage.settle()
@@ -326,13 +333,15 @@ def newer_and_newer(stage: Stage) -> None:
         stage.acked(stage.rpush(leader))
         stage.go(40 * MS)
     stage.expect(writes < 100, "a transfer that never ends")
-    stage.expect(snapshots_of(stage, leader).made > made + 1, "a weak story: no newer snapshots")
+    stage.expect(snapshots_of(stage, leader).made > made + 1, "the scenario is too weak: no newer snapshots")
     stage.heal()
 
 
 def overtaken() -> list[str]:
-    """A follower is offered a snapshot of what it lacks, and while it fetches that, it gets the same from the
-    log: sooner or later each time. What it has then must not be thrown away for the snapshot."""
+    """Let a follower receive the same entries from the log while it fetches a snapshot, at varying times.
+
+    It must not discard what it has received in favour of the snapshot.
+    """
     patient = RaftConfig(
         election_timeout_min_ms=600, election_timeout_max_ms=1_200, heartbeat_ms=100, lease_ms=450
     )
@@ -348,7 +357,7 @@ def overtaken() -> list[str]:
             stage.cut(leader, victim)
             stage.acked(stage.rpush(leader))
             newest = _take(stage, leader)
-            stage.expect(newest.index > stage.raft(victim).last_index, "the story has gone wrong")
+            stage.expect(newest.index > stage.raft(victim).last_index, "test setup failed")
             stage.acked(stage.rpush(leader))
             stage.heal()
             began_anew = stage.sim.trace.marks["began_anew"]
@@ -358,16 +367,18 @@ def overtaken() -> list[str]:
             stage.go(100 * MS)
             received = newest.sha256 in {one.sha256 for one in snapshots_of(stage, victim).kept}
             caught_up += received and stage.sim.trace.marks["began_anew"] == began_anew
-            stage.sim._deliver(leader.id, victim.id, offer)  # and once more, when it is old
+            stage.sim._deliver(leader.id, victim.id, offer)  # repeat the offer when it is stale
             stage.go(20 * MS)
-        stage.expect(caught_up > 0, "a weak story: the log was never there before the whole snapshot")
+        stage.expect(
+            caught_up > 0, "the scenario is too weak: the log was never there before the whole snapshot"
+        )
 
     return stage.play(script)
 
 
 @played_on(make_stage)
 def overtaken_in_the_same_turn(stage: Stage) -> None:
-    """The follower has just heard of the entries, and has not given them to its disk yet."""
+    """Complete a snapshot transfer in the turn in which the entries arrive, before they are written."""
     stage.acked(stage.rpush())
     stage.settle()
     leader = stage.primary()
@@ -403,9 +414,9 @@ def scenario_19_snapshot_races() -> list[str]:
 # -- 10: a snapshot must not fill the disk -----------------------------------------------------------------
 
 
-def no_room_for_a_snapshot() -> list[str]:
-    """Now and then another program's file leaves room for the log's next segment, but not for a snapshot
-    besides. The log must get it, whenever it comes to need it."""
+def no_space_for_a_snapshot() -> list[str]:
+    """Repeatedly leave enough space for the log's next segment but not also a snapshot. The log must get
+    it."""
     segment_bytes = 4 << 10
     stage = make_stage(segment_bytes=segment_bytes)
 
@@ -424,7 +435,7 @@ def no_room_for_a_snapshot() -> list[str]:
             primary.disk.capacity_bytes = 1 << 40
             stage.go(400 * MS)
         stage.expect(primary.incarnations == 1, "a snapshot took what the log needed, and the node ended")
-        stage.expect(failures > 2, f"a weak story: {failures} snapshots were put off")
+        stage.expect(failures > 2, f"the scenario is too weak: {failures} snapshots were put off")
 
     return stage.play(script)
 
@@ -433,7 +444,7 @@ REGRESSIONS = (
     Regression(
         19,
         "snapshot-races",
-        "A snapshot is never half applied, and none is sent in a circle.",
+        "A snapshot is never half applied, and every transfer finishes.",
         scenario_19_snapshot_races,
     ),
 )

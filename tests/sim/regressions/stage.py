@@ -1,9 +1,8 @@
-"""A whole simulated cluster on which a script says what happens when: the simulator without its dice.
+"""A simulated cluster that a script drives, with no random faults.
 
-One shard of three nodes unless told otherwise; `A` is its first primary. Operations go through the
-simulator's own client, so the history is judged by the checkers and every reply is looked at as it leaves;
-`Safety` watches every event. At the end of a script everything is healed, replicas must agree and every key
-is read: whatever that finds is a line, and so is what the script itself found (`expect`).
+The default is one shard of three nodes. Operations go through the simulator's client, so the checkers see the
+history, and `Safety` checks every reply and event. After the script everything is healed, the replicas must
+agree, and every key is read. Each violation and each failed `expect` becomes one line of the result.
 """
 
 import random
@@ -29,11 +28,11 @@ from tests.sim.regressions.table import lines_of
 MS = 1_000
 SECOND = 1_000_000
 SHARD = ShardId("0001")
-SHORT = RaftConfig(election_timeout_max_ms=160)  # every node's patience ends as soon as a promise may
+SHORT = RaftConfig(election_timeout_max_ms=160)  # elections start almost as soon as stickiness ends
 
 
 class WorstCase(random.Random):
-    """A disk's chance when nothing is lucky: of what was not synced, nothing survives a power cut."""
+    """A random generator for a disk that makes a power cut lose everything unsynced."""
 
     def choice(self, seq: Any) -> Any:
         return seq[0]
@@ -43,12 +42,12 @@ class WorstCase(random.Random):
 
 
 class ScriptClient(SimClient):
-    """A client that says when an operation is over, also when it ended in doubt."""
+    """A client that records which operations have finished, including those that ended in doubt."""
 
     def __init__(self, sim: Simulation, number: int) -> None:
         super().__init__(sim, number, random.Random(f"script {number}"))
         self.over: set[int] = set()
-        self.restless = 0.0  # it asks the node that the script names
+        self.restless = 0.0  # always use the node that the script chooses
 
     def _finish(self, pending: Pending, result: Result, reply: object = None) -> None:
         super()._finish(pending, result, reply)
@@ -56,7 +55,7 @@ class ScriptClient(SimClient):
 
 
 class Wire:
-    """A plain connection to one node, for what the workloads do not say. `replies` are raw bytes."""
+    """A raw connection to one node, for commands outside the workloads. Replies accumulate in `raw`."""
 
     def __init__(self, process: SimProcess) -> None:
         self._process = process
@@ -66,7 +65,7 @@ class Wire:
         self._session = session
 
     def send(self, *words: str) -> None:
-        """It is read when the process next runs: a stopped one finds it in its socket buffer."""
+        """Send a command. A paused process receives it when it resumes."""
         data = pack([word.encode() for word in words])
         self._process.guarded(lambda: self._session.receive(data))
 
@@ -74,7 +73,7 @@ class Wire:
         self.raw += data
 
     def take(self) -> bytes:
-        """What has come back since the last time."""
+        """Return and clear the reply bytes received so far."""
         raw, self.raw = self.raw, b""
         return raw
 
@@ -86,7 +85,7 @@ class Wire:
 
 
 class Stage:
-    """`kinds` are the workloads whose operations the script uses."""
+    """A simulated cluster with helpers for scripts. `kinds` are the workloads that the script uses."""
 
     def __init__(
         self,
@@ -104,10 +103,10 @@ class Stage:
         self._clients: list[ScriptClient] = []
         self._allowed: Callable[[Violation], bool] = lambda violation: False
 
-    # -- the play --------------------------------------------------------------------------------------
+    # -- running a script --
 
     def play(self, script: Callable[[], None]) -> list[str]:
-        """Boot, the script, healing and final reads; every line that this gives."""
+        """Boot the cluster, run `script`, heal and read everything, and return one line for each failure."""
         sim = self.sim
         try:
             sim._boot()
@@ -115,8 +114,8 @@ class Stage:
             sim._heal_everything()
             sim._converge()
         except Broken:
-            pass  # it is among the violations
-        except Exception as error:  # a scenario reports, whatever happens
+            pass  # already recorded as a violation
+        except Exception as error:  # report every exception as a failure
             self.lines += lines_of(error)
         outcome = sim._outcome()
         self.lines += [f"{item.kind}: {item.text}" for item in outcome.violations if not self._allowed(item)]
@@ -127,23 +126,23 @@ class Stage:
             self.lines.append(f"at {self.sim.world.now // MS} ms: {text}")
 
     def allow(self, allowed: Callable[[Violation], bool]) -> None:
-        """What the script provokes on purpose."""
+        """Ignore the violations that match `allowed`, because the script provokes them on purpose."""
         self._allowed = allowed
 
     def go(self, duration_us: int) -> None:
         self.sim.go(duration_us)
 
     def until(self, condition: Callable[[], bool], text: str, within_us: int = 10 * SECOND) -> bool:
-        """Let time pass until the condition holds; that it does not in time is a line."""
+        """Advance time until `condition` holds and return whether it did. A timeout is recorded as a
+        failure."""
         held = condition() or self.sim.go(within_us, condition)
         self.expect(held, f"not within {within_us // MS} ms: {text}")
         return held
 
-    # -- nodes by their roles
-    # ------------------------------------------------------------------------------------
+    # -- nodes by role --
 
     def primary(self, *, but: Machine | None = None, within_us: int = 10 * SECOND) -> Machine:
-        """The node that serves now or soon, and is not that one."""
+        """Wait for a primary other than `but` and return it."""
 
         def candidates() -> list[Machine]:
             return [machine for machine in self.sim.primaries_of(SHARD) if machine is not but]
@@ -153,7 +152,7 @@ class Stage:
         return max(candidates(), key=lambda machine: self.raft(machine).term)
 
     def others(self, *but: Machine) -> list[Machine]:
-        """Members of the shard besides those, in order."""
+        """Return the shard's members in order, except those in `but`."""
         return [m for m in self.sim.machines_in_order if m.shard == SHARD and m not in but]
 
     def node(self, machine: Machine) -> AzimuthNode:
@@ -167,7 +166,7 @@ class Stage:
         return self.node(machine).replica
 
     def settle(self, within_us: int = 10 * SECOND) -> None:
-        """Until all replicas are up to date."""
+        """Wait until all replicas are up to date."""
         self.until(self.sim._settled, "all replicas are up to date", within_us)
 
     def highest_term(self) -> int:
@@ -185,7 +184,7 @@ class Stage:
         return client
 
     def begin(self, kind: str, request: Request, at: Machine | None, client: ScriptClient | None) -> Op:
-        """An operation under way, sent to `at` or where the client believes the primary to be."""
+        """Start an operation on the node `at`, or on the client's presumed primary."""
         sim = self.sim
         client = client or self.client()
         if at is not None:
@@ -209,7 +208,7 @@ class Stage:
         return self._words("list", "RPUSH", value, ("RPUSH", self.key("list"), value), at, client)
 
     def transaction(self, at: Machine | None = None, client: ScriptClient | None = None) -> Op:
-        """RPUSH to two keys in one MULTI."""
+        """Start a transaction that pushes to two keys."""
         keys = [f"{{{self.sim.tags[SHARD]}}}transaction{number}" for number in (0, 1)]
         workload = self.workload("transaction")
         assert isinstance(workload, Transaction)
@@ -235,16 +234,16 @@ class Stage:
         return self.begin(kind, request, at, client)
 
     def is_over(self, op: Op) -> bool:
-        """Its client has heard, or has given it up."""
+        """Return whether `op` has got a reply or was given up."""
         return any(op.number in client.over for client in self._clients)
 
     def done(self, op: Op, within_us: int = 10 * SECOND) -> Op:
-        """Until its client knows."""
+        """Wait until `op` has finished, and return it."""
         self.until(lambda: self.is_over(op), f"the end of {op.command}", within_us)
         return op
 
     def acked(self, op: Op, within_us: int = 10 * SECOND) -> Op:
-        """Until it is acknowledged; anything else is a line."""
+        """Wait until `op` has finished, record a failure unless it was acknowledged, and return it."""
         self.done(op, within_us)
         self.expect(op.result is Result.OK, f"{op.command} {op.argument or ''} ended as {op.result.value}")
         return op
@@ -252,15 +251,15 @@ class Stage:
     # -- faults ----------------------------------------------------------------------------------------
 
     def cut(self, sender: Machine, receiver: Machine) -> None:
-        """One way, until `heal`."""
+        """Cut the link from `sender` to `receiver` until `heal`."""
         self.sim.network.cut(sender.id, receiver.id)
 
     def isolate(self, machine: Machine) -> None:
-        """No message in or out; clients still reach it."""
+        """Cut `machine` off from all other nodes, but not from clients."""
         self.sim.faults.isolate([machine])
 
     def heal(self) -> None:
-        """All links work again."""
+        """Repair all links."""
         self.sim.network.heal()
 
     def kill(self, *machines: Machine, power: bool = False) -> None:
@@ -270,13 +269,13 @@ class Stage:
         self.sim.faults.start(machines)
 
     def spoil_disks(self) -> None:
-        """From now on a power cut takes all that was not synced."""
+        """Make every later power cut lose all unsynced data."""
         for machine in self.sim.machines_in_order:
             machine.disk.rng = WorstCase(machine.id)
 
 
 def played_on(make_stage: Callable[[], Stage]) -> Callable[[Callable[..., None]], Callable[..., list[str]]]:
-    """Turns `script(stage, ...)` into a function that plays it on a new stage and returns what broke."""
+    """Decorate `script(stage, ...)` so that it runs on a new stage and returns its failures."""
 
     def decorate(script: Callable[..., None]) -> Callable[..., list[str]]:
         @wraps(script)

@@ -1,12 +1,11 @@
-"""What a regression scenario is, and how a script's findings become lines.
+"""The definition of a regression scenario, and helpers that turn exceptions into failure lines.
 
-A regression is a story that went wrong in some system before, told as a fixed script: same seed, same
-faults at the same instants, every time. It returns one line for each
-promise that was broken; none means that it holds. An assertion, in the script or in the product, is such a
-line too: the product's own assertions are the sharpest checks there are.
+A regression reproduces a bug that some system has had, as a fixed script with the same seed and the same
+faults at the same times. It returns one line for each broken guarantee, and none if it passes. A failed
+assertion in the script or in the product also becomes a line.
 
-A part that the simulator cannot play is held by a test on real processes (`on_processes`), which is printed
-with every run.
+A part that the simulator cannot reproduce is covered by a test on real processes (`on_processes`), whose name
+is printed with every run.
 """
 
 from collections.abc import Callable
@@ -21,11 +20,11 @@ class Regression:
     name: str
     holds: str  # what must hold, one sentence
     run: Scenario
-    on_processes: str = ""  # the test that holds a part of it
+    on_processes: str = ""  # the test on real processes that covers the rest
 
 
 def lines_of(error: BaseException) -> list[str]:
-    """What an exception says, with the place that raised it."""
+    """Return a failure line with the exception's text and the place that raised it."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
@@ -34,8 +33,8 @@ def lines_of(error: BaseException) -> list[str]:
 
 
 def attempt(script: Callable[[], list[str] | None]) -> list[str]:
-    """The lines of a script; whatever it raises is one."""
+    """Run `script` and return its failure lines. An exception becomes a line."""
     try:
         return script() or []
-    except Exception as error:  # a scenario reports, whatever happens
+    except Exception as error:  # report every exception as a failure
         return lines_of(error)

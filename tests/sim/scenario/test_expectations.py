@@ -1,4 +1,4 @@
-"""What a scenario file lets a run have."""
+"""The violations that a scenario file can allow."""
 
 from dataclasses import replace
 
@@ -7,7 +7,7 @@ from azimuth.cluster.sim.scenario.schema import Expect, Scenario
 from azimuth.cluster.sim.workloads.history import CYCLE, LOST_WRITE, NOT_LINEARIZABLE
 
 
-def test_what_a_file_does_not_ask_for_is_no_failure() -> None:
+def test_disabled_expectations_allow_their_violation_kinds() -> None:
     scenario = Scenario("made_up", "A title", "A story.", 4000, workloads=(), steps=(), expect=Expect())
     shown = Shown(acked=1, lost=0, stale_reads=0)
     assert allowed(scenario, shown) == set()

@@ -1,4 +1,4 @@
-"""Scenario files: what they mean, how each mistake is told, and that no input at all gives a traceback."""
+"""The scenario parser: valid files, the message for each mistake, and no traceback for any input."""
 
 import re
 import tomllib
@@ -64,14 +64,14 @@ def error_of(text: str) -> str:
 
 
 def error_of_steps(*steps: str, base: str = BASE) -> str:
-    """The message, line 1 being that of the first step's header."""
+    """Return the error message for `steps`, with lines counted from the first step's header."""
     message = error_of(base + "".join(f"[[steps]]\n{step}\n" for step in steps))
     match = re.fullmatch(r"a\.toml:(\d+): (.*)", message)
     assert match is not None, message
     return f"{int(match[1]) - base.count(chr(10))}: {match[2]}"
 
 
-# -- what files mean ---------------------------------------------------------------------------------------
+# -- valid files --
 
 
 def test_a_file_becomes_a_scenario() -> None:
@@ -97,7 +97,7 @@ def test_a_file_becomes_a_scenario() -> None:
     )
 
 
-def test_power_cut_is_kill_that_loses_what_was_not_synced() -> None:
+def test_power_cut_is_a_kill_that_loses_unsynced_data() -> None:
     cut, kill, harder = with_steps(
         'at_ms = 1\naction = "power_cut"\ntarget = "all"',
         'at_ms = 2\naction = "kill"\ntarget = "all"',
@@ -114,13 +114,13 @@ def test_clients_are_cut_off_only_if_the_step_says_so() -> None:
     assert (links.options.clients, clients.options.clients) == (False, True)
 
 
-def test_each_az_is_done_once_for_each() -> None:
+def test_each_az_repeats_once_per_az() -> None:
     scenario = with_steps('at_ms = 0\naction = "restart"\ntarget = "each_az"\nevery_ms = 1000')
     assert times_of(scenario.steps[0], scenario.cluster) == 3
     assert scenario.steps[0].lasts_ms == 500
 
 
-def test_expectations_have_defaults_that_forgive_nothing() -> None:
+def test_default_expectations_are_strict() -> None:
     expect = parse(BASE).expect
     assert (expect.lost, expect.stale_reads, expect.linearizable, expect.replicas_agree) == (0, 0, True, True)
     assert (expect.unavailable_ms_max, expect.minority_acked_max, expect.of("async")) == (None, None, None)
@@ -130,7 +130,7 @@ def test_expectations_have_defaults_that_forgive_nothing() -> None:
     assert asynchronous is not None and asynchronous.lost_min == 3
 
 
-def test_targets_are_written_as_they_are_read() -> None:
+def test_targets_print_as_they_were_written() -> None:
     steps = with_steps(
         *(
             f'at_ms = 1\naction = "kill"\ntarget = "{target}"'
@@ -145,7 +145,7 @@ def test_targets_are_written_as_they_are_read() -> None:
 # -- the tables --------------------------------------------------------------------------------------------
 
 
-def test_the_tables_have_every_word_once_and_in_order() -> None:
+def test_tables_match_their_literal_types_in_order() -> None:
     assert tuple(ACTIONS) == get_args(Action)
     assert tuple(TARGETS) == get_args(TargetKind)
     assert tuple(CONDITIONS) == get_args(Condition)
@@ -153,7 +153,7 @@ def test_the_tables_have_every_word_once_and_in_order() -> None:
 
 
 def test_every_option_of_an_action_is_a_field_with_its_default() -> None:
-    """`Options` is filled from the table, so a default may stand in one place only."""
+    """`Options` is filled from the table, so the two must have the same names and types."""
     defaults = {each.name: each.default for each in fields(Options)}
     seen = {option.attribute or key for spec in ACTIONS.values() for key, option in spec.options.items()}
     assert seen == set(defaults)
@@ -165,7 +165,7 @@ def test_every_option_of_an_action_is_a_field_with_its_default() -> None:
                 assert option.default in option.words
 
 
-def test_what_undoes_an_action_takes_the_same_targets() -> None:
+def test_undo_action_accepts_the_same_targets() -> None:
     for spec in ACTIONS.values():
         undo = next((each for name, each in ACTIONS.items() if name == spec.undo), None)
         if undo is not None:
@@ -430,7 +430,7 @@ def test_a_mistake_in_a_step_is_one_line(step: str, message: str) -> None:
         ),
     ],
 )
-def test_a_step_that_does_not_fit_those_above_is_refused(steps: tuple[str, ...], message: str) -> None:
+def test_step_that_conflicts_with_earlier_steps_is_refused(steps: tuple[str, ...], message: str) -> None:
     found = error_of_steps(*steps)
     assert found.startswith(message), found
 
@@ -449,7 +449,7 @@ def test_a_target_that_this_cluster_does_not_have_is_refused(cluster: str, targe
     assert found.startswith(f"4: target: {message}"), found
 
 
-def test_the_file_is_called_in_messages_as_the_caller_calls_it_and_on_one_line() -> None:
+def test_messages_quote_the_given_file_name_on_one_line() -> None:
     with pytest.raises(ConfigError) as caught:
         parse_scenario("", "some/where/x\ny.toml")
     assert str(caught.value) == "some/where/x y.toml:1: title is missing; it must be a string"
@@ -478,13 +478,13 @@ def test_every_file_is_a_scenario_of_some_seconds_under_load(name: str) -> None:
     assert scenario.expect.linearizable and scenario.expect.replicas_agree and scenario.expect.serves
 
 
-def test_the_files_use_every_action_but_those_that_for_ms_stands_for() -> None:
+def test_scenario_files_use_almost_every_action() -> None:
     used = {step.action for name, text in FILES.items() for step in parse_scenario(text, name).steps}
     assert set(ACTIONS) - used == {"resume", "lose_disk", "engine_slow"}  # chaos draws the last two
 
 
-def test_where_asynchronous_replication_must_lose_a_primary_is_alone_or_all_power_is_gone() -> None:
-    """A scenario that claims to be strong enough has the fault that makes it so."""
+def test_scenarios_that_expect_async_losses_isolate_a_primary_or_cut_all_power() -> None:
+    """A scenario that expects `async` to lose writes must contain a fault that causes such a loss."""
     strong = {}
     for name, text in FILES.items():
         scenario = parse_scenario(text, name)
@@ -514,7 +514,7 @@ junk = st.sampled_from(
 
 @st.composite
 def mutated(draw: st.DrawFn) -> str:
-    """A real file with a few words replaced, added, doubled or cut out."""
+    """Draw a real scenario file with a few words replaced, inserted, duplicated or removed."""
     text = FILES[draw(st.sampled_from(sorted(FILES)))]
     for _ in range(draw(st.integers(1, 4))):
         spans = [match.span() for match in re.finditer(r"[\w.:-]+|[^\w\s]|\n", text)]
@@ -567,7 +567,7 @@ def test_any_value_in_the_place_of_another_is_one_clear_line(document: dict[str,
     scenario_or_one_line(tomli_w.dumps({**base, **document}))
 
 
-def test_what_messages_quote_is_short_and_printable() -> None:
+def test_quoted_values_in_messages_are_short_and_printable() -> None:
     assert shown("a\nb") == "'a\\nb'"
     assert len(shown("x" * 1000)) < 50
     assert shown(1 << 20_000) == "a number that large"

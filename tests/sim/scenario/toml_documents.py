@@ -1,4 +1,4 @@
-"""Whatever TOML can hold, to be drawn by hypothesis."""
+"""Hypothesis strategies for arbitrary TOML values."""
 
 from hypothesis import strategies as st
 

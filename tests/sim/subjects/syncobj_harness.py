@@ -1,9 +1,8 @@
-"""Some PySyncObj members on a bench: no timers, no network; a test says which message arrives when.
+"""A harness for PySyncObj members without timers or network. The test decides when each message arrives.
 
-Members are called A, B, C … Nothing happens by itself: `elect`, `tick`, `take` (messages off a link), `give`
-(to their receiver), `carry` (both), `kill` (SIGKILL), `cut` (power), `boot`. Messages of a link are taken and
-given in the order in which they were sent unless a test says that it does otherwise, so what a test shows
-here TCP allows as well.
+Members are called A, B, C … Nothing happens by itself. The operations are `elect`, `tick`, `take` (remove
+messages from a link), `give` (deliver them), `carry` (both), `kill` (SIGKILL), `cut` (power) and `boot`. A
+link delivers messages in order unless a test states otherwise, so TCP allows the same schedules.
 """
 
 import random
@@ -25,7 +24,7 @@ TICK_US = 101_000  # longer than the library's appendEntriesPeriod, so a leader'
 
 
 class KeepNothing(random.Random):
-    """A power cut before the kernel has written anything back by itself."""
+    """A random generator for a power cut before any kernel writeback."""
 
     def choice(self, options: Any) -> Any:
         return options[0]
@@ -35,19 +34,19 @@ class KeepNothing(random.Random):
 
 
 class KeepData(KeepNothing):
-    """All data is on the disk, no change of a name."""
+    """A random generator for a power cut that keeps all data but no unsynced directory change."""
 
     def choice(self, options: Any) -> Any:
         return options[-1]
 
 
 class KeepSectors(KeepNothing):
-    """Of the sectors with unsynced writes, in order: whether each is on the disk. The rest is not, and no
-    change of a name that was not synced."""
+    """A random generator for a power cut that keeps the chosen unsynced sectors, in order, and nothing
+    else."""
 
     def __init__(self, *kept: bool) -> None:
         super().__init__()
-        self._kept = [False, *kept]  # the disk asks about names first
+        self._kept = [False, *kept]  # the disk draws for directory changes first
 
     def choice(self, options: Any) -> Any:
         return 0.5
@@ -57,7 +56,7 @@ class KeepSectors(KeepNothing):
 
 
 class Log:
-    """The library's log lines, and the adapter's."""
+    """A recorder for the log lines of the library and the adapter."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -82,7 +81,7 @@ class Bench:
         self._letters = {node_id: letter for letter, node_id in self._ids.items()}
         self._subject = PySyncObjSubject(raw=True, **settings)
         self.disks = {letter: SimDisk(self.world, KeepNothing()) for letter in self._ids}
-        self._lives = dict.fromkeys(self._ids, 0)
+        self._incarnations = dict.fromkeys(self._ids, 0)
         self.logs = {letter: Log() for letter in self._ids}
         self.nodes: dict[str, PySyncObjNode] = {}
         self._box: list[tuple[str, str, Message]] = []
@@ -92,12 +91,14 @@ class Bench:
     # -- members ---------------------------------------------------------------------------------------
 
     def boot(self, member: str) -> None:
-        self._lives[member] += 1
+        self._incarnations[member] += 1
         node_id = self._ids[member]
         process = SimpleNamespace(
             id=node_id,
             spec=self._topology.node(node_id),
-            machine=SimpleNamespace(disk=self.disks[member], incarnations=self._lives[member], kill_at=None),
+            machine=SimpleNamespace(
+                disk=self.disks[member], incarnations=self._incarnations[member], kill_at=None
+            ),
             sim=SimpleNamespace(
                 topology=self._topology,
                 serving_nodes={},
@@ -121,13 +122,13 @@ class Bench:
             self.disks[member].on_kill()
 
     def cut(self, *members: str) -> None:
-        """The power goes."""
+        """Cut the power of `members`."""
         for member in members:
             del self.nodes[member]
             self.disks[member].on_power_cut()
 
     def dies_at_write(self, member: str, number: int, during: Callable[[], None]) -> None:
-        """SIGKILL just before the `number`-th change of the disk (from 1) that `during` makes."""
+        """Run `during`, and kill `member` just before its `number`-th disk change (counted from 1)."""
         left = [number]
 
         def touch() -> None:
@@ -149,11 +150,11 @@ class Bench:
         return store
 
     def inside(self, member: str, name: str) -> Any:
-        """One of the library's private fields."""
+        """Return a private field of the member's `SyncObj`."""
         return getattr(self.store(member), f"_SyncObj__{name}")
 
     def log_of(self, member: str) -> list[tuple[int, int]]:
-        """Index and term of each entry in its log."""
+        """Return the index and term of each entry in the member's log."""
         return [(index, term) for _, index, term in self.inside(member, "raftLog")[:]]
 
     def leads(self, member: str) -> bool:
@@ -176,13 +177,13 @@ class Bench:
             self.nodes[to].on_message(self._ids[sender], message)
 
     def carry(self, *links: str) -> None:
-        """`"AB"`: what A has sent to B arrives."""
+        """Deliver the pending messages of each link. `"AB"` is the link from A to B."""
         for link in links:
             sender, to = link[0], link[1]
             self.give(sender, to, self.take(sender, to))
 
     def elect(self, member: str, *voters: str) -> None:
-        """Its election timeout passes, again if some have voted in that term, and these answer it."""
+        """Elect `member` with the votes of `voters`, using a second term if they have voted in the first."""
         assert not self.leads(member)
         for _ in range(2):
             self.ask_for_votes(member)
@@ -197,7 +198,7 @@ class Bench:
         self.nodes[member]._turn()
 
     def replicate(self, leader: str, *followers: str) -> None:
-        """The leader sends, they answer, it commits, they hear of that and apply."""
+        """Run two replication rounds, so that the leader commits and the followers apply."""
         for _ in range(2):
             self.tick(leader)
             for follower in followers:
@@ -207,7 +208,7 @@ class Bench:
     # -- a client --------------------------------------------------------------------------------------
 
     def ask(self, member: str, *words: str) -> list[tuple[object, int]]:
-        """A command on its way; the list gets (result, FAIL_REASON) when the client is answered."""
+        """Submit a command. The returned list receives (result, FAIL_REASON) when it is answered."""
         answers: list[tuple[object, int]] = []
         self.nodes[member].execute(
             (words,), lambda result, reason: answers.append((result, reason)), multi=False

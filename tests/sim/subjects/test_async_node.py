@@ -1,7 +1,6 @@
-"""The `async` subject is what it says: right while nothing fails, and lossy just where Redis Cluster is.
+"""The `async` subject is correct while nothing fails, and loses writes exactly where Redis Cluster does.
 
-Most runs are one shard over three zones for a few seconds; what happened on the way is read from the marks
-that its nodes leave in the trace.
+Most runs have one shard over three zones and last a few seconds. Tests inspect the event counts in the trace.
 """
 
 from collections import Counter
@@ -25,7 +24,7 @@ from azimuth.cluster.types import ShardId
 SHARD = ShardId("0001")
 FIRST_AZ = 0.05  # as a fault's `pick`
 BOTH_WAYS = 0.5  # as `amount` of isolate; clients still reach what is isolated
-NEVER_OF_THE_FRAME = {BUG, LIVENESS, DIVERGED, "invariant", "unexpected_error"}
+UNEXPECTED_KINDS = {BUG, LIVENESS, DIVERGED, "invariant", "unexpected_error"}
 
 LISTS = (WorkloadConfig("list", clients=6, ops_per_second=100.0, keys=3),)
 MIXED = tuple(
@@ -55,7 +54,7 @@ def isolated(at_ms: int, for_ms: int) -> PlannedFault:
 
 
 def cut_off_and_killed() -> SimConfig:
-    """The primary's zone loses its links, its power 150 ms later, and comes back."""
+    """Return a run in which the primary's zone loses its links, loses power 150 ms later, and returns."""
     return config(
         isolated(300, 1_000),
         PlannedFault(450_000, "power_cut", FIRST_AZ, 850_000),
@@ -87,7 +86,7 @@ def test_losing_the_primary_s_zone_in_mid_write_loses_acknowledged_writes() -> N
     outcome = run(cut_off_and_killed())
     assert kinds(outcome)[LOST_WRITE] >= 1
     assert outcome.lost == kinds(outcome)[LOST_WRITE]
-    assert not NEVER_OF_THE_FRAME & set(kinds(outcome)), "the replicas converge and agree all the same"
+    assert not UNEXPECTED_KINDS & set(kinds(outcome)), "the replicas converge and agree all the same"
     assert outcome.marks["became_primary"] == 2
 
 
@@ -97,13 +96,13 @@ def test_azimuth_loses_nothing_in_the_same_run() -> None:
     assert outcome.acked > 50
 
 
-def test_a_partitioned_primary_goes_on_acknowledging_and_throws_it_away_on_return() -> None:
+def test_partitioned_primary_keeps_acknowledging_and_discards_those_writes_on_return() -> None:
     outcome = run(config(isolated(300, 1_400), duration_ms=2_500))
     assert kinds(outcome)[LOST_WRITE] >= 5
     assert outcome.marks["cluster_down"] == 1, "half a second later it notices"
     assert outcome.marks["demoted"] == 1
     assert outcome.marks["full_resync"] == 3, "two replicas in the beginning, the old primary in the end"
-    assert not NEVER_OF_THE_FRAME & set(kinds(outcome))
+    assert not UNEXPECTED_KINDS & set(kinds(outcome))
 
 
 def test_a_power_cut_of_all_loses_everything() -> None:
@@ -111,7 +110,7 @@ def test_a_power_cut_of_all_loses_everything() -> None:
     shown = max(len(op.reply) for op in outcome.proof if op.final and isinstance(op.reply, list))
     assert outcome.lost > 20
     assert shown < outcome.lost, "only what was written after it is there"
-    assert not NEVER_OF_THE_FRAME & set(kinds(outcome)), "it serves again, empty"
+    assert not UNEXPECTED_KINDS & set(kinds(outcome)), "it serves again, empty"
 
 
 def test_same_seed_same_run() -> None:
@@ -126,7 +125,7 @@ def test_an_engine_that_dies_or_hangs_fails_its_node_over() -> None:
     assert died.marks["engine_died"] == 1 and died.marks["became_primary"] == 2
     hung = run(config(PlannedFault(300_000, "engine_hang", 0.0, 1_500_000, 1.0), duration_ms=2_500))
     assert hung.marks["demoted"] == 1 and hung.marks["became_primary"] == 2
-    assert not NEVER_OF_THE_FRAME & {*kinds(died), *kinds(hung)}
+    assert not UNEXPECTED_KINDS & {*kinds(died), *kinds(hung)}
 
 
 # -- single mechanisms -------------------------------------------------------------------------------------
@@ -165,7 +164,7 @@ def test_elections_of_several_shards_at_once_do_not_take_each_others_votes() -> 
     assert sim.trace.marks["election_begun"] == sim.trace.marks["elected"] - 3 == 2
 
 
-def test_the_replica_that_is_furthest_takes_over() -> None:
+def test_most_advanced_replica_takes_over() -> None:
     sim = booted()
     last = sim.machines[node(sim, 2).node_id]
     sim.network.cut(node(sim, 0).node_id, node(sim, 1).node_id)
@@ -201,7 +200,7 @@ def test_a_vote_is_kept_over_a_power_cut() -> None:
     assert voter.process.wal.hard_state == voted
 
 
-def test_the_node_timeout_is_what_the_configuration_says() -> None:
+def test_configured_node_timeout_delays_failover() -> None:
     sim = booted(subject=AsyncSubject(AsyncConfig(node_timeout_us=3_000_000)))
     sim.faults.kill([sim.machines[node(sim, 0).node_id]], lose_unsynced=False)
     assert not sim.go(2_900_000, lambda: node(sim, 1).leads or node(sim, 2).leads)
@@ -219,7 +218,7 @@ def stream_of(history: int, *units: bytes) -> EffectStream:
     return stream
 
 
-def test_a_stream_without_a_history_holds_nothing_that_counts() -> None:
+def test_stream_without_a_history_has_no_position() -> None:
     stream = EffectStream()
     stream.append(b"half a resync")
     assert stream.standing == NOTHING
@@ -240,7 +239,7 @@ def test_a_replica_continues_unless_it_was_ahead_of_the_new_primary() -> None:
 
 @settings(max_examples=50)
 @given(st.lists(st.binary(min_size=1, max_size=4), max_size=8), st.data())
-def test_extending_skips_what_is_there_and_refuses_gaps(units: list[bytes], data: st.DataObject) -> None:
+def test_extend_skips_known_units_and_refuses_gaps(units: list[bytes], data: st.DataObject) -> None:
     have = data.draw(st.integers(0, len(units)))
     first = data.draw(st.integers(0, len(units)))
     stream = stream_of(1, *units[:have])

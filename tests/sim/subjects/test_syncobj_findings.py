@@ -1,13 +1,13 @@
-"""What was found in PySyncObj 0.3.17, each as the shortest schedule that shows it.
+"""The bugs found in PySyncObj 0.3.17, each with the shortest schedule that shows it.
 
-Three kinds, by what the library may be blamed for:
+They are grouped by the faults that they need:
 
-* **in order**: SIGKILL, late and lost connections; messages of a link stay in order, as TCP keeps them;
-* **power**: un-synced bytes are gone;
-* **raw**: messages doubled or overtaken, which its own transport does not do.
+* **in order**: SIGKILL, and delayed or lost connections. Messages on a link stay in order, as with TCP.
+* **power**: unsynced data is lost.
+* **raw**: messages are duplicated or reordered, which the library's own transport does not do.
 
-Every test says which function of the library does it. If one fails after an upgrade, the library has probably
-been mended: remove its test here.
+Every test names the responsible function of the library. If a test fails after an upgrade, the library has
+probably been fixed, and the test should be removed.
 """
 
 import pytest
@@ -23,7 +23,7 @@ OK = [("OK", 0)]
 
 
 def run(seed: int, *faults: PlannedFault, compact_after: int) -> Outcome:
-    """A whole run with TCP between the nodes and no power cut."""
+    """Simulate a run with TCP between the nodes and no power cut."""
     config = SimConfig(
         seed=seed,
         shards=1,
@@ -37,7 +37,7 @@ def run(seed: int, *faults: PlannedFault, compact_after: int) -> Outcome:
 
 
 def read(bench: Bench, leader: str, follower: str, key: str, *others: str) -> object:
-    """What a client reads now, through the log."""
+    """Read `key` through the replicated log and return its value."""
     answers = bench.ask(leader, "GET", key)
     for _ in range(2):
         bench.replicate(leader, follower, *others)
@@ -49,7 +49,7 @@ def read(bench: Bench, leader: str, follower: str, key: str, *others: str) -> ob
 
 
 def test_sigkill_keeps_log_term_and_vote() -> None:
-    """Fair is fair: since 0.3.16 term and vote are stored before they are acted upon."""
+    """This works correctly: since 0.3.16, term and vote are stored before they are acted upon."""
     bench = Bench()
     bench.elect("A", "B")
     answers = bench.ask("A", "SET", "k", "v")
@@ -65,8 +65,10 @@ def test_sigkill_keeps_log_term_and_vote() -> None:
 
 
 def cut_off_with_a_write_under_way(bench: Bench) -> list[tuple[object, int]]:
-    """A leads and takes a write that no other node hears of; B leads next and goes on until A's end is no
-    longer in its log; A is back and B knows what it lacks."""
+    """Leave A with an unreplicated write while the new leader B compacts its log beyond A's last entry.
+
+    A is then reconnected, and B learns that it needs a dump. Returns the answers to A's write.
+    """
     bench.elect("A", "B")
     bench.replicate("A", "B", "C")
     answers = bench.ask("A", "SET", "k", "never committed")
@@ -98,16 +100,16 @@ def test_a_follower_commits_its_own_entries_while_a_dump_arrives_and_acknowledge
     assert first["serialized"][1], "the first chunk of the dump"
     bench.give("B", "A", [first])
     bench.tick("A")
-    assert answers == OK, "the client was told that it is written"
+    assert answers == OK, "the write was acknowledged"
     bench.give("B", "A", rest)
     bench.tick("A")
     assert read(bench, "B", "C", "k") is None
 
 
 def test_a_leader_that_is_writing_its_dump_makes_a_follower_commit_its_own_entries_too() -> None:
-    """Meanwhile `Serializer.getTransmissionData` says None, and `__sendAppendEntries` sends just that, for a
-    whole `appendEntriesPeriod` at a time. With fork it does so until the child is done: no matter how small
-    the dump is, the follower ticks in between."""
+    """While a dump is written, `Serializer.getTransmissionData` returns None, which `__sendAppendEntries`
+    sends for a whole `appendEntriesPeriod` at a time. With fork that lasts until the child is done, so the
+    follower ticks in between, however small the dump is."""
     bench = Bench(compact_after=5)
     answers = cut_off_with_a_write_under_way(bench)
     bench.store("B").forceLogCompaction()
@@ -123,18 +125,18 @@ def test_a_leader_that_is_writing_its_dump_makes_a_follower_commit_its_own_entri
 
 
 def test_an_ack_of_an_earlier_term_counts_in_a_later_one() -> None:
-    """`next_node_idx` has no term, and `__onMessageReceived` believes it of any entry at that index."""
+    """`next_node_idx` has no term, so `__onMessageReceived` applies it to any entry at that index."""
     bench = Bench(5)
     bench.elect("A", "B", "C")
     for number in range(3):
         bench.ask("A", "SET", "old", str(number))
     bench.tick("A")
     bench.carry("AB")
-    late = bench.take("B", "A")  # says: I have everything up to 5. It is still under way.
+    late = bench.take("B", "A")  # a delayed ack of everything up to index 5
     assert late[-1]["next_node_idx"] == 6
     for other in "CDE":
         bench.take("A", other)
-    bench.elect("C", "D", "E")  # they have nothing of A's
+    bench.elect("C", "D", "E")  # these have none of A's entries
     bench.carry("CA", "CB")
     assert bench.log_of("A") == bench.log_of("B") == [(1, 0), (2, 2)]
     for link in ("AC", "BC", "CD", "CE", "CA", "CB"):
@@ -153,9 +155,9 @@ def test_an_ack_of_an_earlier_term_counts_in_a_later_one() -> None:
 
 
 def test_a_pipelined_ack_makes_the_leader_send_again_and_the_follower_truncate_what_it_has_acked() -> None:
-    """The leader's side: an ack of an earlier message sets `__raftNextIndex` back. The follower's side:
-    whatever follows `prevLogIdx` is deleted (`__deleteEntriesFrom`) and added anew, equal or not. Between
-    the two its journal lacks what it has acknowledged; a SIGKILL there is enough."""
+    """On the leader, an ack of an earlier message moves `__raftNextIndex` back. The follower then deletes
+    everything after `prevLogIdx` (`__deleteEntriesFrom`) and appends it again, even if it is equal. In
+    between, its journal lacks acknowledged entries, so a SIGKILL there loses them."""
     bench = Bench()
     bench.elect("A", "B")
     answers = bench.ask("A", "SET", "k", "v")
@@ -178,7 +180,7 @@ def test_a_pipelined_ack_makes_the_leader_send_again_and_the_follower_truncate_w
 
 
 def compacting(bench: Bench) -> list[tuple[object, int]]:
-    """B has just written its dump, not yet cut its journal, and acks one more write, which is committed."""
+    """Commit a write with B's ack after B has written its dump but before it has compacted its journal."""
     bench.elect("A", "B")
     for number in range(6):
         bench.ask("A", "SET", "old", str(number))
@@ -222,8 +224,8 @@ def test_a_kill_within_compaction_empties_the_journal() -> None:
 
 
 def test_a_sigkill_of_all_members_loses_acknowledged_writes() -> None:
-    """The same in a whole run: members compact when their logs are equally long, so they are all in between
-    at once."""
+    """Members compact at the same log length, so in a whole run they are all between dump and compaction at
+    once."""
     all_three = (8 * 3 + 7.5) / 1_000_003
     kill = PlannedFault(at_us=2_000_000, kind="kill_some", pick=all_three, duration_us=300_000, amount=0.9)
     assert any(run(seed, kill, compact_after=5).lost for seed in range(8))
@@ -235,7 +237,7 @@ def test_a_cut_off_leader_serves_its_local_copy_for_half_a_minute() -> None:
     bench = Bench(reads="local")
     bench.elect("A", "B")
     bench.replicate("A", "B", "C")
-    bench.elect("B", "C")  # A hears nothing of it
+    bench.elect("B", "C")  # A does not notice
     answers = bench.ask("B", "SET", "k", "new")
     bench.replicate("B", "C")
     assert answers == OK
@@ -248,7 +250,7 @@ def test_a_cut_off_leader_serves_its_local_copy_for_half_a_minute() -> None:
 # -- power ---------------------------------------------------------------------------------------------
 
 
-def test_an_acknowledged_write_is_on_no_disk() -> None:
+def test_acknowledged_write_is_not_synced_to_any_disk() -> None:
     """`FileJournal.add` writes through a mapping; `ResizableFile.flush` (msync) is called from `_destroy`
     only."""
     bench = Bench()
@@ -264,8 +266,8 @@ def test_an_acknowledged_write_is_on_no_disk() -> None:
 
 
 def test_a_vote_is_forgotten_and_one_term_has_two_leaders() -> None:
-    """`MetaStorer.storeMeta` writes a file beside and moves it over the old one, and syncs neither file nor
-    directory, though the comment at its caller, `FileJournal.setCurrentTerm`, says why it must be durable."""
+    """`MetaStorer.storeMeta` writes a temporary file and renames it, but syncs neither file nor directory,
+    although the comment at its caller, `FileJournal.setCurrentTerm`, explains why it must be durable."""
     bench = Bench()
     bench.elect("A", "B")
     bench.carry("AB", "BA")
@@ -289,8 +291,8 @@ def test_a_vote_is_forgotten_and_one_term_has_two_leaders() -> None:
 
 
 def test_a_torn_journal_is_not_opened_at_all() -> None:
-    """The offset of the last record stands in the file's header; if the header is on the disk and the record
-    is not, `FileJournal.__init__` unpacks nothing and raises."""
+    """The file's header holds the offset of the last record. If the header reached the disk and the record
+    did not, `FileJournal.__init__` unpacks an empty buffer and raises."""
     bench = Bench()
     bench.elect("A", "B")
     bench.ask("A", "SET", "k", "v" * 600)
@@ -304,7 +306,7 @@ def test_a_torn_journal_is_not_opened_at_all() -> None:
 
 
 def keep_names(bench: Bench, *members: str) -> None:
-    """Six seconds pass: names that were made before are on the disk."""
+    """Advance time by six seconds, so that earlier directory changes become durable."""
     bench.world.now += 6_000_000
     for member in members:
         bench.nodes[member].files.write_back()
@@ -381,7 +383,7 @@ def test_raw_an_empty_append_that_comes_late_truncates_what_was_acknowledged() -
 
 
 def test_raw_a_vote_that_comes_twice_counts_twice() -> None:
-    """`__votesCount += 1` does not ask whose vote it is."""
+    """`__votesCount += 1` does not check whose vote it is."""
     bench = Bench(5)
     bench.ask_for_votes("A")
     bench.carry("AB")

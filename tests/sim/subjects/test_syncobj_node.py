@@ -1,7 +1,7 @@
-"""PySyncObj as a subject: the adapter is fair and repeatable. What was found: test_syncobj_findings.py.
+"""The PySyncObj adapter is fair and deterministic. The findings are in test_syncobj_findings.py.
 
-Fair means: with nothing broken, and when an AZ is killed, every checker is content; the library's files are
-synced exactly when it asks for that; between nodes there is TCP, however bad the network is.
+Fair means that all checkers pass without faults and when an AZ is killed, that the library's files are synced
+exactly when it asks, and that nodes communicate over TCP however bad the network is.
 """
 
 import random
@@ -32,7 +32,7 @@ from tests.sim.subjects.syncobj_harness import Bench, KeepNothing
 JUDGED = ("register", "list", "counter", "chain", "set", "transaction", "small")
 
 
-def test_the_library_leaves_the_process_as_it_was() -> None:
+def test_importing_the_library_leaves_inet_ntop_intact() -> None:
     assert socket.inet_ntop(socket.AF_INET, bytes((127, 0, 0, 1))) == "127.0.0.1"
 
 
@@ -55,7 +55,7 @@ def kinds(outcome: Outcome) -> set[str]:
 # -- whole runs ----------------------------------------------------------------------------------------
 
 
-def test_a_quiet_run_breaks_no_promise_and_is_the_same_run_each_time() -> None:
+def test_run_without_faults_passes_and_is_deterministic() -> None:
     first, second = work(1), work(1)
     assert first.ok, first.violations
     assert first.acked > 100
@@ -80,7 +80,7 @@ def test_a_power_cut_of_all_loses_acknowledged_writes() -> None:
 # -- files ---------------------------------------------------------------------------------------------
 
 
-def test_the_library_syncs_nothing_and_neither_do_we(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_neither_library_nor_adapter_syncs_files(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise AssertionError("a sync")
 
@@ -123,7 +123,7 @@ def test_a_sigkill_keeps_what_was_written() -> None:
     assert file.current == b".ab."
 
 
-def test_what_is_old_enough_is_on_the_disk() -> None:
+def test_old_writes_are_durable_through_writeback() -> None:
     bench = Bench()
     bench.elect("A", "B")
     bench.replicate("A", "B")
@@ -135,7 +135,7 @@ def test_what_is_old_enough_is_on_the_disk() -> None:
     assert bench.log_of("B") == before == [(1, 0), (2, 1)]
 
 
-def test_a_file_moved_over_another_is_the_old_one_or_the_new_one() -> None:
+def test_rename_over_a_file_leaves_the_old_or_the_new_content() -> None:
     seen = set()
     for kept in (0, 1, 2):
         bench = Bench()
@@ -159,12 +159,12 @@ def test_a_file_moved_over_another_is_the_old_one_or_the_new_one() -> None:
 
 
 class Pair:
-    """Two ends of the links, and a network between them that a test can make as bad as it likes."""
+    """Two `TcpLinks` ends with a network between them that a test can degrade or cut."""
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
         self.now = 1_000_000
-        self.wire: list[tuple[int, int, str, object]] = []  # when, tie, receiver, what
+        self.wire: list[tuple[int, int, str, object]] = []  # time, tiebreaker, receiver, message
         self.bad = False
         self.cut = False
         self.events: dict[str, list[object]] = {"A": [], "B": []}
@@ -197,7 +197,7 @@ class Pair:
             delay = self._rng.randrange(200, 60_000) if self.bad else 500
             self.wire.append((self.now + delay, self._sent, to, message))
 
-    def say(self, sender: str, number: int) -> bool:
+    def send(self, sender: str, number: int) -> bool:
         other = "B" if sender == "A" else "A"
         sent = self.ends[sender].send(Member(other), {"n": number})
         self.ends[sender].flush()
@@ -214,66 +214,66 @@ class Pair:
                 end.on_library_tick()
                 end.on_timer()
 
-    def heard(self, name: str) -> list[object]:
+    def received(self, name: str) -> list[object]:
         return [event for event in self.events[name] if isinstance(event, int)]
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_bad_network_is_repaired_as_tcp_does_it(seed: int) -> None:
+def test_links_deliver_in_order_over_a_bad_network(seed: int) -> None:
     pair = Pair(seed)
     pair.run(100)
     pair.bad = True
     for number in range(40):
-        assert pair.say("A", number)
-        assert pair.say("B", number)
+        assert pair.send("A", number)
+        assert pair.send("B", number)
         pair.run(20)
     pair.bad = False
     pair.run(8_000)
-    assert pair.heard("A") == pair.heard("B") == list(range(40))
+    assert pair.received("A") == pair.received("B") == list(range(40))
     assert pair.events["A"].count("disconnected") == 0
 
 
-def test_a_connection_on_which_nothing_is_read_ends_at_the_next_send_and_both_hear_of_it() -> None:
+def test_idle_connection_closes_at_the_next_send_and_notifies_both_ends() -> None:
     pair = Pair(1)
     pair.run(100)
-    assert pair.say("A", 1)
+    assert pair.send("A", 1)
     pair.run(4_000)
-    assert not pair.say("A", 2)
+    assert not pair.send("A", 2)
     pair.run(1_000)
     assert pair.events["A"] == ["connected", "disconnected", "connected"]
     assert pair.events["B"] == ["connected", 1, "disconnected", "connected"]
 
 
-def test_what_was_sent_into_a_cut_link_arrives_if_it_mends_in_time_and_else_never() -> None:
+def test_message_on_a_cut_link_arrives_only_if_the_link_heals_before_the_timeout() -> None:
     pair = Pair(1)
     pair.run(100)
     pair.cut = True
-    assert pair.say("B", 1)
+    assert pair.send("B", 1)
     pair.run(2_000)
     pair.cut = False
     pair.run(2_000)
-    assert pair.heard("A") == [1]
+    assert pair.received("A") == [1]
     pair.cut = True
-    pair.say("B", 2)
+    pair.send("B", 2)
     pair.run(4_000)
     pair.cut = False
     pair.run(3_000)
-    pair.say("B", 3)
+    pair.send("B", 3)
     pair.run(1_000)
-    assert 2 not in pair.heard("A")
+    assert 2 not in pair.received("A")
 
 
-def test_a_restarted_peer_is_connected_again_and_gets_nothing_of_before() -> None:
+def test_restarted_peer_reconnects_and_gets_no_old_messages() -> None:
     pair = Pair(1)
     pair.run(100)
     pair.restart("A", 2)
-    pair.say("B", 1)
+    pair.send("B", 1)
     pair.run(2_000)
     assert pair.events["B"] == ["connected", "disconnected", "connected"]
-    assert pair.heard("A") == []
-    assert pair.say("A", 2)
+    assert pair.received("A") == []
+    assert pair.send("A", 2)
     pair.run(100)
-    assert pair.heard("B") == [2]
+    assert pair.received("B") == [2]
 
 
 # -- clients -------------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class Wires:
 
 
 class Answers:
-    """A node that answers when the test says so."""
+    """A fake node that completes commands when the test calls their callbacks."""
 
     def __init__(self) -> None:
         self.data: Data = {}
@@ -337,7 +337,7 @@ def test_replies_come_in_the_order_of_the_commands() -> None:
         (FAIL_REASON.UNKNOWN_OUTCOME, b"-INDOUBT"),
     ],
 )  # fmt: skip
-def test_what_a_failure_means_for_a_client(reason: int, code: bytes) -> None:
+def test_failure_reason_maps_to_an_error_code(reason: int, code: bytes) -> None:
     client, node, wires = session()
     client.receive(b"INCR k\r\n")
     node.waiting[0](reason)

@@ -1,6 +1,6 @@
-"""The kinds of workloads on a stage that is no simulator: one client, one model engine, replies as bytes.
+"""The workloads outside the simulator, with one client and one model engine.
 
-What it saw is written and read as the log of a real client does it, so lists come back for tuples.
+Operations pass through msgpack as in a real client's log, so tuples come back as lists.
 """
 
 import random
@@ -43,14 +43,14 @@ class PlainStage:
 
 
 class Silent:
-    """`EngineEvents` that are ignored."""
+    """An `EngineEvents` that ignores all events."""
 
     def __getattr__(self, name: str) -> Callable[..., None]:
         return lambda *_: None
 
 
 class Server:
-    """A primary that answers at once. Its clock stands still but for what `us` is set to."""
+    """A primary engine that answers immediately. Its clock is the attribute `us`."""
 
     def __init__(self) -> None:
         self.us = 1_700_000_000_000_000
@@ -72,7 +72,7 @@ class Server:
             self._acts.popleft()()
 
     def ask(self, request: Request) -> object:
-        """The last of its replies."""
+        """Send a request and return its last reply, or all replies of a pipeline."""
         self._lane.write(request.data)
         self.run()
         if request.command == "TAKE":  # it may wait
@@ -86,7 +86,7 @@ class Server:
 
 
 def recorded(kind: str, *, count: int, seed: int = 1, step_us: int = 20_000) -> list[Op]:
-    """What one client saw, one operation after another."""
+    """Return the history of one client that runs `count` operations in sequence, then the final reads."""
     stage, server, history = PlainStage(), Server(), list[Op]()
     workload = KINDS[kind](stage, 2, random.Random(seed))
 
@@ -109,7 +109,7 @@ def recorded(kind: str, *, count: int, seed: int = 1, step_us: int = 20_000) -> 
     return history
 
 
-def test_every_kind_can_stand_in_a_file_and_the_swarm_draws_those_that_it_always_drew() -> None:
+def test_scenario_files_offer_every_workload_and_the_swarm_a_fixed_subset() -> None:
     assert set(KINDS) == set(WORKLOADS)
     assert set(KINDS) - set(SWARM_KINDS) == {*USES, "queue", "script", "message", "broadcast", "pipeline"}
 
@@ -126,7 +126,7 @@ def test_requests_belong_to_their_shard_and_count_their_replies(kind: str) -> No
         for words in request.commands:
             if words[0] not in ("MULTI", "EXEC"):
                 key = words[3 if words[0] == "EVAL" else 1]
-                if words[0] != "SUBSCRIBE":  # at any shard
+                if words[0] != "SUBSCRIBE":  # may go to any shard
                     assert TOPOLOGY.shard_of_slot(key_slot(key.encode())).id == request.shard
     assert shards == set(stage.shards)
 
@@ -138,8 +138,8 @@ def words_of(data: bytes) -> Iterator[list[str]]:
         yield [word.decode() for word in argv]
 
 
-@pytest.mark.parametrize("kind", sorted(set(KINDS) - {"message", "broadcast"}))  # for which it takes two
-def test_what_one_client_of_one_engine_sees_is_right(kind: str) -> None:
+@pytest.mark.parametrize("kind", sorted(set(KINDS) - {"message", "broadcast"}))  # these need two clients
+def test_history_of_one_client_passes_the_checker(kind: str) -> None:
     history = recorded(kind, count=200)
     assert check_history(history) == []
     assert sum(op.reply not in (None, 0, []) for op in history) > 30
@@ -147,7 +147,7 @@ def test_what_one_client_of_one_engine_sees_is_right(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", USES)
 def test_a_history_that_begins_in_the_middle_is_refused(kind: str) -> None:
-    """The engine remembers what this client never wrote."""
+    """The engine returns values whose writes are missing from the history."""
     assert check_history([op for op in recorded(kind, count=200) if op.number > 150])
 
 
@@ -163,7 +163,7 @@ def test_sessions_expire_in_between() -> None:
     assert gone > 10
 
 
-def test_wall_clocks_agree_where_sessions_are_judged() -> None:
+def test_wall_clocks_agree_in_runs_with_sessions() -> None:
     for kind, most_us in (("session", CLOCKS_APART_US // 2), ("register", None)):
         sim = Simulation(SimConfig(seed=1, workloads=(WorkloadConfig(kind, 1, 1.0, 1),)))
         walls = [machine.clock.wall_us() for machine in sim.machines_in_order]

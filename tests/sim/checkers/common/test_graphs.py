@@ -1,4 +1,4 @@
-"""Cycles in small random graphs, against reachability and distances of all pairs."""
+"""Cycle detection in small random graphs, compared with all-pairs reachability and distances."""
 
 import random
 from itertools import product
@@ -22,7 +22,7 @@ def draw(rng: random.Random) -> Graph:
 
 
 def distances(graph: Graph, real: int) -> list[list[int]]:
-    """How many nodes below `real` one walks into on the way, at least one edge long."""
+    """Return, for each pair, the fewest nodes below `real` entered on a path of at least one edge."""
     nodes = range(len(graph))
     far = [[FAR] * len(graph) for _ in nodes]
     for one in nodes:
@@ -46,7 +46,7 @@ def test_components_are_the_nodes_that_reach_each_other() -> None:
         assert components(graph) == sorted(map(list, expected))
 
 
-def test_the_shortest_cycle_is_one_and_none_is_shorter() -> None:
+def test_shortest_cycle_is_a_valid_cycle_of_minimal_length() -> None:
     rng = random.Random("shortest")
     seen = 0
     for _ in range(500):
@@ -62,12 +62,12 @@ def test_the_shortest_cycle_is_one_and_none_is_shorter() -> None:
             assert len(cycle) == min(far[node][node] for node in component if node < real)
             assert len(set(nodes)) == len(nodes) and max(nodes) < real
             for (node, meaning), following in zip(cycle, nodes[1:] + nodes[:1], strict=True):
-                assert any(told == meaning for _, told in graph[node])
+                assert any(label == meaning for _, label in graph[node])
                 assert far[node][following] == 1
     assert seen > 100
 
 
-def test_a_cycle_of_many_is_found_without_recursion() -> None:
+def test_long_cycle_is_found_without_recursion() -> None:
     count = 5000
     graph = [[((node + 1) % count, "next")] for node in range(count)]
     assert components(graph) == [list(range(count))]

@@ -1,4 +1,4 @@
-"""One key with values that recur, by search."""
+"""The search-based checker for one key with recurring values."""
 
 import pytest
 
@@ -128,40 +128,40 @@ BAD: dict[str, tuple[str, Found]] = {
         [(ABORTED_READ, (0,)), (NOT_LINEARIZABLE, (3,))],
     ),
 }
-# Eight clients at once, and nothing that is read tells their writes apart.
+# Eight concurrent writes, and reads that contradict each other only after every order was tried.
 HARD = "\n".join(
     [f"0-99 SET {value}" for value in "abcdefgh"] + ["100-101 GET = h", "102-103 GET = g", "104-105 GET = h"]
 )
 
 
 @pytest.mark.parametrize("text", GOOD.values(), ids=GOOD.keys())
-def test_what_a_key_may_show(text: str) -> None:
+def test_valid_small_history_is_accepted(text: str) -> None:
     assert found("small", text) == []
 
 
 @pytest.mark.parametrize(("text", "expected"), BAD.values(), ids=BAD.keys())
-def test_what_a_key_may_not_show(text: str, expected: Found) -> None:
+def test_invalid_small_history_is_reported(text: str, expected: Found) -> None:
     assert sorted(found("small", text)) == sorted(expected)
 
 
-def test_a_value_that_cannot_be_is_told_with_its_reason() -> None:
+def test_impossible_value_is_reported_with_its_reason() -> None:
     (failed, unwritten) = check_history(story("small", "0-1 SET a !\n2-3 GET = a\n4-5 GET = z"))
     assert failed.text == "#1 shows 'a', whose only writes failed"
     assert unwritten.text == "#2 shows 'z', which no client wrote"
 
 
-def test_undecided_is_red() -> None:
+def test_undecided_search_is_a_violation() -> None:
     (violation,) = check_small("k", story("small", HARD), steps_max=1000)
     assert violation.kind == NOT_LINEARIZABLE
     assert "undecided within 1000 steps" in violation.text
 
 
-def test_a_bounded_search_can_say_no() -> None:
+def test_bounded_search_rejects_a_hard_history() -> None:
     (violation,) = check_small("k", story("small", HARD))
     assert violation.text == "9 of 11 operations fit; then each of #9 contradicts"
 
 
-def test_many_writes_in_doubt_of_few_kinds_do_not_explode() -> None:
+def test_many_similar_writes_in_doubt_keep_the_search_small() -> None:
     lines = [f"{number} SET {'abc'[number % 3]} ?" for number in range(60)]
     lines += [f"{100 + 2 * number}-{101 + 2 * number} GET = {'abcab'[number % 5]}" for number in range(25)]
     lines += ["900-901 GET"]
