@@ -6,9 +6,9 @@ expires keys by the wall clock, which may be set to any value at any time.
 
 Leases are safe as long as no clock runs more than `DRIFT_PERCENT_MAX` faster than another
 (`cluster/raft/config.py`), so the drift drawn for a run stays within that limit. A jump of a node's boot
-clock counts as elapsed time. It shortens that node's own lease, which is safe, but also its leader
-stickiness, which breaks the assumption. So a suspend stops the whole machine before its clock jumps, as a
-real one does. Only the `clock_jump` fault moves the clock of a running node.
+clock counts as elapsed time. It shortens that node's own lease, which is safe. It must not cut short the
+node's leader stickiness, which therefore also counts ticks. The `suspend` fault stops the machine before its
+clock jumps, as a real suspend does; `clock_jump` moves the clock of a running node.
 """
 
 from azimuth.cluster.sim.kernel.scheduler import World
