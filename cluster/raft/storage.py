@@ -1,4 +1,5 @@
-"""The core's read-only interface to the durable log, implemented by `LogStorage` classes such as the WAL's.
+"""The core's read-only interface to the durable log, implemented in `cluster/wal/storage.py` and
+`cluster/runtime/storage/wal_thread.py`.
 
 The core writes by handing entries out in `Ready`. The caller makes them durable and reports that with
 `RaftNode.persisted`. The core reads only entries that were reported durable and have not been overwritten

@@ -16,8 +16,8 @@ Replies are released in arrival order. A reply with a lower offset may wait behi
 which costs microseconds and needs only one queue. There is one exception:
 
 3. a single-key read from a client with no earlier command in flight waits only for uncommitted changes of
-   that key (uncommitted.py). Everything that it shows is then committed, although its offset is not, and the
-   lease satisfies rule 2. Keys are independent objects, so a history that is linearizable per key is
+   that key (uncommitted.py). Everything that it shows is then committed, although its offset may not be, and
+   the lease satisfies rule 2. Keys are independent objects, so a history that is linearizable per key is
    linearizable as a whole (Herlihy and Wing 1990), and all changes of a transaction are in one entry.
 """
 
@@ -143,7 +143,7 @@ class ReplyGate:
 
     def abandon(self) -> None:
         """Drop all waiting replies after the loss of leadership or of the engine. The sessions answer their
-        clients with errors."""
+        clients with errors; every waiting write is in doubt."""
         self._parked.clear()
         self.parked_bytes = 0
         self._uncommitted.reset(self.committed)

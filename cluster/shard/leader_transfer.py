@@ -3,7 +3,7 @@
 Two members that cannot serve could pass leadership back and forth for ever, and each new leader would restart
 the snapshot transfer to the member that could serve. So once every candidate has had a turn, the leader keeps
 leadership for a while, with exponential backoff. It does not keep it for good, because another member may
-reach a node that this one cannot.
+reach a node that can serve and that this one cannot reach.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -64,7 +64,7 @@ class LeaderTransfer:
         # Every candidate has had a turn, so start a new round. Otherwise two members that cannot serve would
         # alternate for ever although a third could.
         if chosen in self._handed_to:
-            self._handed_to.clear()  # it to each other for ever, while a third could
+            self._handed_to.clear()
         self._handed_to.add(chosen)
         self._handed_over_us = self._clock.now_us()
         self._log.info("handover_started", to=chosen)

@@ -319,8 +319,9 @@ class ShardReplica:
         if may_yet_serve or now_us < self.leader_transfer.next_us:
             return
         self.leader_transfer.next_us = now_us + RETRY_US
+        # Wait for a commit in this term. Without one the disks are slow, and another leader would do no
+        # better.
         if self.raft.term_at(self.raft.commit_index) == self._leader_term:
-            # Without a commit in this term the disks are slow, and another leader would do no better.
             self._hand_over(None)
 
     def _is_stuck(self, now_us: int) -> bool:
@@ -395,8 +396,8 @@ class ShardReplica:
     def _demote(self) -> None:
         assert self.engine is not None
         self._transferring = False
-        # Before on_promoted no command was executed, and the batcher still holds entries from an earlier
-        # term.
+        # Before on_promoted no command was executed, and the batcher may still hold entries from an
+        # earlier promotion.
         self._own_tail = list(self.batcher.inflight) if self.serving is Serving.PRIMARY else []
         self._stepped_down_at = self.stream.offset
         self._promote_sent = False

@@ -36,8 +36,8 @@ class ReplicaHost(Protocol):
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """Handle a change of the serving state. Lanes to the engine are gone, except after REBUILDING →
-        REPLICA and REPLICA → PROMOTING."""
+        """Handle a change of the serving state. The node closes its lanes to the engine unless `serving` is
+        PRIMARY. Also called, with the state unchanged, when a drain starts or is called off."""
         ...
 
     def on_own_effects(self, payload: bytes) -> None:

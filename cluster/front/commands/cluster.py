@@ -7,7 +7,8 @@ The formats, including the order of fields, were compared with Valkey 9.1. The r
   its nodes are replicas of an unknown primary (`-`) in SHARDS and NODES.
 * **Journal-only** nodes have no engine and no clients, so they are omitted. While one leads, a member with an
   engine is reported as the primary, and holds commands back until leadership is transferred.
-* A replica that is **unreachable or loading** is missing from SLOTS, and flagged in SHARDS and NODES.
+* A replica that is **unreachable or loading** is missing from SLOTS. SHARDS shows both states, and NODES
+  flags only an unreachable one.
 * `cluster_state` is `fail` while any shard has no leader, which explains CLUSTERDOWN to clients.
 * The config epoch of a shard is its Raft term: it grows with each failover, and clients trust the highest.
 

@@ -62,7 +62,8 @@ class Scripts:
         # loaded script.
         self._loaded: dict[bytes, _Known] = {}
         self._evaluated: dict[bytes, _Known] = {}
-        # The engine may still have an evicted unguarded script, so remember all scripts
+        # Set once an unguarded script is evicted here. The engine may still have it, so from then on all
+        # scripts are remembered.
         self._forgot_unguarded = False
 
     def may_write(self, command: Command, spec: CommandSpec) -> bool:

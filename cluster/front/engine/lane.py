@@ -185,8 +185,8 @@ class ClientLane:
     """A connection to the engine that sends clients' commands in batches and delivers the replies in order.
 
     * `on_boundary` receives every offset that ROLE returns.
-    * `on_role_refused` is called if ROLE returned no offset. The caller must then call `ask_role`, but not at
-      once.
+    * `on_role_refused` is called if ROLE returned no offset, or the lane's SELECT was rejected. The caller
+      must then call `ask_role`, but not at once.
     * `on_lost` is called when the connection is lost.
     * `user` is logged in on the connection, so the engine applies that user's ACL. None is the node itself,
       which has all permissions.

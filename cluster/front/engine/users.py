@@ -13,9 +13,10 @@ commands need not wait.
    MULTI, EXEC and UNWATCH, which access no data. For ROLE the front checks a command of the same categories.
 4. The engine's users are lost with its process, and unknown when the connection that configured them is lost.
    They are then sent again, and until that completes no user gets a lane (`version`).
-5. A user that is deleted, or has rules that this engine does not support, stays in the engine without
-   permissions. A shared connection switches between users (native/c/front.c): if one of them could not log
-   in, the next commands would run with the previous user's permissions.
+5. A deleted user stays in the engine without permissions. A user whose rules this engine rejects keeps its
+   previous rules, or has no permissions if it is new. Neither is removed, because a shared connection
+   switches between users (native/c/front.c): if one of them could not log in, the next commands would run
+   with the previous user's permissions.
 """
 
 from collections import deque
@@ -129,7 +130,7 @@ class EngineUsers:
                 return
             self._confirmed, self.refused = names, refused
             for name in refused:
-                # Its rules are not in effect, so it must not share cached answers
+                # The user keeps its previous rules, so it must not share cached answers
                 self._rules[name] = f"refused {name}"
             for name in users:
                 for command, arity in PREFETCHED.items():

@@ -5,8 +5,8 @@ elects another primary. So work for clients is counted from bytes and elements, 
 microsecond of pure Python; one command can cost as much as a thousand others. Once `TURN_WORK` is spent, the
 remaining work waits for one loop iteration, in which input from peers, the disk and timers is handled.
 
-The budget is refilled only when it is spent, not on each iteration. Under light load one command in a few
-hundred waits for an empty iteration, which costs nothing.
+The budget is refilled only when it is spent or work is waiting, not on each iteration. Under light load one
+command in a few hundred waits for an empty iteration, which costs nothing.
 
 Work that cannot be divided may exceed the remaining budget. If it is large, `expect` announces it first.
 """
@@ -35,7 +35,7 @@ class Waiting(Protocol):
 
 class Turns:
     def __init__(self, call_soon: Callable[[Callable[[], None]], None]) -> None:
-        """Create the budget. `call_soon` must run its callback after the next iteration of the event loop."""
+        """Create the budget. `call_soon` must defer its callback to the next iteration of the event loop."""
         self.left = TURN_WORK  # work may start only while this is positive
         self.expect: Callable[[int], None] = lambda size: None  # announces large work to node/grace.py
         self._call_soon = call_soon

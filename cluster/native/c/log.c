@@ -166,7 +166,7 @@ void log_boundary(Log *log, uint64_t offset) {
         log->boundaries[log->boundaries_count < BOUNDARIES_MAX ? log->boundaries_count++ : BOUNDARIES_MAX - 1] = offset;
 }
 
-/* Return whether to delay the next entry. It waits while it is much smaller than recent entries, since more writes
+/* Return whether to delay the next entry. It waits while it is under 3/4 of the usual size, since more writes
    are probably about to arrive. It then waits for the writes that the engine is executing, which would otherwise
    wait for a whole further round of syncs. */
 static bool should_delay(Log *log, uint64_t gathered, int64_t now_us) {

@@ -54,7 +54,7 @@ bool uncommitted_effects(Uncommitted *uncommitted, const CommandTable *table, co
     buffer_append(unread, data, size);
     uncommitted->tapped += size; /* as in Python, a key waits for the whole chunk that changed it */
     while ((length = reply_length(&uncommitted->scan, buffer_start(unread), buffer_size(unread))) != INCOMPLETE) {
-        /* Otherwise a blank line */
+        /* Anything that is not a command is a blank line, and is skipped. */
         if (command_length(buffer_start(unread), (size_t)length, args, ARGS_SEEN, &count) > 0)
             on_effect(uncommitted, table, args, count);
         buffer_take(unread, (size_t)length);

@@ -1,5 +1,6 @@
-/* The native path's command table: commands without subcommands whose keys are at fixed positions. Python reads
-   their properties from the engine (cluster/front/protocol/command_table.py) and fills in the table once. */
+/* The native path's command table. It holds all of the engine's commands, so that effects can be looked up too.
+   Clients may run only those marked COMMAND_IS_COMMON, which have no subcommands and keys at fixed positions.
+   Python reads the properties from the engine (cluster/front/protocol/command_table.py) and fills in the table once. */
 
 #pragma once
 

@@ -8,7 +8,7 @@
 
    Only one side, C or Python, owns a client's input at a time. At the first command that the native path cannot
    handle, the client waits until its earlier replies are released and is then handed off to Python. Python returns
-   the client when it has nothing in flight for it. */
+   the client when it has nothing in flight for it and no special state, such as a transaction or WATCH. */
 
 #pragma once
 

@@ -40,7 +40,8 @@ void thread_init(DataThread *thread); /* `thread` must be zeroed */
 void thread_lock(DataThread *thread);
 void thread_unlock(DataThread *thread);
 
-/* Call these with the lock held, except for `thread_stop`. */
+/* While the thread runs, call these with the lock held. The exceptions are `thread_stop`, which must be called
+   without it, and `thread_log_calls`, if a stale result is acceptable. */
 int thread_start(DataThread *thread); /* also starts the disk thread; returns an errno, or 0 */
 void thread_wake(DataThread *thread);
 /* Adds a new client to epoll; returns false on failure */

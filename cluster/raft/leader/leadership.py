@@ -77,8 +77,8 @@ class Leadership:
         return max(0, sent_us + self._node.config.heartbeat_ms * 1000 - self._clock.now_us)
 
     def tick(self) -> bool:
-        """Schedule due heartbeats and check timeouts. Return False if the leader has lost its quorum and must
-        step down."""
+        """Schedule due heartbeats and check timeouts. Return False if the leader must step down, because it
+        has lost its quorum or its own disk has stalled commits."""
         node, clock = self._node, self._clock
         if self.transfer is not None and clock.ticked_us >= self.transfer.give_up_ticked_us:
             self._events.warning("transfer_aborted", term=node.term, to=self.transfer.to)
