@@ -1,5 +1,5 @@
-"""The layer table of docs/architecture.md, and what a pure package may not touch, held by walking every
-import.
+"""The layer table of docs/internals/architecture.md, and what a pure package may not touch, held by walking
+every import.
 
 A breach is a sentence with file and line. The walk itself is tested on planted breaches at the end.
 """

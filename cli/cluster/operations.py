@@ -67,7 +67,7 @@ def described(done: FailedOver) -> dict[str, object]:
 def print_failover(done: FailedOver) -> None:
     click.echo(
         f"{done.new} is the primary of shard {done.shard} now, in place of {done.old}; "
-        f"writes stood still for {done.stopped_ms:.0f} ms at most"
+        f"writes paused for {done.stopped_ms:.0f} ms at most"
     )
 
 

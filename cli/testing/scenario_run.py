@@ -344,7 +344,7 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
 
     def print_new_events(view: "View") -> None:
         nonlocal printed
-        fresh = view.says[printed:]
+        fresh = view.events[printed:]
         printed += len(fresh)
         for when, text in fresh:
             console.print(

@@ -51,7 +51,7 @@ def measured() -> float:
     return min(MEASURED_MOST, max(1.0, (time.monotonic() - begin) / STARTS / QUIET_START_S))
 
 
-def patient(config: ClusterConfig, factor: float) -> ClusterConfig:
+def with_scaled_timeouts(config: ClusterConfig, factor: float) -> ClusterConfig:
     """Return `config` with its timeouts multiplied by `factor`, so that a slow machine causes no false
     elections or unavailability errors."""
     raft, limits = config.raft, config.limits

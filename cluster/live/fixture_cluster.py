@@ -25,7 +25,7 @@ from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.status import collect, has_caught_up
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions
 from azimuth.cluster.control.operations.replace_node import replace_node
-from azimuth.cluster.control.slowness import given, measured, patient, slowness
+from azimuth.cluster.control.slowness import given, measured, slowness, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.clients.redis_py import connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
@@ -78,7 +78,7 @@ class AzimuthCluster:
     def _up(self, options: UpOptions, hosts: Mapping[str, str]) -> None:
         def adjust(config: ClusterConfig) -> ClusterConfig:
             if given() is None:  # otherwise the plan already has scaled timeouts
-                config = patient(config, measured())
+                config = with_scaled_timeouts(config, measured())
             return replace(config, topology=placed(config.topology, hosts))
 
         make_anywhere(self._launcher, options, adjust=adjust)

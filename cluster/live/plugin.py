@@ -3,7 +3,7 @@
     pytest --azimuth
 
 `azimuth_cluster` is a cluster of real nodes for the whole session, `az_failure` kills one of its AZs
-temporarily. docs/testing-your-app.md shows both.
+temporarily. docs/use/testing-your-app.md shows both.
 
 The plugin is loaded into every pytest run wherever azimuth is installed. So it imports nothing but pytest
 until a test asks for a cluster, and without `--azimuth` the fixtures skip.

@@ -69,7 +69,7 @@ class View:
     acked: int = 0
     failed: int = 0
     in_doubt: int = 0
-    says: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, message)
+    events: list[tuple[float, str]] = field(default_factory=list)  # (seconds since the start, message)
 
 
 class StatusWatch(threading.Thread):
@@ -441,7 +441,7 @@ class LiveRun:
         self.view.in_doubt = totals["in_doubt"]
 
     def _add_event(self, text: str) -> None:
-        self.view.says = [*self.view.says, (time.monotonic() - self._began, text)]
+        self.view.events = [*self.view.events, (time.monotonic() - self._began, text)]
         self.on_change(self.view)
 
     def _add_step_event(self, step: Step, nodes: Sequence[NodeId]) -> None:

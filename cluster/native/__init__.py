@@ -10,7 +10,12 @@ from types import ModuleType
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.native_path import COMMON_BYTES_MAX, NativePath, NativePathHost, ThreadCore
+from azimuth.cluster.front.engine.native_path import (
+    NATIVE_COMMAND_BYTES_MAX,
+    NativePath,
+    NativePathHost,
+    ThreadCore,
+)
 
 SWITCH: Final = "AZIMUTH_NATIVE"
 
@@ -37,9 +42,9 @@ core: Final = _load()
 HAS_TLS: Final = bool(core and core.HAS_TLS)  # C can take over a TLS connection after Python's handshake
 
 
-def make_core(command_bytes_max: int = COMMON_BYTES_MAX) -> ThreadCore:
+def make_core(command_bytes_max: int = NATIVE_COMMAND_BYTES_MAX) -> ThreadCore:
     assert core is not None, "the caller has checked that there is one"
-    front: ThreadCore = core.Front(min(command_bytes_max, COMMON_BYTES_MAX))
+    front: ThreadCore = core.Front(min(command_bytes_max, NATIVE_COMMAND_BYTES_MAX))
     return front
 
 

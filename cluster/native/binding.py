@@ -279,7 +279,7 @@ class Front(HandoffLog):
         client.ended = True
         lib.front_take_commands(self._front, client)
 
-    def hear_engine(self, data: bytes, now_us: int) -> None:
+    def receive_from_engine(self, data: bytes, now_us: int) -> None:
         if append(self._front.received, data):
             lib.front_on_replies(self._front, now_us)
         else:

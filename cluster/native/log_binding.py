@@ -108,13 +108,13 @@ class HandoffLog(Guarded):
             self._end_handoff()
         return report
 
-    def log_calls(self) -> bool:
+    def log_needs_fetch(self) -> bool:
         """Return whether Python should call `fetch_log`.
 
         Takes no lock, because Python is woken again after a stale False. New commits count immediately and
         not only after FEED_US, since Python may be awake for a client that reads from this replica.
         """
-        return bool(lib.thread_log_calls(self._thread, LAST_US))
+        return bool(lib.thread_log_needs_fetch(self._thread, LAST_US))
 
     def log_lease(self) -> int:
         return int(self._log.lease_until_us)
@@ -127,12 +127,12 @@ class HandoffLog(Guarded):
         return bool(offset <= known.tapped and lib.uncommitted_is_clean(known, lib.key_hash(*as_slice(key))))
 
     @locked
-    def say_to_peer(self, peer: int, message: bytes) -> None:
+    def send_to_peer(self, peer: int, message: bytes) -> None:
         if 0 <= peer < self._log.peers_count:
             lib.log_send(self._log, self._log.peers + peer, as_slice(message))
         lib.thread_wake(self._thread)
 
-    def hear_for_log(self, peer: int, data: bytes, now_us: int) -> None:
+    def receive_for_log(self, peer: int, data: bytes, now_us: int) -> None:
         """Pass bytes to the log when there is no data thread: from peer number `peer`, or the engine's
         effects if that is -1."""
         log = self._log
@@ -174,7 +174,7 @@ class HandoffLog(Guarded):
         self._thread.wanted = boundary
         lib.thread_wake(self._thread)
 
-    def let_disk_go(self) -> int:
+    def release_disk(self) -> int:
         """Wait until the disk thread is idle, and return the offset up to which the segment is zero-filled.
         Raises OSError if a write failed."""
         if error := _disk_release(self._disk):

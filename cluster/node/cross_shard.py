@@ -74,7 +74,7 @@ class CrossShardEffects:
                 if leader is not None:
                     context.host.send(leader, Publication(channel, message))
             known = (one.subscriptions for one in self._sessions.values())
-            on_done(encode_integer(sum(each is not None and each.hears(channel) for each in known)))
+            on_done(encode_integer(sum(each is not None and each.has_channel(channel) for each in known)))
 
         if context.users.is_open:  # deferred, or a pipeline of these would recurse
             context.host.call_soon(partial(answered, b"+OK\r\n"))

@@ -5,7 +5,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.script_replication import ScriptReplication
 from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
-from azimuth.cluster.shard.routing.health import Roll
+from azimuth.cluster.shard.routing.health import SilenceTracker
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
 
@@ -16,7 +16,7 @@ class Gossiping:
         self._parameters = parameters
         parameters.on_local_change = self.send_to_all
         parameters.memory.send_to_members = self._send_to_members
-        self._roll = Roll()
+        self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
         self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
@@ -67,9 +67,9 @@ class Gossiping:
             is_new = shard_map.learn(shard, term, leader)
             if is_new and self._loading and shard == context.shard.id and leader != context.node_id:
                 self.send(leader)  # a new leader may have missed that this node is loading
-        shard_map.health.hear_loading(sender, gossip.loading)
+        shard_map.health.record_loading(sender, gossip.loading)
         if context.primary_of(shard_of(sender)) == sender:
-            shard_map.health.hear_silent(shard_of(sender), gossip.silent)
+            shard_map.health.record_silent(shard_of(sender), gossip.silent)
         self._parameters.hear(gossip.parameters)
         self._parameters.memory.on_gossip(sender, gossip.parameters)
         self._scripts.on_update(sender, gossip.scripts)
@@ -94,11 +94,11 @@ class Gossiping:
                     context.log.warning("node_lost", peer=node)
                 elif node in members:
                     context.log.info("node_found", peer=node)
-            health.hear_silent(context.shard.id, silent)
+            health.record_silent(context.shard.id, silent)
         else:
             self._roll.forget()
         loading = context.replica.loads
-        health.hear_loading(context.node_id, loading)
+        health.record_loading(context.node_id, loading)
         if (loading, silent) != (self._loading, self._silent):
             self._loading, self._silent = loading, silent
             self.send_to_all()

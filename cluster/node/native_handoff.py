@@ -187,7 +187,7 @@ class LogHandoff:
 
     def on_called(self) -> None:
         """Handle a wakeup from the native path by fetching its progress if it has urgent work."""
-        if self._handoff is not None and self._core.log_calls():
+        if self._handoff is not None and self._core.log_needs_fetch():
             self._fetch(self._handoff)
 
     # -- handing off and reclaiming --------------------------------------------------------------------------
@@ -214,7 +214,7 @@ class LogHandoff:
             if link is None:
                 handed_off[peer] = None
                 continue
-            one = link.hand_off(reclaim, partial(self._core.say_to_peer, number))
+            one = link.hand_off(reclaim, partial(self._core.send_to_peer, number))
             if one is None:
                 return None
             undo.callback(link.resume, one, b"", b"")
@@ -244,7 +244,7 @@ class LogHandoff:
         self._pause_us = PAUSE_MIN_US if is_good else min(2 * self._pause_us, PAUSE_MAX_US)
         self._next_us = now_us + self._pause_us
         report = self._merge_progress(handed_off, is_over=True)
-        self._log.resume(self._core.let_disk_go, len(report.others))
+        self._log.resume(self._core.release_disk, len(report.others))
         for link, one in zip(handed_off.links.values(), report.peers, strict=True):
             if link is not None:
                 owner, before = link

@@ -57,7 +57,7 @@ from azimuth.cluster.shard.routing.gossip import (
     Publication,
 )
 from azimuth.cluster.shard.routing.members import next_step
-from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, decode_load, patience_us
+from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, decode_load, load_timeout_us
 from azimuth.cluster.shard.snapshot.job import Origin
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
@@ -140,7 +140,7 @@ class Node(NodeContext):
         start = found[-1] if found else None
         if start is not None and start.access:
             self._learn_access(bytes.fromhex(start.access))
-        membership, since = self.roster.described_membership(), Index(0)
+        membership, since = self.roster.configured_membership(), Index(0)
         if start is not None and start.members:
             membership, since = decode_membership(bytes.fromhex(start.members)), Index(start.members_index)
             self.roster.on_committed(since, membership)
@@ -343,7 +343,7 @@ class Node(NodeContext):
         self.raft.reclaim_log()
         for to, message in self.raft.final_heartbeats():
             self.host.send(to, message)
-        self.file_due_us = self.host.now_us() + patience_us(decode_load(entry.payload)[1].size)
+        self.file_due_us = self.host.now_us() + load_timeout_us(decode_load(entry.payload)[1].size)
         self._stop_for_install()
         Assembly(entry, self.raft, self._shell.files, self._mark_installed).start()
 
@@ -393,7 +393,7 @@ class Node(NodeContext):
             elif isinstance(message, AccessRecord):
                 self._take_over_access(message)
             elif isinstance(message, MembersRecord):
-                self.hear_members(message)
+                self.on_members_record(message)
             elif isinstance(message, (SnapshotOffer, SnapshotFetch, SnapshotChunk)):
                 if self.snapshots is not None:
                     self.snapshots.on_message(sender, message)
@@ -527,7 +527,7 @@ class Node(NodeContext):
             for peer in sorted({*named, *self.peers} - {self.node_id}):
                 self.host.send(peer, record)
 
-    def hear_members(self, record: MembersRecord) -> None:
+    def on_members_record(self, record: MembersRecord) -> None:
         """Apply a shard's member record, received from a peer or from the command that adds or removes that
         shard."""
         self.roster.hear(record)
@@ -636,7 +636,7 @@ class Node(NodeContext):
 
     def _sync_engine_users(self) -> None:
         if self.clients.table is not None:
-            self.users.tell_engine()
+            self.users.sync_engine()
 
     def _on_users_synced(self) -> None:
         self.clients.retry_waiting()
@@ -688,7 +688,7 @@ class Node(NodeContext):
         if serving is Serving.BOOTING:
             self.users.forget_engine()
         elif self.replica.draining_to == self.node_id:  # until the LOAD is committed
-            self.file_due_us = self.host.now_us() + patience_us(0)
+            self.file_due_us = self.host.now_us() + load_timeout_us(0)
         elif serving in (Serving.PRIMARY, Serving.REPLICA):  # some node serves, or is about to
             self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
         if serving is not Serving.PRIMARY:

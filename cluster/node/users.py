@@ -124,7 +124,7 @@ class Admission:
         else:
             self.engine.describe(user, lambda reply: on_done(as_described(reply, session.protocol)))
 
-    def tell_engine(self) -> None:
+    def sync_engine(self) -> None:
         """Send the current users to the engine."""
         if self.engine is not None and self.access.version:
             self.engine.tell(self.access.version, self._admitted)

@@ -100,7 +100,8 @@ class RaftNode(RaftState):
         self._leadership: Leadership | None = None  # set while this member is the leader
         self._persists = PersistQueue()
         self._next_recovery_request_ticked_us = 0
-        self._listens = not recovering  # False while a sender could be a long-deposed leader (recovery.py)
+        # False while a sender could be a long-deposed leader (recovery.py)
+        self._accepts_messages = not recovering
         self._recovery_hard_state: HardState | None = None  # recovery is complete once this is durable
         self.has_recovered = not recovering
         incarnation = rng.getrandbits(61) + 1 if recovering or history is not None else 0
@@ -261,7 +262,7 @@ class RaftNode(RaftState):
         is counted from that time."""
         self.reclaim_log()
         self.clock.advance_to(now_us)
-        if not self._listens and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
+        if not self._accepts_messages and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
             return
         if self.bootstrap is not None and isinstance(message, RequestVote):
             self.bootstrap.on_request_vote(message)
@@ -288,7 +289,7 @@ class RaftNode(RaftState):
                     self.bootstrap.on_answer(from_node, message)
                 if self.recovery is not None:
                     self.recovery.on_response(from_node, message)
-                    self._maybe_listen(self.recovery)
+                    self._maybe_accept_messages(self.recovery)
             case _:
                 assert_never(message)
 
@@ -599,19 +600,23 @@ class RaftNode(RaftState):
 
     def _become_founder(self) -> None:
         """Stop recovering, because the group is new and there is nothing to recover."""
-        self._listens = True
+        self._accepts_messages = True
         self._stop_recovering(vote=self.node_id)
 
     def _raise_term(self, term: Term) -> None:
         self._become_follower(RoleEvent.HIGHER_TERM, term, None)
 
-    def _maybe_listen(self, recovery: DiskLossRecovery) -> None:
+    def _maybe_accept_messages(self, recovery: DiskLossRecovery) -> None:
         """Start accepting Raft messages once recovery has found a term high enough to reject deposed
         leaders."""
         term = recovery.term_known()
-        if self._listens or term is None or (self.bootstrap is not None and self.bootstrap.may_be_new):
+        if (
+            self._accepts_messages
+            or term is None
+            or (self.bootstrap is not None and self.bootstrap.may_be_new)
+        ):
             return
-        self._listens = True
+        self._accepts_messages = True
         if term > self.term:
             self._become_follower(RoleEvent.HIGHER_TERM, term, None)
         self.events.info("listens", term=self.term)

@@ -415,7 +415,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         except ValueError as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
         record = MembersRecord(ShardId(request.shard), request.version, request.members)
-        self._process.node.hear_members(record)
+        self._process.node.on_members_record(record)
         return admin_pb2.IntroduceReply()
 
     async def AcceptLoss(

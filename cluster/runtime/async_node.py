@@ -273,7 +273,8 @@ class AsyncNode:
         if to is None:
             to = max(able, key=lambda node: answers[node].applied_offset, default=None)
         if to is None or to not in able:
-            raise ValueError(f"{to or 'no replica'} follows {self.spec.id} at the moment")
+            which = f"{to} does not follow" if to else "no replica follows"
+            raise ValueError(f"{which} {self.spec.id} at the moment")
         try:
             reply = await self.wrappers.ask_to_lead(to)
         except grpc.aio.AioRpcError as error:

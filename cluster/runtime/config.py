@@ -1,4 +1,5 @@
-"""The cluster's configuration: one TOML file, the same on every node. docs/configuration.md lists every key.
+"""The cluster's configuration: one TOML file, the same on every node. docs/reference/configuration.md lists
+every key.
 
 An unknown key is an error, so that a typo cannot silently select a default. Every error is a one-line
 ConfigError, `FILE:LINE: …`, that names the key. The file is written atomically with mode 0600. `Topology`

@@ -24,7 +24,7 @@ from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of, keep_memory
 from azimuth.cluster.types import NodeId
 
-WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/recovery.md"
+WAY_OUT: Final = "; see 'A lost or damaged disk' in docs/operate/recovery.md"
 # The event loop shares the GIL with the WAL thread and gRPC's threads. At the default of 5 ms, each can delay
 # the loop that long. A tenth of the default cut the p99 of a gRPC echo to a quarter.
 SWITCH_INTERVAL_S: Final = 0.0005

@@ -452,7 +452,7 @@ class NodeProcess:
         if now >= self._next_sync_marker_us:
             self._next_sync_marker_us = now + SYNC_MARKER_INTERVAL_US
             self._commands_before, self._commands = self._commands, self.node.clients.commands_seen()
-            self.wal.seal()
+            self.wal.write_sync_marker()
             self._parameters.poll()
             if self._crash_loop is not None:
                 self._crash_loop.update(self.node.replica.serving, now)

@@ -33,6 +33,7 @@ class Outcome:
     proof: list[Op] = field(default_factory=list)  # the operations that the violations name
     history: list[Op] = field(default_factory=list)
     topology: Topology | None = None
+    path: str = "python"  # "native" if the nodes ran the C core
 
     @property
     def ok(self) -> bool:
@@ -48,6 +49,7 @@ def as_json(outcome: Outcome) -> dict[str, Any]:
             {"kind": item.kind, "key": item.key, "text": item.text, "ops": list(item.ops)}
             for item in outcome.violations
         ],
+        "path": outcome.path,
         "trace_hash": outcome.trace_hash,
         "unseed": outcome.unseed,
         "virtual_s": round(outcome.virtual_us / 1e6, 3),

@@ -400,6 +400,7 @@ class Simulation(SimCluster):
         self.violations += found
         results = [op.result for op in self.history if not op.final]
         return Outcome(
+            path="native" if self.config.uses_native_path else "python",
             seed=self.config.seed,
             subject=self.subject.name,
             violations=list(self.violations),

@@ -21,4 +21,4 @@ def copy_log(source: DurableLog, target: WalWriter) -> None:
         low = Index(entries[-1].index + 1)
     if source.snapshot is not None:
         target.mark_snapshot(source.snapshot.index, source.snapshot.term)
-    target.seal()
+    target.write_sync_marker()

@@ -109,7 +109,7 @@ class EncryptedFile:
         # Keep the rest of partially written blocks.
         data = self.read(begin, position - begin) + data + self.read(end, until - end)
         blocks = [
-            self._cipher.seal(number, data[at : at + self._block_bytes])
+            self._cipher.encrypt(number, data[at : at + self._block_bytes])
             for number, at in enumerate(range(0, len(data), self._block_bytes), start=first)
         ]
         self.file.write(

@@ -48,14 +48,14 @@ class Cipher:
         self._cipher = AESGCM(key)
         self._chance = chance
 
-    def seal(self, place: int, data: bytes, context: bytes = b"") -> bytes:
+    def encrypt(self, place: int, data: bytes, context: bytes = b"") -> bytes:
         """Encrypt `data` for the position `place`. `context` is authenticated but not stored, so `open` must
         be given the same value."""
         salt = self._chance(_SALT_BYTES)
         return salt + self._cipher.encrypt(place.to_bytes(_PLACE_BYTES, "little") + salt, data, context)
 
     def open(self, place: int, block: bytes, context: bytes = b"") -> bytes:
-        """Decrypt a block made by `seal`. Raises Altered if authentication fails."""
+        """Decrypt a block made by `encrypt`. Raises Altered if authentication fails."""
         salt = block[:_SALT_BYTES]
         nonce = place.to_bytes(_PLACE_BYTES, "little") + salt
         try:

@@ -214,7 +214,7 @@ class RecordCodec(NamedTuple):
         self, position: int, batch: int, kind: int, index: int, term: int, payload: bytes
     ) -> tuple[bytes, bytes, bytes]:
         if self.cipher is not None:
-            payload = self.cipher.seal(position, payload, _CONTEXT.pack(kind, batch, index, term))
+            payload = self.cipher.encrypt(position, payload, _CONTEXT.pack(kind, batch, index, term))
         return encode_record(self.seed, position, batch, kind, index, term, payload)
 
     def opened(self, record: Record) -> Record:

@@ -65,11 +65,11 @@ class Recovered:
     size: int
     end: int
     batch: int  # where its last batch begins
-    sealed: bool
+    ends_with_sync_marker: bool
     spare: int | None
     cut_bytes: int
     previous_end: int  # where the previous segment ended
-    says_all: bool  # `segment` has the hard state and snapshot mark, so earlier ones can be deleted
+    has_state: bool  # `segment` has the hard state and snapshot mark, so earlier ones can be deleted
 
 
 class Recovery:
@@ -145,14 +145,14 @@ class Recovery:
     def _replay(self, data: bytes, size: int, codec: RecordCodec, *, is_last: bool) -> Recovered:
         number, seed, position = codec.number, codec.seed, self._begin
         used = used_bytes(data)
-        batch, sealed, cut_bytes, replayed = 0, True, 0, 0
+        batch, ends_with_sync_marker, cut_bytes, replayed = 0, True, 0, 0
         kinds_seen: set[int] = set()  # the record kinds in this segment
         while position < used:
             record = decode_record(seed, data, position, position)
             if record is None and len(data) < size:  # its payload may end in zeros that were not read
                 data += bytes(size - len(data))
                 continue
-            if record is not None and sealed and record.batch != position:
+            if record is not None and ends_with_sync_marker and record.batch != position:
                 # A new batch must start after a sync marker. This record was left by a truncation whose sync
                 # failed.
                 record = None
@@ -165,7 +165,7 @@ class Recovery:
             self._apply(number, codec.opened(record), is_first=replayed == 0)
             replayed += 1
             kinds_seen.add(record.kind)
-            batch, sealed, position = record.batch, record.kind == KIND_SYNC_MARKER, record.end
+            batch, ends_with_sync_marker, position = record.batch, record.kind == KIND_SYNC_MARKER, record.end
         if not replayed and not is_last:
             raise corrupt(number, position, "the segment is empty although another follows")
         if not replayed and number == self._first > 1:
@@ -179,11 +179,11 @@ class Recovery:
             size=size,
             end=position,
             batch=batch,
-            sealed=sealed,
+            ends_with_sync_marker=ends_with_sync_marker,
             spare=None,
             cut_bytes=cut_bytes,
             previous_end=previous_end,
-            says_all=KIND_HARD_STATE in kinds_seen
+            has_state=KIND_HARD_STATE in kinds_seen
             and (self._snapshot is None or KIND_SNAPSHOT in kinds_seen),
         )
 

@@ -31,8 +31,8 @@ class DurableLog:
         keys: FileKeys | None = None,
     ) -> None:
         self._recent = RecentEntries(cache_bytes)
-        self.journal = WalWriter.open(directory, identity, segment_bytes, self._recent, keys)
-        found = self.journal.recovered
+        self.writer = WalWriter.open(directory, identity, segment_bytes, self._recent, keys)
+        found = self.writer.recovered
         self.hard_state = found.hard_state
         self._snapshot = found.snapshot
         self.cut_bytes = found.cut_bytes  # > 0 if a torn batch was discarded
@@ -88,4 +88,4 @@ class DurableLog:
 
     def close(self) -> None:
         self.reader.close()
-        self.journal.close()
+        self.writer.close()

@@ -120,11 +120,11 @@ class WalWriter:
         self._file, self._codec = open_segment(directory, identity, found.segment, keys)
         self._size = found.size
         self._position = found.end
-        self._sealed = found.sealed
+        self._ends_with_sync_marker = found.ends_with_sync_marker
         self._spare = found.spare
         self._spare_not_before = 0  # after ENOSPC: the position at which to retry creating the spare
         self._previous_end = found.previous_end
-        self._says_all = found.says_all
+        self._has_state = found.has_state
         self._zeroed = found.end
         self._hard_state = found.hard_state
         self._snapshot = found.snapshot
@@ -176,7 +176,7 @@ class WalWriter:
             self._file.write(found.batch, self._file.read(found.batch, found.end - found.batch))
         self._file.sync()
         self._directory.sync_dir()
-        self.seal()
+        self.write_sync_marker()
 
     @property
     def file(self) -> File:
@@ -189,9 +189,9 @@ class WalWriter:
         return self._position
 
     @property
-    def sealed(self) -> bool:
+    def ends_with_sync_marker(self) -> bool:
         """Whether the log ends with a sync marker."""
-        return self._sealed
+        return self._ends_with_sync_marker
 
     def write(self, appends: Iterable[tuple[HardState | None, Sequence[Entry]]]) -> Written:
         """Write the hard states and entries in order, as one batch. They are durable on return."""
@@ -232,7 +232,7 @@ class WalWriter:
         """Account for `records` that the native path has durably appended to the active segment. They are
         passed unencrypted, even for an encrypted log."""
         written = Written(self._segment, None, [], [], len(records))
-        self._sealed = self._sealed and not records
+        self._ends_with_sync_marker = self._ends_with_sync_marker and not records
         has_room = self._codec.cipher is not None
         for record in decode_records(self._codec.seed, records, self._position, has_room=has_room):
             entry = Entry(
@@ -306,28 +306,28 @@ class WalWriter:
         needed = self._outline.first_segment_above(up_to)
         if oldest >= (self._segment if needed is None else min(needed, self._segment)):
             return False
-        if not self._says_all:
-            self._say_all()
+        if not self._has_state:
+            self._rewrite_state()
         self._directory.unlink(segment_name(oldest))
         self._directory.sync_dir()
         self.sizes -= self._segment_sizes.pop(oldest)
         return True
 
-    def _say_all(self) -> None:
+    def _rewrite_state(self) -> None:
         """Rewrite the hard state and snapshot mark into the active segment, after recovery truncated its
         first batch."""
         pieces: list[bytes] = []
         batch, at = self._begin_batch(
             pieces, self._batch_bytes([(self._hard_state, [])]) + self._codec.record_bytes
         )
-        if not self._says_all:
+        if not self._has_state:
             at = self._put_state(pieces, at, batch)
         self._end_batch(pieces, batch, at)
 
-    def seal(self) -> bool:
+    def write_sync_marker(self) -> bool:
         """Write a sync marker, which proves that all earlier records are durable. Returns False if the log
         already ends with one or the segment is full."""
-        if self._sealed:
+        if self._ends_with_sync_marker:
             return False
         if self._position + self._codec.record_bytes > self._size:
             return False  # the next segment's first batch serves as the proof
@@ -335,7 +335,7 @@ class WalWriter:
         end = self._put(pieces, self._position, self._position, KIND_SYNC_MARKER, 0, 0, b"")
         self._file.write_durable(self._position, b"".join(pieces))
         self._position = end
-        self._sealed = True
+        self._ends_with_sync_marker = True
         return True
 
     def idle(self) -> bool:
@@ -401,7 +401,7 @@ class WalWriter:
             return
         self._file.write_durable(batch, b"".join(pieces))
         self._position = end
-        self._sealed = False
+        self._ends_with_sync_marker = False
         if end > self._size:  # a batch larger than a segment grows the file
             self.sizes += end - self._size
             self._segment_sizes[self._segment] += end - self._size
@@ -433,7 +433,7 @@ class WalWriter:
         at = self._put_hard_state(pieces, at, batch, self._hard_state)
         if self._snapshot is not None:
             at = self._put(pieces, at, batch, KIND_SNAPSHOT, self._snapshot.index, self._snapshot.term, b"")
-        self._says_all = True
+        self._has_state = True
         return at
 
     def _put_hard_state(self, pieces: list[bytes], at: int, batch: int, hard_state: HardState) -> int:

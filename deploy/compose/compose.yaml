@@ -10,7 +10,7 @@ x-node: &node
   image: azimuth
   restart: on-failure
   stop_grace_period: 30s
-  # The nodes share one machine, and each derives maxmemory from its own limit (docs/memory.md).
+  # The nodes share one machine, and each derives maxmemory from its own limit (docs/operate/memory.md).
   mem_limit: ${AZIMUTH_NODE_MEMORY:-2g}
   read_only: true
   tmpfs: [/tmp]

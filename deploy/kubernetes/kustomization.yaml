@@ -6,7 +6,7 @@
 #   kubectl --namespace azimuth create secret generic azimuth-tls $(printf ' --from-file=%s' tls/ca.crt tls/0001-*)
 #   kubectl apply --kustomize .
 #   azimuth status --wait --dir .     where the pods can be reached; later calls then detect the loss of all volumes
-# Keep tls/ca.key and tls/admin.* safe: they permit everything. Then create a user (docs/access.md).
+# Keep tls/ca.key and tls/admin.* safe: they permit everything. Then create a user (docs/operate/access.md).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: azimuth

@@ -1,4 +1,4 @@
-# Alarms for Prometheus, on the figures of `azimuth metrics --port 9121`. docs/metrics.md explains how to use them.
+# Alarms for Prometheus, on the figures of `azimuth metrics --port 9121`. docs/operate/metrics.md explains how to use them.
 # `instance` keeps several clusters apart: each has its own `azimuth metrics`.
 groups:
   - name: azimuth

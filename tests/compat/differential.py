@@ -54,7 +54,7 @@ CLUSTER NOSUCH|CLUSTER COUNTKEYSINSLOT 99999|DUMP K|RESTORE K 0 x|GETEX K PERSIS
 CLOSES: Final = "more arguments than we take"  # the node then closes the connection
 EXCEPTIONS: Final = {
     "it says the way out": rb"-ERR DB index is out of range: ",
-    "a command that is refused here, see docs/commands.md": rb"-ERR '[^']*' is refused: ",
+    "a command that is refused here, see docs/use/commands.md": rb"-ERR '[^']*' is refused: ",
     "the front answers it, so it cannot be queued": rb"-ERR Command '[^']*' not allowed inside a transaction",
     "two things are wrong, and it names the other one": rb"-ERR Can't execute '[^']*': only ",
     CLOSES: rb"-ERR Protocol error: invalid multibulk length",

@@ -346,7 +346,7 @@ def test_endless(azimuth_cluster, az_failure):
 
 
 def test_code_in_the_documentation_matches_the_example() -> None:
-    document = (ROOT / "docs" / "testing-your-app.md").read_text()
+    document = (ROOT / "docs" / "use" / "testing-your-app.md").read_text()
     blocks = re.findall(r"^```python\n(.*?)^```$", document, re.M | re.S)
     sources = [(EXAMPLE / name).read_text() for name in ("shop.py", "test_shop.py")]
     assert blocks
@@ -357,7 +357,7 @@ def test_code_in_the_documentation_matches_the_example() -> None:
 def test_documentation_mentions_every_option_and_fixture_method() -> None:
     from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 
-    document = (ROOT / "docs" / "testing-your-app.md").read_text()
+    document = (ROOT / "docs" / "use" / "testing-your-app.md").read_text()
     offered = [name for name in vars(AzimuthCluster) if not name.startswith("_")]
     for name in offered:
         if name not in ("start", "close", "az_down"):  # the fixtures call these

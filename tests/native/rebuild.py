@@ -31,9 +31,10 @@ def run_built(
     sources = package / "cluster" / "native"
     if changed is not None:
         name, old, new = changed
-        text = (sources / "c" / name).read_text()
+        path = sources / "c" / name if name.endswith(".c") else sources / name
+        text = path.read_text()
         assert text.count(old) == 1, f"{name} has changed: {old}"
-        (sources / "c" / name).write_text(text.replace(old, new))
+        path.write_text(text.replace(old, new))
     builder(sources).emit_c_code(str(sources / "c" / "_native.c"))
     built = sources / f"_native{sysconfig.get_config_var('EXT_SUFFIX')}"
     include = f"-I{sysconfig.get_paths()['include']}"

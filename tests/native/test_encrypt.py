@@ -41,9 +41,9 @@ def encrypt(place: Place, batch: bytes) -> bytes:
 
 def test_natively_encrypted_records_hide_their_payload_and_are_readable_by_python() -> None:
     disk, rng = MemoryDisk(), random.Random(3)
-    journal = opened(disk)
-    journal.write([(HardState(TERM, NodeId("0001-002")), [])])
-    place = journal.hand_off()
+    writer = opened(disk)
+    writer.write([(HardState(TERM, NodeId("0001-002")), [])])
+    place = writer.hand_off()
     assert isinstance(place, Place) and len(place.key) == 32
     core = native.make_core()
     assert core.use_key(place.key, place.seed)
@@ -51,14 +51,14 @@ def test_natively_encrypted_records_hide_their_payload_and_are_readable_by_pytho
     new = tuple(
         Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked" + rng.randbytes(n * 7 % 60)) for n in range(1, 40)
     )
-    core.hear_for_log(0, framed(1, AppendEntries(TERM, Index(0), TERM, new, Index(0), 1)), 1)
+    core.receive_for_log(0, framed(1, AppendEntries(TERM, Index(0), TERM, new, Index(0), 1)), 1)
     position, batch, _, _ = core.turn_log(False, 2)
     assert [record.payload for record in place.decode(batch, position)] == [one.payload for one in new]
 
     encrypted = encrypt(place, batch)
     assert b"marked" not in encrypted and len(encrypted) == len(batch)
     disk.names[segment_name(1)].write_durable(position, encrypted)
-    written = journal.adopt(batch)
+    written = writer.adopt(batch)
     assert written.entries == list(new)
     found = opened(disk).recovered
     assert found.positions.last_index == 39
@@ -75,9 +75,9 @@ def test_key_of_the_wrong_length_is_refused() -> None:
 
 def test_disk_thread_writes_no_plaintext_to_an_encrypted_log(tmp_path: Path) -> None:
     directory = RealDirectory(tmp_path)
-    journal = WalWriter.open(directory, IDENTITY, 1 << 20, keys=file_keys())
-    journal.write([(HardState(TERM, NodeId("0001-002")), [])])
-    place, file = journal.hand_off(), journal.file
+    writer = WalWriter.open(directory, IDENTITY, 1 << 20, keys=file_keys())
+    writer.write([(HardState(TERM, NodeId("0001-002")), [])])
+    place, file = writer.hand_off(), writer.file
     assert place is not None and isinstance(file, RealFile)
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
@@ -103,7 +103,7 @@ def test_disk_thread_writes_no_plaintext_to_an_encrypted_log(tmp_path: Path) -> 
             theirs.sendall(framed(number, append))
             wait_until(all_are_durable, "the entry is durable")
         core.fetch_log(True, now_us)
-        core.let_disk_go()
+        core.release_disk()
     finally:
         ours.close()
         theirs.close()

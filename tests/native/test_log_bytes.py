@@ -46,7 +46,7 @@ def test_leader_silence_is_counted_in_steps_and_a_clock_jump_as_one_step() -> No
 
     waits, jumps = follower(), follower()
     now_us = 1
-    while not waits.log_calls():
+    while not waits.log_needs_fetch():
         now_us = waits.turn_log(False, now_us)[-1] + 1
     assert quiet_us(waits, now_us) >= 120_000 - 3
     jumps.turn_log(False, 3_600_000_000)
@@ -58,14 +58,14 @@ def test_entries_are_recorded_then_acknowledged() -> None:
     new = entries(11, 3)
     stream = framed(1, append(11, new[:2]), append(13, new[2:], commit=12, round_=2))
     for byte in stream:
-        core.hear_for_log(0, bytes([byte]), 1)
+        core.receive_for_log(0, bytes([byte]), 1)
     position, batch, sent, _ = core.turn_log(False, 2)
     assert position == POSITION
     assert [record.payload for record in decode_records(SEED, batch, position)] == [
         one.payload for one in new
     ]
     assert sent == [b""], "acknowledged before it is durable"
-    core.hear_for_log(0, framed(2, append(14, (), round_=3)), 2)
+    core.receive_for_log(0, framed(2, append(14, (), round_=3)), 2)
     _, _, sent, _ = core.turn_log(False, 2)
     assert decode_frame(sent[0][14:]).messages == [AppendResponse(TERM, True, Index(10), TERM, 3)]
     _, _, sent, _ = core.turn_log(True, 3)
@@ -90,7 +90,7 @@ def test_entries_are_recorded_then_acknowledged() -> None:
 )
 def test_unsupported_input_is_returned_to_python_unchanged(stream: bytes) -> None:
     core = follower()
-    core.hear_for_log(0, stream, 1)
+    core.receive_for_log(0, stream, 1)
     assert core.turn_log(False, 2)[1] == b""
     report = core.fetch_log(True, 5)
     assert report[0], "it does not say why it stops"
@@ -104,7 +104,7 @@ def test_corrupted_input_never_leaves_a_gap_in_the_log() -> None:
         core, stream = follower(), bytearray(whole)
         for _ in range(rng.randint(1, 3)):
             stream[rng.randrange(len(stream))] ^= 1 << rng.randrange(8)
-        core.hear_for_log(0, bytes(stream), 1)
+        core.receive_for_log(0, bytes(stream), 1)
         position, batch, _, _ = core.turn_log(False, 2)
         indexes = [record.entry_index for record in decode_records(SEED, batch, position)]
         assert indexes == list(range(11, 11 + len(indexes)))
@@ -125,7 +125,7 @@ def leader(lease_us: int = 100_000):
     core.hand_off_log(
         True, TERM, 10, 10, 0, 0, 40_000, lease_us, *place, links, -1, 100, 0, b"\0\0\0", b"", 0
     )
-    core.hear_for_log(-1, EFFECT, 2_000)
+    core.receive_for_log(-1, EFFECT, 2_000)
     core.note_boundary(END)
     return core
 
@@ -140,7 +140,7 @@ def test_stalled_disk_ends_the_handoff(written: bool, stops: str | None) -> None
 
 def test_large_effect_ends_the_handoff_before_it_has_fully_arrived() -> None:
     core = leader()
-    core.hear_for_log(-1, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$30000000\r\n" + bytes(3 << 20), 3_000)
+    core.receive_for_log(-1, b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$30000000\r\n" + bytes(3 << 20), 3_000)
     assert EFFECT in core.turn_log(False, 5_000)[1]
     assert core.fetch_log(False, 5_000)[0] == "a large entry"
 
@@ -154,11 +154,11 @@ def test_infrequent_commits_are_announced_immediately_and_frequent_ones_are_not(
     core, announced = leader(lease_us=10_000_000), []
     for number, now_us in enumerate([*range(5_000, 85_000, 4_000), 100_000], start=1):
         if number > 1:
-            core.hear_for_log(-1, EFFECT, now_us)
+            core.receive_for_log(-1, EFFECT, now_us)
             core.note_boundary(100 + number * len(EFFECT))
         assert core.turn_log(False, now_us)[1] or core.turn_log(False, now_us + 3_000)[1]
         answer = AppendResponse(TERM, True, Index(10 + number), TERM, 0)
-        core.hear_for_log(0, framed(number, answer), now_us + 3_000)
+        core.receive_for_log(0, framed(number, answer), now_us + 3_000)
         sent = core.turn_log(True, now_us + 3_000)[2][1]
         announced.append(bool(sent) and decode_frame(sent[14:]).messages[0].commit_index == 10 + number)
     assert announced == [True] * 12 + [False] * 8 + [True]  # one per 4 ms soon exceeds the rate limit
@@ -167,23 +167,23 @@ def test_infrequent_commits_are_announced_immediately_and_frequent_ones_are_not(
 def test_follower_reports_every_commit_when_python_asks() -> None:
     """A client's read wakes Python. Commits alone wake it only periodically."""
     core = follower()
-    core.hear_for_log(0, framed(1, append(11, entries(11, 1))), 1)
+    core.receive_for_log(0, framed(1, append(11, entries(11, 1))), 1)
     core.turn_log(False, 1)
     core.turn_log(True, 2)
     core.fetch_log(False, 2)
-    assert not core.log_calls()
-    core.hear_for_log(0, framed(2, append(12, (), commit=11)), 3)
-    assert core.log_calls()
+    assert not core.log_needs_fetch()
+    core.receive_for_log(0, framed(2, append(12, (), commit=11)), 3)
+    assert core.log_needs_fetch()
 
 
 def test_commit_is_reported_only_after_its_entry_is_durable() -> None:
     core = follower()
-    core.hear_for_log(0, framed(1, append(11, entries(11, 1), commit=11)), 1)
+    core.receive_for_log(0, framed(1, append(11, entries(11, 1), commit=11)), 1)
     core.turn_log(False, 1)
     core.fetch_log(False, 2)
-    assert not core.log_calls()
+    assert not core.log_needs_fetch()
     core.turn_log(True, 3)
-    assert core.log_calls()
+    assert core.log_needs_fetch()
 
 
 @pytest.mark.parametrize("engine_answers", [True, False])
@@ -196,8 +196,8 @@ def test_entry_waits_briefly_for_writes_in_the_engine(engine_answers: bool) -> N
     _, batch, _, due_us = core.turn_log(False, 5_000)
     assert not batch
     if engine_answers:
-        core.hear_engine(b"+OK\r\n*3\r\n$6\r\nmaster\r\n:%d\r\n*0\r\n" % (END + len(EFFECT)), 5_100)
-        core.hear_for_log(-1, EFFECT, 5_100)
+        core.receive_from_engine(b"+OK\r\n*3\r\n$6\r\nmaster\r\n:%d\r\n*0\r\n" % (END + len(EFFECT)), 5_100)
+        core.receive_for_log(-1, EFFECT, 5_100)
     batch = core.turn_log(False, 5_100 if engine_answers else due_us)[1]
     assert batch.count(EFFECT) == 1 + engine_answers
 
@@ -213,7 +213,7 @@ def test_commit_needs_a_majority_that_includes_the_leaders_disk() -> None:
     assert not core.is_clean(b"k", END)
     assert core.log_lease() == 1_000 + 100_000
     answer = AppendResponse(TERM, True, Index(11), TERM, messages[0].round)
-    core.hear_for_log(0, framed(1, answer), 7_000)
+    core.receive_for_log(0, framed(1, answer), 7_000)
     core.turn_log(False, 7_000)
     assert core.fetch_log(False, 7_000)[1] == 11
     assert core.is_clean(b"k", END)

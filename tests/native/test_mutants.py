@@ -33,7 +33,7 @@ MUTANTS = {
     "Python answers before its turn": (
         "front.c",
         "client->inflight == 0 ? HANDED_OFF : LEAVING",
-        "LENT",
+        "HANDED_OFF",
     ),
     "a slot of others is served": (
         "front.c",
@@ -64,7 +64,7 @@ LOG_MUTANTS = {
         "memset(nonce, 0, 4);",
     ),
     "two records have one nonce": ("calls.py", "secrets.randbits(8 * lib.ENCRYPTION_SALT_BYTES)", "0"),
-    "two batches have one salt": ("encrypt.c", "    seal->salt++;\n", ""),
+    "two batches have one salt": ("encrypt.c", "    encryptor->salt++;\n", ""),
 }
 
 
@@ -91,9 +91,7 @@ def test_a_broken_rule_of_the_log_is_noticed(name: str, tmp_path: Path) -> None:
 @pytest.mark.e2e
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
 def test_a_power_cut_notices_a_disk_thread_that_does_not_sync(tmp_path: Path) -> None:
-    test = (
-        "tests/live/faults/test_shim.py::test_after_power_cuts_of_everything_each_acknowledged_write_is_there"
-    )
+    test = "tests/live/faults/test_shim.py::test_power_cut_of_all_nodes_loses_no_acknowledged_write"
     changed = "disk.c", "disk->position, true)", "disk->position, false)"
     done = run_built(tmp_path, test, "-m", "e2e", changed=changed)
     assert done.returncode == 1 and "sectors lost" in done.stdout, done.stdout[-2_000:]

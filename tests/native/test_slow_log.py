@@ -32,7 +32,7 @@ def test_only_slow_commands_are_reported_with_their_clients() -> None:
             core.receive(client, get(b"%d" % client))
         core.turn(now_us)
         now_us += took_us
-        core.hear_engine(b"*0\r\n$-1\r\n" * len(batch) + ROLE, now_us)
+        core.receive_from_engine(b"*0\r\n$-1\r\n" * len(batch) + ROLE, now_us)
         core.turn(now_us)
         report = b"".join(
             struct.pack("=QQ", client, len(get(b"%d" % client))) + get(b"%d" % client) for client in batch

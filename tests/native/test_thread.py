@@ -118,7 +118,7 @@ class Middle:
             tls = Tls(contexts.node)
             wrap = partial(contexts.client.wrap_socket, its, suppress_ragged_eofs=False)
             client = asyncio.get_running_loop().run_in_executor(None, wrap)
-            await tls.shake_hands(ours)
+            await tls.handshake(ours)
             return tls, await client
 
         return asyncio.run(both())

@@ -87,7 +87,7 @@ def test_the_same_steps_give_the_same_replies_and_logs(seed):
 def test_a_run_reports_the_path_that_it_used():
     assert draw_config(3).native
     command = ("azimuth.cli.main", "sim", "run", "--seed", 3, "--json")
-    assert [json_of(*command, native=choice)["config"]["path"] for choice in ("0", "1")] == [
-        "Python",
+    assert [json_of(*command, native=choice)["path"] for choice in ("0", "1")] == [
+        "python",
         "native",
     ]

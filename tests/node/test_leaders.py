@@ -16,7 +16,7 @@ def test_leader_can_add_a_member_that_it_already_knows_from_gossip() -> None:
     node, comes = stage.node(stage.primary()).inner, stage.sim.spares[0].spec
     goes = next(member for member in node.shard.nodes if member.az == comes.az)
     gossiped = members_of([*node.shard.nodes, replace(comes, joining=True)])
-    node.hear_members(MembersRecord(SHARD, 99, gossiped.encode()))
+    node.on_members_record(MembersRecord(SHARD, 99, gossiped.encode()))
     assert comes.id in {member.id for member in node.shard.nodes}
     assert node.change_members([comes], [goes.id])
     assert comes.id in node.raft.membership.learners

@@ -262,7 +262,7 @@ def test_node_with_an_older_membership_asks_the_gossip_sender(monkeypatch: pytes
     )
     receiver.on_peer_messages(sender, [Gossip((), members=((ShardId("0001"), 9),))])
     assert [type(answer) for answer in answers] == [Gossip]
-    world.members[sender].node.hear_members(
+    world.members[sender].node.on_members_record(
         MembersRecord(ShardId("0001"), 9, members_of(world.topology.nodes).encode())
     )
     monkeypatch.undo()
@@ -277,7 +277,7 @@ def test_member_that_recovers_without_its_log_keeps_the_newest_membership() -> N
     one, two, three = world.topology.nodes
     four = replace(three, id=NodeId("0001-004"))
     node = world.members[one.id].node
-    node.hear_members(MembersRecord(node.shard.id, 9, members_of([one, two, four]).encode()))
+    node.on_members_record(MembersRecord(node.shard.id, 9, members_of([one, two, four]).encode()))
     node._recovering = True
     node._build(node.replica.engine, [])
     assert node.raft.recovery is not None
@@ -570,7 +570,7 @@ def test_command_for_a_slot_of_an_unknown_shard_waits_until_the_shard_is_known()
     place = world.topology.nodes[0]
     new = replace(place, id=NodeId("0003-001"), shard=ShardId("0003"), port=7100, peer_port=17100)
     world.members[new.id] = Member(new.id)
-    member.node.hear_members(MembersRecord(ShardId("0003"), 1, members_of([new]).encode()))
+    member.node.on_members_record(MembersRecord(ShardId("0003"), 1, members_of([new]).encode()))
     world.run_until(lambda: bool(client.replies), within_us=100_000)
     assert text(client.replies[0]) == f"MOVED {slot} 127.0.0.1:7100"
 

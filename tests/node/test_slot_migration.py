@@ -220,7 +220,7 @@ def test_first_shard_does_not_claim_slots_that_a_removed_shard_has_migrated() ->
         if member.id.startswith(THIRD):
             world.crash(member.id)
         else:
-            member.node.hear_members(MembersRecord(THIRD, 1 << 62, Members((), 0).encode()))
+            member.node.on_members_record(MembersRecord(THIRD, 1 << 62, Members((), 0).encode()))
     world.run(SECOND)
     client = world.client(first)
     client.send("SET", key, "new")

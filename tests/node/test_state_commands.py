@@ -46,12 +46,12 @@ def pipeline(client: Client, *lines: str) -> list[object]:
 def unavailable_for_first_reply(client: Client, member: Member, *lines: str) -> list[object]:
     """Send a pipeline while the member's engine does not know the users, until the first reply arrives."""
     users = member.node.users
-    tell, users.tell_engine = users.tell_engine, lambda: None
+    tell, users.sync_engine = users.sync_engine, lambda: None
     users.forget_engine()
     write = client.write
 
     def recover(data: bytes) -> None:
-        users.tell_engine = tell
+        users.sync_engine = tell
         write(data)
 
     client.write = recover

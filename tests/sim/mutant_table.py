@@ -128,7 +128,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         7,
         JOURNAL,
-        "        if not self._says_all:\n            self._say_all()\n",
+        "        if not self._has_state:\n            self._rewrite_state()\n",
         "",
         "a segment whose first batch was torn does not say again what went with those before it",
     ),
@@ -142,15 +142,15 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         8,
         NODE,
-        "        self._listens = not recovering  # False",
-        "        self._listens = True  # False",
+        "        self._accepts_messages = not recovering",
+        "        self._accepts_messages = True",
         "a member that has lost its disk follows the peer that speaks first",
     ),
     Mutant(
         8,
         NODE,
         "        if recovery.suffices(self.term, self.leader, held):",
-        "        if self._listens:",
+        "        if self._accepts_messages:",
         "a member that has lost its disk votes as soon as it knows the term",
     ),
     Mutant(
@@ -226,7 +226,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         14,
         ELECTIONS,
-        "        self._votes = {}  # our own vote counts once it is durable, see `persisted`",
+        "        self._votes = {}  # the candidate's own vote counts once it is durable; see `RaftNode.persisted`",
         "        # our own vote counts once it is durable, see `persisted`",
         "pre-votes count as votes",
     ),
@@ -398,7 +398,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         25,
         LEADERSHIP,
-        "        return self._node.quorum.value(heard) < impatient_before_us",
+        "        return self._node.quorum.value(responded) < cutoff_us",
         "        return False",
         "a leader that hears no peer leads on",
     ),
@@ -497,7 +497,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         33,
         LEADERSHIP,
-        "            self.lease.void = True  # before the message leaves, and for the rest of this term\n",
+        "            self.lease.void = True  # before the message is sent, and for the rest of this term\n",
         "",
         "the lease comes back when a transfer is given up, though the successor may still hear of it",
     ),
@@ -644,7 +644,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         40,
         SNAPSHOTS,
-        "(ROOM_RETRY_US if self._lacked_room else self._policy.retry_us)",
+        "(SPACE_RETRY_US if self._lacked_space else self._policy.retry_us)",
         "self._policy.retry_us",
         "a disk that was full gets room, and its log takes that before it is cut",
         sweep=False,
@@ -653,7 +653,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         40,
         SNAPSHOTS,
-        "        keeps = 1 if can_recover and not self._has_room_for_next() else store.KEPT",
+        "        keeps = 1 if can_recover and not self._has_space_for_next() else store.KEPT",
         "        keeps = store.KEPT",
         "two snapshots are kept, and the log behind both, where there is no room for a third",
         sweep=False,
@@ -703,7 +703,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         42,
         BULK_LOAD,
-        "        self._replica.restart_engine()  # rule 2\n",
+        "        self._replica.restart_engine()  # no effect of this engine may follow the LOAD\n",
         "",
         "a primary goes on with the data that a file replaces",
     ),
@@ -735,7 +735,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         42,
         BULK_LOAD,
-        "    return _ANEW_US + size // _LOADED_BYTES_US",
+        "    return _RESTART_US + size // _LOADED_BYTES_US",
         "    return 0",
         "commands do not wait while a shard loads a file",
         sweep=False,

@@ -78,18 +78,18 @@ def open_log(disk: MemoryDisk, cache_bytes: int = 1 << 20) -> DurableLog:
 
 
 def write(log: DurableLog, *entries: Entry, state: HardState | None = None) -> None:
-    log.on_written(log.journal.write([(state, entries)]))
+    log.on_written(log.writer.write([(state, entries)]))
 
 
 def install(log: DurableLog, index: int, term: int) -> Written:
-    written = log.journal.mark_snapshot(index, term)
+    written = log.writer.mark_snapshot(index, term)
     log.on_written(written)
     return written
 
 
 def compact(log: DurableLog, up_to: int) -> None:
     log.compact(Index(up_to))
-    log.journal.compact(up_to)
+    log.writer.compact(up_to)
 
 
 def read_all(log: DurableLog) -> list[Entry]:
@@ -135,12 +135,12 @@ def test_snapshot_mark_outside_the_log_restarts_the_log_after_it(index: int, ter
             log.term(Index(index - 1))
         log = open_log(disk)
     with pytest.raises(AssertionError):
-        log.journal.write([(None, [entry(index + 2, 4)])])
+        log.writer.write([(None, [entry(index + 2, 4)])])
     log = open_log(disk)
     write(log, entry(index + 1, 4))
     assert read_all(log) == state_of(disk).entries == [entry(index + 1, 4)]
     with pytest.raises(AssertionError, match="snapshot"):
-        log.journal.write([(None, [entry(index, 4)])])
+        log.writer.write([(None, [entry(index, 4)])])
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 20])
@@ -151,7 +151,7 @@ def test_compaction_removes_segments_and_what_is_left_is_read_and_recovered(cach
         write(log, entry(index, 1 + index // 7, b"x" * 60), state=hard_state(5) if index == 1 else None)
     names, everything = disk.list(), read_all(log)
     assert len(names) > 4
-    assert log.journal.sizes == len(names) * SEGMENT_BYTES
+    assert log.writer.sizes == len(names) * SEGMENT_BYTES
     install(log, 15, 3)
     compact(log, 10)
     assert (log.first_index, log.last_index, log.term(Index(10))) == (11, 20, 2)
@@ -160,7 +160,7 @@ def test_compaction_removes_segments_and_what_is_left_is_read_and_recovered(cach
     assert read_all(log) == everything[10:]
     assert len(disk.list()) < len(names)
     assert names[0] not in disk.list() and names[-1] in disk.list()
-    assert log.journal.sizes == len(disk.list()) * SEGMENT_BYTES
+    assert log.writer.sizes == len(disk.list()) * SEGMENT_BYTES
     state = state_of(disk)
     assert (state.hard_state, state.snapshot) == (hard_state(5), mark(15, 3))
     assert state.base.index <= 10, "a segment that is kept may hold older entries too"
@@ -168,7 +168,7 @@ def test_compaction_removes_segments_and_what_is_left_is_read_and_recovered(cach
     compact(log, 15)
     write(log, entry(21, 3, b"y" * 400))
     again = open_log(disk, cache_bytes)
-    assert again.journal.sizes == log.journal.sizes == sum(file.size() for file in disk.names.values())
+    assert again.writer.sizes == log.writer.sizes == sum(file.size() for file in disk.names.values())
     assert read_all(again)[-6:] == [*everything[15:], entry(21, 3, b"y" * 400)]
 
 
@@ -193,7 +193,7 @@ def test_compaction_beyond_the_snapshot_is_refused() -> None:
         with pytest.raises(AssertionError, match="no snapshot"):
             log.compact(Index(up_to))
         with pytest.raises(AssertionError, match="no snapshot"):
-            log.journal.compact(up_to)
+            log.writer.compact(up_to)
         if log.snapshot is None:
             install(log, 2, 1)
 

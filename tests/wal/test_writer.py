@@ -56,8 +56,8 @@ def state_of(disk: MemoryDisk) -> State:
     """Recover the log on `disk` and return its hard state and entries. Raises the errors of
     `WalWriter.open`."""
     recent = RecentEntries(1 << 30)
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS)
-    found = journal.recovered
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, recent, KEYS)
+    found = writer.recovered
     reader = WalReader(disk, IDENTITY, found.positions, KEYS)
     entries = reader.entries(1, found.positions.last_index, 1 << 30)
     assert (recent.entries(1, found.positions.last_index, 1 << 30) or []) == entries
@@ -81,14 +81,14 @@ def states_within(before: State, batch: Sequence[Append]) -> list[State]:
     return found
 
 
-def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]]:
+def small_log(*, ends_with_sync_marker: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]]:
     """Build a log of several segments with overwritten entries.
 
     Returns the disk, the states that the last batch may leave (from none of it to all of it), and the file
     and position at which that batch starts.
     """
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     reference = MemoryStorage()
     batches: list[list[Append]] = [
         [(hard_state(1), []), (None, [entry(1, 1), entry(2, 1)])],
@@ -103,14 +103,14 @@ def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]
     allowed: list[State] = []
     begins = (segment_name(1), 0)
     for batch in batches:
-        written = journal.write(batch)
+        written = writer.write(batch)
         allowed = states_within(reference_state(reference), batch)
         for append in batch:
             reference.append(*append)
-        begins = (segment_name(written.segment), journal._position - written.bytes_written)
-    if sealed:
-        assert journal.seal()
-        assert not journal.seal()
+        begins = (segment_name(written.segment), writer._position - written.bytes_written)
+    if ends_with_sync_marker:
+        assert writer.write_sync_marker()
+        assert not writer.write_sync_marker()
     assert len(disk.names) >= 3
     assert allowed[-1] == reference_state(reference) == state_of(disk.copy())
     return disk, allowed, begins
@@ -119,11 +119,13 @@ def small_log(*, sealed: bool) -> tuple[MemoryDisk, list[State], tuple[str, int]
 some_and_all = pytest.mark.parametrize("step", [7, pytest.param(1, marks=pytest.mark.nightly)])
 
 
-@pytest.mark.parametrize("sealed", [False, True])
+@pytest.mark.parametrize("ends_with_sync_marker", [False, True])
 @pytest.mark.parametrize("flip", [0x01, pytest.param(0x80, marks=pytest.mark.nightly)])
 @some_and_all
-def test_one_damaged_byte_anywhere_is_harmless_or_refused(sealed: bool, flip: int, step: int) -> None:
-    disk, allowed, (last_name, last_position) = small_log(sealed=sealed)
+def test_one_damaged_byte_anywhere_is_harmless_or_refused(
+    ends_with_sync_marker: bool, flip: int, step: int
+) -> None:
+    disk, allowed, (last_name, last_position) = small_log(ends_with_sync_marker=ends_with_sync_marker)
     refused = cut = 0
     for name in disk.list():
         for position in range(0, len(disk.names[name].current), step):
@@ -136,18 +138,21 @@ def test_one_damaged_byte_anywhere_is_harmless_or_refused(sealed: bool, flip: in
                 refused += 1
                 continue
             if state != allowed[-1]:
-                assert not sealed and name == last_name and position >= last_position, (name, position)
+                assert not ends_with_sync_marker and name == last_name and position >= last_position, (
+                    name,
+                    position,
+                )
                 assert state in allowed
                 cut += 1
             assert state_of(damaged.copy()) == state, "the second start sees what the first one saw"
     assert refused > 0
-    assert (cut > 0) != sealed
+    assert (cut > 0) != ends_with_sync_marker
 
 
-@pytest.mark.parametrize("sealed", [False, True])
+@pytest.mark.parametrize("ends_with_sync_marker", [False, True])
 @some_and_all
-def test_segment_truncated_at_any_byte_is_refused(sealed: bool, step: int) -> None:
-    disk, allowed, _ = small_log(sealed=sealed)
+def test_segment_truncated_at_any_byte_is_refused(ends_with_sync_marker: bool, step: int) -> None:
+    disk, allowed, _ = small_log(ends_with_sync_marker=ends_with_sync_marker)
     for name in disk.list():
         for size in range(0, len(disk.names[name].current), step):
             damaged = disk.copy()
@@ -159,7 +164,7 @@ def test_segment_truncated_at_any_byte_is_refused(sealed: bool, step: int) -> No
 
 @some_and_all
 def test_zeroed_tail_loses_at_most_the_last_batch(step: int) -> None:
-    disk, allowed, (last_name, last_position) = small_log(sealed=False)
+    disk, allowed, (last_name, last_position) = small_log(ends_with_sync_marker=False)
     for name in disk.list():
         for position in range(last_position if name == last_name else 0, SEGMENT_BYTES, step):
             damaged = disk.copy()
@@ -174,14 +179,14 @@ def test_zeroed_tail_loses_at_most_the_last_batch(step: int) -> None:
 
 @pytest.mark.parametrize("missing", [1, 2])
 def test_a_missing_segment_is_refused(missing: int) -> None:
-    disk, _, _ = small_log(sealed=True)
+    disk, _, _ = small_log(ends_with_sync_marker=True)
     del disk.names[segment_name(missing)]
     with pytest.raises(WalCorrupt, match="missing"):
         state_of(disk)
 
 
 def test_swapped_segments_are_refused() -> None:
-    disk, _, _ = small_log(sealed=True)
+    disk, _, _ = small_log(ends_with_sync_marker=True)
     one, two = segment_name(1), segment_name(2)
     disk.names[one], disk.names[two] = disk.names[two], disk.names[one]
     with pytest.raises(WalCorrupt, match="another name"):
@@ -189,7 +194,7 @@ def test_swapped_segments_are_refused() -> None:
 
 
 def test_another_identity_is_a_configuration_error() -> None:
-    disk, _, _ = small_log(sealed=True)
+    disk, _, _ = small_log(ends_with_sync_marker=True)
     with pytest.raises(ConfigError, match="0001-009"):
         WalWriter.open(disk, "c/0001-009", SEGMENT_BYTES)
 
@@ -205,11 +210,11 @@ def test_record_at_the_wrong_position_is_invalid() -> None:
 
 def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_being_cut() -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    journal.write([(None, [entry(1, 1)])])
-    at = journal._position
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer.write([(None, [entry(1, 1)])])
+    at = writer._position
     guess = b"".join(encode_record(segment_seed("guess", 1), at + 40, at + 40, 4, 0, 0, b""))
-    journal.write([(None, [entry(2, 1, guess)])])
+    writer.write([(None, [entry(2, 1, guess)])])
     disk.names[segment_name(1)].current[at] ^= 1
     assert state_of(disk)[1] == (entry(1, 1),)
 
@@ -217,16 +222,16 @@ def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_b
 @pytest.mark.parametrize("pages", range(2**6))
 def test_any_subset_of_unsynced_pages_keeps_acknowledged_writes(pages: int) -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     acked: list[Append] = [(hard_state(1), [entry(1, 1), entry(2, 1)])]
-    journal.write(acked)
+    writer.write(acked)
     before = states_within((hard_state(0, None), ()), acked)[-1]
     batch: list[Append] = [(hard_state(2), [entry(2, 2), entry(3, 2, b"v" * 150), entry(4, 2)])]
     old = bytes(disk.names[segment_name(1)].current)
-    start = journal._position
-    journal.write(batch)
+    start = writer._position
+    writer.write(batch)
     file = disk.names[segment_name(1)]
-    step = (journal._position - start + 5) // 6
+    step = (writer._position - start + 5) // 6
     for page in range(6):
         if not pages & 1 << page:
             low = start + page * step
@@ -239,16 +244,16 @@ def test_any_subset_of_unsynced_pages_keeps_acknowledged_writes(pages: int) -> N
 
 def test_a_hard_state_torn_at_every_byte_is_the_old_pair_or_the_new_one() -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    journal.write([(hard_state(7, "0001-001"), [])])
-    start = journal._position
-    journal.write([(hard_state(8, "0001-003"), [])])
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer.write([(hard_state(7, "0001-001"), [])])
+    start = writer._position
+    writer.write([(hard_state(8, "0001-003"), [])])
     seen = set()
-    for size in range(journal._position - start + 1):
+    for size in range(writer._position - start + 1):
         for keep_front in (True, False):
             torn = disk.copy()
             content = torn.names[segment_name(1)].current
-            low, high = (start + size, journal._position) if keep_front else (start, start + size)
+            low, high = (start + size, writer._position) if keep_front else (start, start + size)
             content[low:high] = bytes(high - low)
             seen.add(state_of(torn)[0])
     assert seen == {hard_state(7, "0001-001"), hard_state(8, "0001-003")}
@@ -286,15 +291,15 @@ def test_power_cuts_never_lose_acknowledged_writes(seed: int) -> None:
         disk.trip_at = disk.operations + rng.randint(1, 25)
         batch: list[Append] = []
         try:
-            journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+            writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
             while True:
                 batch = []
                 if rng.random() < 0.3:
-                    journal.idle()
+                    writer.idle()
                 if rng.random() < 0.2:
-                    journal.seal()
+                    writer.write_sync_marker()
                 batch = random_batch(rng, reference)
-                journal.write(batch)
+                writer.write(batch)
                 for append in batch:
                     reference.append(*append)
         except PowerCut:
@@ -311,12 +316,12 @@ def test_a_segment_whose_name_was_lost_was_never_acknowledged() -> None:
     """Regression dirent-lost: cut the power at each step of making a segment, losing all un-synced names."""
     for steps in range(1, 12):
         disk = MemoryDisk()
-        journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-        journal.write([(hard_state(1), [entry(1, 1, b"a" * 700)])])
+        writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+        writer.write([(hard_state(1), [entry(1, 1, b"a" * 700)])])
         disk.trip_at = disk.operations + steps
         acked = False
         try:
-            journal.write([(None, [entry(2, 1, b"b" * 700)])])
+            writer.write([(None, [entry(2, 1, b"b" * 700)])])
             acked = True
         except PowerCut:
             pass
@@ -329,13 +334,13 @@ def test_a_segment_whose_name_was_lost_was_never_acknowledged() -> None:
 
 def test_idle_makes_the_next_segment_before_it_is_needed() -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    journal.write([(hard_state(1), [entry(1, 1, b"a" * 600)])])
-    while journal.idle():
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer.write([(hard_state(1), [entry(1, 1, b"a" * 600)])])
+    while writer.idle():
         pass
     assert disk.list() == [segment_name(1), segment_name(2)]
     before = disk.operations
-    journal.write([(None, [entry(2, 1, b"b" * 600)])])
+    writer.write([(None, [entry(2, 1, b"b" * 600)])])
     assert disk.operations == before + 1, "one durable write, no creation on the way"
     assert len(state_of(disk)[1]) == 2
 
@@ -354,25 +359,25 @@ class Crowded(MemoryDisk):
 
 def test_full_disk_is_harmless_until_the_next_segment_is_needed() -> None:
     disk = Crowded()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     disk.has_room = False
-    journal.write([(hard_state(1), [entry(1, 1, b"a" * 500)])])
-    while journal.idle():
+    writer.write([(hard_state(1), [entry(1, 1, b"a" * 500)])])
+    while writer.idle():
         pass
     assert disk.list() == [segment_name(1)]
-    journal.write([(None, [entry(2, 1, b"b" * 40)])])
+    writer.write([(None, [entry(2, 1, b"b" * 40)])])
     disk.has_room = True
-    while journal.idle():
+    while writer.idle():
         pass
     assert disk.list() == [segment_name(1), segment_name(2)], "it does not ask again"
-    journal.write([(None, [entry(3, 1, b"c" * 600)])])
+    writer.write([(None, [entry(3, 1, b"c" * 600)])])
     assert len(state_of(disk)[1]) == 3
 
     disk.has_room = False
-    while journal.idle():
+    while writer.idle():
         pass
     with pytest.raises(OSError, match="No space"):
-        journal.write([(None, [entry(4, 1, b"d" * 600)])])
+        writer.write([(None, [entry(4, 1, b"d" * 600)])])
 
 
 @given(st.binary(max_size=9), st.integers(0, 2), st.integers(-2, 2))
@@ -385,10 +390,10 @@ def test_used_bytes_end_where_the_trailing_zeros_begin(end: bytes, blocks: int, 
 
 def test_an_entry_larger_than_a_segment_has_one_of_its_own() -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    journal.write([(hard_state(1), [entry(1, 1)])])
-    journal.write([(None, [entry(2, 1, b"b" * 5000)])])
-    journal.write([(None, [entry(3, 1)])])
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer.write([(hard_state(1), [entry(1, 1)])])
+    writer.write([(None, [entry(2, 1, b"b" * 5000)])])
+    writer.write([(None, [entry(3, 1)])])
     assert [len(one.payload) for one in state_of(disk)[1]] == [14, 5000, 14]
     assert len(disk.names) == 3
 
@@ -396,8 +401,8 @@ def test_an_entry_larger_than_a_segment_has_one_of_its_own() -> None:
 def test_recovery_rewrites_a_last_batch_that_has_no_sync_marker() -> None:
     """After an fsync error a restarted process may read pages that never reached the disk."""
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    journal.write([(hard_state(1), [entry(1, 1)])])
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer.write([(hard_state(1), [entry(1, 1)])])
     file = disk.names[segment_name(1)]
     start = header_bytes(IDENTITY, KEYS)
     file.durable[start:] = bytes(len(file.durable) - start)  # only the page cache has the batch
@@ -408,8 +413,8 @@ def test_recovery_rewrites_a_last_batch_that_has_no_sync_marker() -> None:
 
 def test_reading_a_corrupt_entry_raises() -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
-    written = journal.write([(hard_state(1), [entry(1, 1), entry(2, 1)])])
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    written = writer.write([(hard_state(1), [entry(1, 1), entry(2, 1)])])
     positions = LogPositions()
     written.put_into(positions)
     reader = WalReader(disk, IDENTITY, positions, KEYS)
@@ -425,12 +430,12 @@ def test_reading_a_corrupt_entry_raises() -> None:
 def test_reads_match_the_reference_after_overwrites(seed: int, bytes_max: int) -> None:
     rng = random.Random(seed)
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=KEYS)
     reference = MemoryStorage()
     positions = LogPositions()
     for _ in range(12):
         batch = random_batch(rng, reference)
-        journal.write(batch).put_into(positions)
+        writer.write(batch).put_into(positions)
         for append in batch:
             reference.append(*append)
     assert positions.last_index == reference.last_index
@@ -447,8 +452,8 @@ def test_reads_match_the_reference_after_overwrites(seed: int, bytes_max: int) -
 
 def test_an_encrypted_log_shows_no_payload_and_no_vote() -> None:
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
-    journal.write([(hard_state(1, "0001-002"), [entry(1, 1, b"a marked value")])])
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    writer.write([(hard_state(1, "0001-002"), [entry(1, 1, b"a marked value")])])
     written = b"".join(bytes(disk.names[name].current) for name in disk.list())
     assert b"marked" not in written
     assert b"0001-002" not in written
@@ -457,9 +462,9 @@ def test_an_encrypted_log_shows_no_payload_and_no_vote() -> None:
 def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_encrypted() -> None:
     """The record cannot be a torn write, because its checksum is valid."""
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
-    written = journal.write([(hard_state(1), [entry(1, 1)])])
-    codec = journal._codec
+    writer = WalWriter.open(disk, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    written = writer.write([(hard_state(1), [entry(1, 1)])])
+    codec = writer._codec
     at = written.spans[0][0]
     file = disk.names[segment_name(1)]
     record = decode_record(codec.seed, bytes(file.current), at, at)
@@ -483,21 +488,21 @@ def test_a_record_that_was_changed_with_its_checksum_is_refused_if_the_log_is_en
 
 
 def test_wrong_encryption_setting_or_key_gives_a_clear_error() -> None:
-    plain, sealed = MemoryDisk(), MemoryDisk()
+    plain, ends_with_sync_marker = MemoryDisk(), MemoryDisk()
     WalWriter.open(plain, IDENTITY, SEGMENT_BYTES)
-    WalWriter.open(sealed, IDENTITY, SEGMENT_BYTES, keys=file_keys())
+    WalWriter.open(ends_with_sync_marker, IDENTITY, SEGMENT_BYTES, keys=file_keys())
     with pytest.raises(ConfigError, match=r"^00000001.wal is encrypted, and no key was given"):
-        WalWriter.open(sealed.copy(), IDENTITY, SEGMENT_BYTES)
+        WalWriter.open(ends_with_sync_marker.copy(), IDENTITY, SEGMENT_BYTES)
     with pytest.raises(ConfigError, match="is not encrypted"):
         WalWriter.open(plain.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys())
     with pytest.raises(WalCorrupt, match="another key than this node's"):
-        WalWriter.open(sealed.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys(2))
+        WalWriter.open(ends_with_sync_marker.copy(), IDENTITY, SEGMENT_BYTES, keys=file_keys(2))
 
 
 def test_rewrite_at_the_same_position_uses_another_nonce() -> None:
     """A torn write is repeated at the same position, and reusing the nonce would expose both plaintexts."""
     cipher, _ = file_keys().make()
-    first, second = cipher.seal(64, b"\0" * 32), cipher.seal(64, b"\0" * 32)
+    first, second = cipher.write_sync_marker(64, b"\0" * 32), cipher.write_sync_marker(64, b"\0" * 32)
     assert first[:8] != second[:8]
     assert first[8:40] != second[8:40]
     assert cipher.open(64, first) == cipher.open(64, second) == bytes(32)
@@ -508,12 +513,12 @@ def test_rewrite_at_the_same_position_uses_another_nonce() -> None:
 def test_handoff_never_lets_the_native_path_zero_written_records() -> None:
     """A batch larger than the zero-filled area may end in the segment's last page."""
     disk = MemoryDisk()
-    journal = WalWriter.open(disk, IDENTITY, 3 << 20, keys=KEYS)
-    while journal.idle():
+    writer = WalWriter.open(disk, IDENTITY, 3 << 20, keys=KEYS)
+    while writer.idle():
         pass
-    journal.write([(hard_state(1), [entry(1, 1, b"a" * ((3 << 20) - 1000))])])
-    while journal.idle():
+    writer.write([(hard_state(1), [entry(1, 1, b"a" * ((3 << 20) - 1000))])])
+    while writer.idle():
         pass
-    place = journal.hand_off()
+    place = writer.hand_off()
     assert place is not None
     assert place.zeroed >= place.position

@@ -112,7 +112,7 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
     if kept := [node for node in voters if _phase(answers[node]) not in NOT_STARTED]:
         raise ConfigError(
             f"shard {shard.id} has not lost all its disks: there is still a log or snapshot on "
-            f"{', '.join(kept)} (see 'A lost or damaged disk' in docs/recovery.md)"
+            f"{', '.join(kept)} (see 'A lost or damaged disk' in docs/operate/recovery.md)"
         )
     raise ConfigError(f"shard {shard.id} is forming, and no loss is known: there is nothing to accept")
 

@@ -229,7 +229,7 @@ class ClusterDirectory:
             ]
             if not self.exists() and any(entry.name not in harmless for entry in path.iterdir()):
                 raise ConfigError(
-                    f"--dir {path}: holds other things and no {CONFIG_NAME}; choose an empty one"
+                    f"--dir {path}: holds other files and no {CONFIG_NAME}; choose an empty one"
                 )
         except OSError as error:
             raise ConfigError(f"--dir {path}: {error.strerror}") from None
@@ -359,10 +359,10 @@ class ClusterDirectory:
             kept.add(seen.decode(errors="replace").rstrip("\n"))
             kept.sync()
         remove_gently(self.node_directory(node))
-        self._marker(node, SUPERVISED).unlink(missing_ok=True)
+        if self.exists():
+            self._marker(node, SUPERVISED).unlink(missing_ok=True)
 
-    # -- configuration
-    # ------------------------------------------------------------------------------------------
+    # -- configuration ------------------------------------------------------------------------------------
 
     def create(self, config: ClusterConfig, *, restoring: bool = False) -> bool:
         """Create the directory and its cluster.toml. Returns whether the directory itself is new, for

@@ -36,29 +36,31 @@ def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-try-") as name:
         directory = Path(name)
-        listener = directory / "engine.sock"
-        if len(os.fsencode(listener)) > SOCKET_PATH_BYTES_MAX:
+        socket_path = directory / "engine.sock"
+        if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
             return
         log = directory / "engine.log"
         with open(log, "wb") as output:
             process = subprocess.Popen(
-                guarded(command_line(path, directory, listener, MAXCLIENTS, BACKLOG)),
+                guarded(command_line(path, directory, socket_path, MAXCLIENTS, BACKLOG)),
                 stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
             )
         try:
-            failure = _wait_for_answer(process, listener, log, timeout_s)
+            failure = _wait_for_answer(process, socket_path, log, timeout_s)
         finally:
             _end(process)
     if failure:
         raise EngineError(f"engine {str(path)!r}: {failure}")
 
 
-def _wait_for_answer(process: "subprocess.Popen[bytes]", listener: Path, log: Path, timeout_s: float) -> str:
+def _wait_for_answer(
+    process: "subprocess.Popen[bytes]", socket_path: Path, log: Path, timeout_s: float
+) -> str:
     """Wait for the engine to answer. Returns "" if it does, otherwise the reason why it did not."""
     deadline = time.monotonic() + timeout_s
-    while not _answers(listener):
+    while not _answers(socket_path):
         if process.poll() is not None:
             return describe_exit(process.returncode, log)
         if time.monotonic() > deadline:
@@ -70,12 +72,12 @@ def _wait_for_answer(process: "subprocess.Popen[bytes]", listener: Path, log: Pa
     return ""
 
 
-def _answers(listener: Path) -> bool:
+def _answers(socket_path: Path) -> bool:
     """Return whether the engine replies to PING. An error reply counts too."""
     with socket.socket(socket.AF_UNIX) as link:
         link.settimeout(0.5)
         try:
-            link.connect(str(listener))
+            link.connect(str(socket_path))
             link.sendall(b"PING\r\n")
             return link.recv(1) in (b"+", b"-")
         except OSError:

@@ -112,7 +112,7 @@ def shard_problem(
         return None
     return (
         f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}) and cannot serve again: "
-        "restore a snapshot into a new cluster (docs/recovery.md)"
+        "restore a snapshot into a new cluster (docs/operate/recovery.md)"
     )
 
 

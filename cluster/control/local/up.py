@@ -18,7 +18,7 @@ from azimuth.cluster.control.local.launcher import SERVE_S, Launcher, LaunchErro
 from azimuth.cluster.control.local.new_cluster import removed_on_error
 from azimuth.cluster.control.local.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.local.processes import uninterrupted
-from azimuth.cluster.control.slowness import given, patient
+from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import (
@@ -224,7 +224,7 @@ def plan(options: UpOptions) -> ClusterConfig:
     if options.encrypt is not None:
         config = replace(config, encryption=provider_for(options.encrypt, topology.cluster_id))
     if options.election_timeout_ms is None and durability == "journal":
-        config = patient(config, given() or 1)
+        config = with_scaled_timeouts(config, given() or 1)
     check_ports_free(config)
     try_engine(engine)
     return config

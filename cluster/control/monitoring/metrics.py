@@ -2,7 +2,8 @@
 
 Each scrape polls all nodes in parallel. A node that does not answer has `azimuth_node_up 0`. Names and units
 follow Prometheus' conventions: seconds, bytes, and `_total` for counters, which reset when a node or engine
-restarts. docs/metrics.md lists the metrics. MemoryDB's metrics are exported too (memorydb_metrics.py).
+restarts. docs/operate/metrics.md lists the metrics. MemoryDB's metrics are exported too
+(memorydb_metrics.py).
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping

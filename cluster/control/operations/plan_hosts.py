@@ -24,7 +24,7 @@ from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.cluster_directory import unit_name as unit_name
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_PORT, DEFAULT_REPLICAS
-from azimuth.cluster.control.slowness import given, patient
+from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.security.master_keys import checked_provider
@@ -86,7 +86,7 @@ def plan_hosts(
         encryption=checked_provider(encryption) if encryption else "",
         supervised=True,
     )
-    return patient(config, given() or 1)
+    return with_scaled_timeouts(config, given() or 1)
 
 
 def write_out(config: ClusterConfig, directory: Path) -> list[Path]:

@@ -52,9 +52,9 @@ _make_client: Any = partial(redis.Redis, socket_timeout=None, retry=Retry(NoBack
 class Scratch:
     """A client for the data in a scratch engine. `loaded` converts its connection errors to EngineError."""
 
-    def __init__(self, listener: Path) -> None:
-        self._listener = str(listener)
-        self.client: Any = _make_client(unix_socket_path=self._listener)
+    def __init__(self, socket_path: Path) -> None:
+        self._socket_path = str(socket_path)
+        self.client: Any = _make_client(unix_socket_path=self._socket_path)
         self._raw: Any = None
         self._database = 0
 
@@ -80,8 +80,8 @@ class Scratch:
     def _raw_client(self) -> Any:
         """Return the shared single-connection client. It is not thread-safe."""
         if self._raw is None:
-            listener, database = self._listener, self._database
-            self._raw = _make_client(unix_socket_path=listener, db=database, single_connection_client=True)
+            socket_path, database = self._socket_path, self._database
+            self._raw = _make_client(unix_socket_path=socket_path, db=database, single_connection_client=True)
         return self._raw
 
     def digest(self) -> str:
@@ -108,7 +108,7 @@ class Scratch:
     @contextmanager
     def _importer(self) -> Iterator[Any]:
         """Yield a client that also sees expired keys, if the engine supports import mode."""
-        with _make_client(unix_socket_path=self._listener, single_connection_client=True) as importer:
+        with _make_client(unix_socket_path=self._socket_path, single_connection_client=True) as importer:
             if not importer.config_get("import-mode"):
                 yield importer
                 return
@@ -122,7 +122,7 @@ class Scratch:
     def select(self, database: int) -> None:
         """Select the database for `client`, `key_count` and the other reads. The default is 0."""
         self._database = database
-        self.client = _make_client(unix_socket_path=self._listener, db=database)
+        self.client = _make_client(unix_socket_path=self._socket_path, db=database)
         self._raw = None
 
     def key_count(self) -> int:
@@ -181,7 +181,7 @@ class Scratch:
         commands += [normalize_database(FREE_DATABASE)]
         commands += [("DEBUG", "DIGEST-VALUE", *names), ("DEL", *names), ("EXEC",)]
         with _make_client(
-            unix_socket_path=self._listener, db=FREE_DATABASE, single_connection_client=True
+            unix_socket_path=self._socket_path, db=FREE_DATABASE, single_connection_client=True
         ) as free:
             return list(_checked(_checked(ask_raw(free, commands))[-1])[-2])
 
@@ -206,8 +206,8 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
         directory = Path(name)
-        listener = directory / "engine.sock"
-        if len(os.fsencode(listener)) > SOCKET_PATH_BYTES_MAX:
+        socket_path = directory / "engine.sock"
+        if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
             raise EngineError(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")
         file = directory / "data.rdb"
         if rdb.keys is None:
@@ -217,7 +217,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
         log = directory / "engine.log"
         with open(log, "wb") as output:
             process = subprocess.Popen(
-                guarded(_command_line(binary, directory, listener)),
+                guarded(_command_line(binary, directory, socket_path)),
                 stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -225,7 +225,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
         try:
             if rdb.keys is not None:
                 threading.Thread(target=_stream_to_engine, args=(rdb, file, process), daemon=True).start()
-            scratch = Scratch(listener)
+            scratch = Scratch(socket_path)
             _wait_loaded(process, scratch, log, label, report)
             yield scratch
         except (redis.exceptions.ConnectionError, ConnectionResetError) as error:
@@ -286,10 +286,10 @@ def _load_error(log: Path) -> str:
     return last_words(log) or "it said nothing"
 
 
-def _command_line(binary: Path, directory: Path, listener: Path) -> Sequence[str]:
+def _command_line(binary: Path, directory: Path, socket_path: Path) -> Sequence[str]:
     options: list[tuple[str, ...]] = [
         ("port", "0"),
-        ("unixsocket", str(listener)),
+        ("unixsocket", str(socket_path)),
         ("unixsocketperm", "700"),
         ("dir", str(directory)),
         ("dbfilename", "data.rdb"),

@@ -53,7 +53,7 @@ def _name(word: bytes) -> str:
     return _ALIASES.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
 
 
-def with_room(name: str, value: str) -> str:
+def engine_value(name: str, value: str) -> str:
     """Return the parameter value to set in the engine. Log lengths are quadrupled, so that the node's own
     commands do not push clients' entries out of the engine's logs."""
     length = strict_integer(value.encode()) if name in LOG_LENGTHS.values() else None
@@ -89,7 +89,7 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
         )
     )
     engine_pairs = [
-        (word, with_room(_name(word), requested[_name(word)]).encode())
+        (word, engine_value(_name(word), requested[_name(word)]).encode())
         for word, _ in pairs
         if not errors and _name(word) not in parameters.facts
     ]

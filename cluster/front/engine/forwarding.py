@@ -71,7 +71,7 @@ class LeaderFront:
         `farewell` is the leader's last reply when CLIENT KILL ends this client there."""
         self.node = node
         self.reached = False
-        self.is_left = False  # that node is no longer the leader
+        self.is_former_leader = False  # that node is no longer the leader
         self.returned_reply = returned_reply(farewell)
         self._connect = connect
         self._guest = guest

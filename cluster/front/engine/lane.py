@@ -318,7 +318,7 @@ class ClientLane:
         self._gathered += skipped
         self._submit(receiver, raw)
 
-    def submit_unheard(self, raw: bytes) -> None:
+    def submit_and_discard(self, raw: bytes) -> None:
         """Queue one command and discard its reply."""
         self._pending.append(_SKIP)
         self._gathered += 1

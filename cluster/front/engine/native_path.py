@@ -31,7 +31,7 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.effect_limits import LIMITED_COMMANDS
 from azimuth.cluster.types import SLOT_COUNT, Offset, Slot
 
-COMMON_BYTES_MAX = 64 << 10  # larger commands are handled in Python
+NATIVE_COMMAND_BYTES_MAX = 64 << 10  # larger commands are handled in Python
 RECONNECT_US = 100_000
 LEASE_STEP_US = 20_000  # smaller extensions of the lease are not passed to the core
 IS_COMMON, READS_A_KEY, MAY_WRITE, CHANGES_ANY, UNLESS_KEEPTTL = 1, 2, 4, 8, 16  # as in commands.h
@@ -84,21 +84,21 @@ class Core(Protocol):
     # Without a thread:
     def set_backpressure(self, client: int, backpressured: bool, /) -> None: ...
     def end(self, client: int, /) -> None: ...
-    def hear_engine(self, data: bytes, now_us: int, /) -> None: ...
+    def receive_from_engine(self, data: bytes, now_us: int, /) -> None: ...
     def turn(self, now_us: int, /) -> tuple[bytes, list[tuple[int, bytes, bytes | None]]]: ...
 
     # The log (cluster/node/native_handoff.py):
     def use_key(self, key: bytes, seed: int, /) -> bool: ...
     def hand_off_log(self, *terms: object) -> None: ...
     def fetch_log(self, is_over: bool, now_us: int, /) -> tuple[Any, ...]: ...
-    def log_calls(self) -> bool: ...
+    def log_needs_fetch(self) -> bool: ...
     def log_lease(self) -> int: ...
     def is_clean(self, key: bytes, offset: int, /) -> bool: ...
-    def hear_for_log(self, peer: int, data: bytes, now_us: int, /) -> None: ...
+    def receive_for_log(self, peer: int, data: bytes, now_us: int, /) -> None: ...
     def turn_log(self, written: bool, now_us: int, /) -> tuple[int, bytes, list[bytes], int]: ...
-    def say_to_peer(self, peer: int, message: bytes, /) -> None: ...
+    def send_to_peer(self, peer: int, message: bytes, /) -> None: ...
     def note_boundary(self, boundary: int, /) -> None: ...
-    def let_disk_go(self) -> int: ...
+    def release_disk(self) -> int: ...
 
 
 class ThreadCore(Core, Protocol):
@@ -245,7 +245,7 @@ class NativePath:
             self._lane = None
         self._settling.clear()
         waited = self.core.lose(*((b"", b"") if breaks else lost_replies(why)))
-        self._say()
+        self._write_output()
         for client in waited if breaks else ():
             self._disconnect(client)
         self.wake()
@@ -346,7 +346,7 @@ class NativePath:
         self.wake()
 
     def _on_engine(self, data: bytes) -> None:
-        self.core.hear_engine(data, self._host.now_us())
+        self.core.receive_from_engine(data, self._host.now_us())
         self.wake()
 
     def wake(self) -> None:
@@ -384,13 +384,13 @@ class NativePath:
         return self._native_clients.get(client)
 
     def _pass_bytes(self) -> None:
-        self._say()
+        self._write_output()
         returned, self._returned = self._returned, {}
         for client, unread in returned.items():
             if client in self._native_clients:  # an earlier client may have killed this one
                 self._native_clients[client].resume_in_python(unread)
 
-    def _say(self) -> None:
+    def _write_output(self) -> None:
         """Run the core and write its output to the engine and to clients. Returned clients are not resumed
         here: their sessions would continue at once, while the caller may be closing lanes."""
         for_engine, outputs = self.core.turn(self._host.now_us())
@@ -436,7 +436,7 @@ class NativePath:
         """Fail the client's commands in flight at once, because it is being disconnected. Its writes are in
         doubt."""
         self.core.lose_client(client, *lost_replies())
-        self._say()
+        self._write_output()
         self.wake()
 
 

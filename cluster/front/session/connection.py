@@ -160,7 +160,7 @@ class Connection(Client):
 
     @property
     @abstractmethod
-    def is_plain(self) -> bool:
+    def can_use_native_path(self) -> bool:
         """Whether the native path can take this client: it has no state that affects replies, and nothing is
         in flight."""
 
@@ -241,7 +241,9 @@ class Connection(Client):
         self._received_input = True
         self.bytes_in += len(data)
         native_path = self._native_path
-        if native_path is not None and (self._on_native_path or (native_path.serves and self.is_plain)):
+        if native_path is not None and (
+            self._on_native_path or (native_path.serves and self.can_use_native_path)
+        ):
             if not self._on_native_path:
                 self.introduce(native_path)
             self._on_native_path = True
@@ -367,7 +369,7 @@ class Connection(Client):
             self._on_drained()
 
     @property
-    def waits_in_vain(self) -> bool:
+    def waits_on_closed_lane(self) -> bool:
         """Whether the client waits for replies on a lane that is closed."""
         return bool(self._inflight) and self._lane is not None and self._lane.closed
 

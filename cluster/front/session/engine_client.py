@@ -125,13 +125,13 @@ class EngineClient(Connection):
         """Send a copy of a locally answered command to the client's session on the leader, and discard the
         reply."""
         if self._own is not None and self._own_route is Route.LEADER:
-            self._own.submit_unheard(command.raw)
+            self._own.submit_and_discard(command.raw)
 
     def _leader_lane(self, command: Command) -> ClientLane | None:
         """Return the lane to the leader, opening it if needed. Returns None if the command has to wait."""
         if self._must_leave(Route.LEADER, command):
             return None
-        if self.leader is not None and self.leader.is_left:
+        if self.leader is not None and self.leader.is_former_leader:
             if self._inflight:
                 self._hold(command, Stall.DRAIN)
                 return None
@@ -201,7 +201,7 @@ class EngineClient(Connection):
         if self._watching and any(key_slot(key) in slots for key in self._watched):
             self._watch_lost = True
 
-    def slots_given(self, slots: frozenset[Slot]) -> None:
+    def on_slots_migrated(self, slots: frozenset[Slot]) -> None:
         """Handle the migration of `slots` to another shard: end subscriptions to their shard channels, and
         invalidate the client's cache. This engine will send no more messages about them."""
         if self.subscriptions is not None:

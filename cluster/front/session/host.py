@@ -81,7 +81,7 @@ class SessionHost(Protocol):
         ...
 
     @property
-    def passes_on(self) -> bool:
+    def is_forwarding(self) -> bool:
         """Whether this node forwards its clients' commands to the leader of a plain cluster."""
         ...
 

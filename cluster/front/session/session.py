@@ -135,13 +135,13 @@ class Session(EngineClient):
         return "".join(flag for flag, held in holds.items() if held) or "N"
 
     @property
-    def is_owed_something(self) -> bool:
+    def awaits_output(self) -> bool:
         """Whether the client is waiting for output rather than idle: it is subscribed, blocked, or waits for
         a primary."""
         return bool({"P", "b"} & set(self.flags)) or self._stall is Stall.UNAVAILABLE
 
     @property
-    def is_plain(self) -> bool:
+    def can_use_native_path(self) -> bool:
         """Whether the native path can take this client: it has no state that affects replies, and nothing is
         in flight."""
         return (
@@ -277,7 +277,7 @@ class Session(EngineClient):
             self._wait(command)
             return
         disposition = spec.disposition
-        if spec.full_name in ABOUT_SCRIPTS and disposition is Disposition.PLAIN and self._host.passes_on:
+        if spec.full_name in ABOUT_SCRIPTS and disposition is Disposition.PLAIN and self._host.is_forwarding:
             self._cache_script(command, spec, is_forwarded=True)
         transaction = self._transaction
         if (
@@ -304,7 +304,7 @@ class Session(EngineClient):
                 f"Can't execute '{spec.full_name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "
                 "RESET are allowed in this context"
             )
-        if self._host.passes_on and (
+        if self._host.is_forwarding and (
             disposition is Disposition.PLAIN
             or (disposition is Disposition.LOCAL and spec.full_name not in command_sets.NEVER_FORWARDED)
         ):
@@ -422,7 +422,7 @@ class Session(EngineClient):
         """Switch the RESP version for HELLO. Later replies come from a lane of that version."""
         if protocol != self.protocol and self._relay is not None and self._own is not None:
             self.protocol = protocol  # keep the lane, or the engine would forget the tracked keys
-            self._own.submit_unheard(encode_command([b"HELLO", b"%d" % protocol]))
+            self._own.submit_and_discard(encode_command([b"HELLO", b"%d" % protocol]))
             self._resubscribe()
         elif protocol != self.protocol:
             self._close_own_lane()
@@ -696,7 +696,7 @@ class Session(EngineClient):
         engine."""
         self._transaction = None
         if unwatch and self._watching and self._own is not None:
-            self._own.submit_unheard(_UNWATCH)
+            self._own.submit_and_discard(_UNWATCH)
         self._watching = self._watch_lost = False
         self._refused_watches.clear()
 

@@ -1,6 +1,6 @@
 """`azimuth bench`: measures Azimuth and its alternatives (the peers) in one run on one machine.
 
-Rules (docs/performance.md has the reasons):
+Rules (docs/reference/performance.md has the reasons):
 1. All sides alternate, round by round, so that noise affects them equally. Results are medians.
 2. The same load generator drives all sides with the same bytes. It runs in separate processes.
 3. The peers use the same Valkey binary as Azimuth's engine; etcd is Debian's.

@@ -1,4 +1,4 @@
-"""The table of measurements, keyed by their numbers in docs/performance.md.
+"""The table of measurements, keyed by their numbers in docs/reference/performance.md.
 
 To add one, write a function that takes a `Run` and returns its result rows, and enter it in MEASURES with an
 estimate of its duration.

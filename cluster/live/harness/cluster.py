@@ -30,7 +30,7 @@ from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher, Progress
 from azimuth.cluster.control.local.processes import ProcessRef, identify, kill_families, send_signal
 from azimuth.cluster.control.local.up import BASE_PORTS, HOST, free_base_port, without_journals
-from azimuth.cluster.control.slowness import patient, slowness
+from azimuth.cluster.control.slowness import slowness, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
@@ -220,7 +220,7 @@ class LiveCluster:
             allow_insecure_network=self._network is not None,  # the namespaces are private to this run
         )  # fmt: skip
         if self.durability == "journal":
-            config = patient(config, slowness())
+            config = with_scaled_timeouts(config, slowness())
         config = configured(config, self.scenario.setup, self._directory)
         self.launcher.create(config)
         self.known.update((node.id, node) for node in self.topology.nodes)

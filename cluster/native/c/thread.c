@@ -176,7 +176,7 @@ static void read_peer(Log *log, Peer *peer) {
         log->stops = CLOSED;
 }
 
-bool thread_log_calls(const DataThread *thread, int64_t now_us) {
+bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us) {
     const Log *log = &thread->log;
     bool has_commits = log_has_commits(log) && now_us >= log->fetched_us + FEED_US;
     return log->runs && (log->stops != NULL || log->is_stuck || log->committed_offset >= thread->wanted || has_commits ||
@@ -216,7 +216,7 @@ static void turn_log(DataThread *thread) {
             log->stops = CLOSED;
     if (log->stops == NULL && log_write(log, &batch, &position))
         disk_write(&thread->disk, batch, position);
-    if (thread_log_calls(thread, now))
+    if (thread_log_needs_fetch(thread, now))
         wake_python(thread);
 }
 

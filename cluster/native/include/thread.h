@@ -41,7 +41,7 @@ void thread_lock(DataThread *thread);
 void thread_unlock(DataThread *thread);
 
 /* While the thread runs, call these with the lock held. The exceptions are `thread_stop`, which must be called
-   without it, and `thread_log_calls`, if a stale result is acceptable. */
+   without it, and `thread_log_needs_fetch`, if a stale result is acceptable. */
 int thread_start(DataThread *thread); /* also starts the disk thread; returns an errno, or 0 */
 void thread_wake(DataThread *thread);
 /* Adds a new client to epoll; returns false on failure */
@@ -52,4 +52,4 @@ void thread_finish(DataThread *thread, Client *client, bool at_once);
 void thread_stop(DataThread *thread);
 /* Runs `log_turn` and passes the commit offset and lease to the front */
 void thread_turn_log(DataThread *thread, int64_t now_us);
-bool thread_log_calls(const DataThread *thread, int64_t now_us); /* whether Python should fetch the log's progress */
+bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us); /* whether Python should fetch the log's progress */

@@ -115,5 +115,5 @@ class Passing:
             if session.is_idle or silent or (is_late and not session.only_blocks):
                 session.lanes_lost()
             else:
-                session.leader.is_left = True
+                session.leader.is_former_leader = True
                 self._left.append(session)

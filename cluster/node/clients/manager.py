@@ -195,7 +195,7 @@ class Clients:
             session.sweep()
             if session.login_ends_us and self.now_us() > session.login_ends_us:
                 session.disconnect()
-            if timeout_s and session.usage().seconds_idle > timeout_s and not session.is_owed_something:
+            if timeout_s and session.usage().seconds_idle > timeout_s and not session.awaits_output:
                 session.disconnect()
         if len(sessions) > SWEPT_PER_TURN_MAX:
             self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
@@ -284,7 +284,7 @@ class Clients:
         return 1 if self.cluster_enabled else PLAIN_DATABASES
 
     @property
-    def passes_on(self) -> bool:
+    def is_forwarding(self) -> bool:
         return self.passing is not None and not self.is_primary
 
     @property
@@ -514,7 +514,7 @@ class Clients:
     @property
     def _takes_subscriptions(self) -> bool:
         replica = self._context.replica
-        if self.passing is not None and self.passes_on:
+        if self.passing is not None and self.is_forwarding:
             return self.passing.is_open
         serves = replica.serving in (Serving.PRIMARY, Serving.REPLICA) and self._context.users.lanes_open
         return serves and replica.engine is not None and not replica.engine.busy_reply
@@ -544,7 +544,7 @@ class Clients:
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
-            if session.leader is None or session.is_at_primary or session.waits_in_vain:
+            if session.leader is None or session.is_at_primary or session.waits_on_closed_lane:
                 session.lanes_lost(why)
 
     def lanes_busy(self) -> bool:
@@ -580,7 +580,7 @@ class Clients:
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
         for session_id in sorted(self.sessions):
-            self.sessions[session_id].slots_given(slots)
+            self.sessions[session_id].on_slots_migrated(slots)
 
     # -- the native path (front/engine/native_path.py) -------------------------------------------------------
 

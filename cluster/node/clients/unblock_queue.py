@@ -56,7 +56,7 @@ class UnblockQueue:
             if sent == BATCH_CLIENTS_MAX and self._queue:
                 self._lane().submit(ReplyTo(self._on_batch_done), raw)
             else:
-                self._lane().submit_unheard(raw)
+                self._lane().submit_and_discard(raw)
 
     def _on_batch_done(self, reply: bytes) -> None:
         if reply == encode_integer(1):

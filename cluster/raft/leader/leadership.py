@@ -107,15 +107,15 @@ class Leadership:
 
     def _has_lost_quorum(self) -> bool:
         """Return whether no quorum has responded within the maximum election timeout (check-quorum, 6.2)."""
-        impatient_before_us = self._clock.ticked_us - self._clock.timeout_max_us - self._clock.grace_us()
+        cutoff_us = self._clock.ticked_us - self._clock.timeout_max_us - self._clock.grace_us()
         for progress in self.progress.values():
-            if progress.responded_ticked_us < impatient_before_us:
+            if progress.responded_ticked_us < cutoff_us:
                 break
         else:
             return False  # the usual case: every peer has responded
         responded = {peer: progress.responded_ticked_us for peer, progress in self.progress.items()}
         responded[self._node.node_id] = self._clock.ticked_us
-        return self._node.quorum.value(responded) < impatient_before_us
+        return self._node.quorum.value(responded) < cutoff_us
 
     def _is_stalled_by_disk(self) -> bool:
         """Return whether commits have stalled for several election timeouts while the local disk has written

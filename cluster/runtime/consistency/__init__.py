@@ -7,5 +7,5 @@
 | `engine_reads` | runs such commands on the node's own engine |
 | `checker` | repeats the check in the background, runs it on demand, and remembers the mismatches |
 
-docs/consistency.md describes what is compared and what that costs.
+docs/operate/consistency.md describes what is compared and what that costs.
 """

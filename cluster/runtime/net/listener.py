@@ -152,7 +152,7 @@ class Listener:
             if self._context is not None:
                 tls = Tls(self._context())
                 async with asyncio.timeout(TLS_HANDSHAKE_S):
-                    await tls.shake_hands(connection)
+                    await tls.handshake(connection)
                 if not self._admits(host):  # the allowlist changed during the handshake
                     connection.close()
                     return

@@ -52,7 +52,7 @@ class ThreadedNativePath(NativePath):
             return False
         return True
 
-    def _say(self) -> None:
+    def _write_output(self) -> None:
         """Do nothing, because the thread writes the output itself."""
 
     def _session_of(self, client: int) -> object:
@@ -159,7 +159,7 @@ class ThreadClient:
             self.close()
 
     def _may_go_back(self, session: Session) -> bool:
-        return self._native_path.serves and session.is_plain
+        return self._native_path.serves and session.can_use_native_path
 
     def _give_back(self, session: Session, unread: bytes) -> None:
         session.introduce(self._native_path)

@@ -181,7 +181,7 @@ async def _connect(wire: Wire, host: str, port: int, tls: Tls | None) -> None:
     try:
         connection.setblocking(False)
         await loop.sock_connect(connection, address)
-        await tls.shake_hands(connection)
+        await tls.handshake(connection)
         await loop.create_connection(lambda: TlsLayer(tls, wire), sock=connection)
     except BaseException:
         connection.close()

@@ -37,7 +37,7 @@ class Tls:
             connection = native.core.create_tls(wrap_bio)
             self.object, self.for_core = connection.owner, connection
 
-    async def shake_hands(self, connection: socket.socket) -> None:
+    async def handshake(self, connection: socket.socket) -> None:
         """Perform the TLS handshake on `connection`. Raises OSError. The caller must apply a timeout."""
         loop = asyncio.get_running_loop()
         while True:

@@ -90,7 +90,7 @@ class Wal:
         self._directory = directory
         self._log = log
         self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys)
-        self._writer = self._durable.journal
+        self._writer = self._durable.writer
         self.reader = self._durable.reader
         self._queue: SimpleQueue[Item] = SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -232,10 +232,10 @@ class Wal:
             self._durable.compact(up_to)
             self._enqueue(_Compact(up_to))
 
-    def seal(self) -> None:
+    def write_sync_marker(self) -> None:
         """Queue a sync marker, which records on disk that everything so far was synced. Call this
         periodically; it is cheap if nothing has been written since the last marker."""
-        if self._closed or self._writer.sealed:
+        if self._closed or self._writer.ends_with_sync_marker:
             return
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
         if was_idle or self.reclaim is None:
@@ -308,7 +308,7 @@ class Wal:
         try:
             while self._write_group():
                 pass
-            self._writer.seal()
+            self._writer.write_sync_marker()
         except BaseException as error:
             self._fail(error)
 
@@ -343,7 +343,7 @@ class Wal:
             self.counters["segments_removed"] += 1
             self._dequeued -= 1
             self._queue.put(item)  # let other queued work run first
-        if isinstance(item, _SyncMarker) and self._queue.empty() and self._writer.seal():
+        if isinstance(item, _SyncMarker) and self._queue.empty() and self._writer.write_sync_marker():
             self.counters["syncs"] += 1
         return not isinstance(item, _Stop)
 

@@ -137,7 +137,7 @@ def leave_no_core() -> None:
 
 
 def exit_code_of(error: BaseException) -> int:
-    """Return the exit code for a node that ends with `error` (docs/operations.md)."""
+    """Return the exit code for a node that ends with `error` (docs/operate/recovery.md)."""
     match error:
         case WalCorrupt():
             return EXIT_CORRUPT

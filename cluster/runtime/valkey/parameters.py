@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.commands.config import with_room
+from azimuth.cluster.front.commands.config import engine_value
 
 _POLICIES: Final = tuple(
     f"{keys}-{which}" for keys in ("allkeys", "volatile") for which in ("lru", "lfu", "random")
@@ -105,7 +105,7 @@ def complete(values: Mapping[str, str]) -> dict[str, str]:
 def for_engine(parameters: Mapping[str, str]) -> dict[str, str]:
     """Return the parameters to send to the engine. The node enforces `timeout` itself, because the engine
     sees only the node's connections."""
-    return {name: with_room(name, value) for name, value in parameters.items() if name != "timeout"}
+    return {name: engine_value(name, value) for name, value in parameters.items() if name != "timeout"}
 
 
 class ParameterFile:

@@ -123,8 +123,8 @@ def write_to_socket(file: DataFile, size: int, connection: int, feed: Feed, crc3
     return feed.is_open
 
 
-def receive_dump(listener: Path, version: str, path: Path, keys: FileKeys) -> None:
-    """Receive a full sync from the engine at socket `listener` and write it to `path`, encrypted.
+def receive_dump(socket_path: Path, version: str, path: Path, keys: FileKeys) -> None:
+    """Receive a full sync from the engine at socket `socket_path` and write it to `path`, encrypted.
 
     This runs in a worker thread and replaces any existing file. Pass the engine's `version` to get its newest
     RDB format. Raises OSError or EngineError, and then leaves no file.
@@ -135,7 +135,7 @@ def receive_dump(listener: Path, version: str, path: Path, keys: FileKeys) -> No
     try:
         file.begin()
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(listener))
+            connection.connect(str(socket_path))
             _receive(connection, version, file)
     except BaseException:
         path.unlink(missing_ok=True)

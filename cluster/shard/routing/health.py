@@ -34,19 +34,19 @@ class KnownHealth:
     def is_loading(self, node: NodeId) -> bool:
         return node in self._loading
 
-    def hear_loading(self, node: NodeId, loading: bool) -> None:
+    def record_loading(self, node: NodeId, loading: bool) -> None:
         """Record a node's own report of whether its engine is loading."""
         if loading:
             self._loading.add(node)
         else:
             self._loading.discard(node)
 
-    def hear_silent(self, shard: ShardId, silent: Iterable[NodeId]) -> None:
+    def record_silent(self, shard: ShardId, silent: Iterable[NodeId]) -> None:
         """Record the unresponsive members that the leader of `shard` reports."""
         self._silent[shard] = frozenset(silent)
 
 
-class Roll:
+class SilenceTracker:
     """A leader's tracker of the members that have not answered for `SILENT_US`."""
 
     def __init__(self) -> None:

@@ -39,7 +39,7 @@ class Roster:
         self.was_removed = False
         self.orphans: frozenset[Slot] = frozenset()  # initial slots of removed shards; all have new owners
 
-    def described_membership(self) -> Membership:
+    def configured_membership(self) -> Membership:
         """Return the membership of this node's shard according to the configuration."""
         return Membership(voters=frozenset(node.id for node in self._configured if not node.joining))
 

@@ -15,7 +15,8 @@ The file goes through the log, so it is as durable as any write, and a shard get
    compacted away.
 5. No engine is fed past a LOAD. Only a node that has lost that snapshot would try, and it recreates the
    snapshot after a restart.
-6. Commands wait for the engines to load even beyond their usual timeout, but not for ever (`patience_us`).
+6. Commands wait for the engines to load even beyond their usual timeout, but not for ever
+   (`load_timeout_us`).
 """
 
 import hashlib
@@ -36,13 +37,13 @@ from azimuth.cluster.types import Index, NodeId, Offset
 
 _INDEX_BYTES = 8
 _PIECES_AHEAD = 4  # uncommitted pieces allowed, so that a large file does not pile up in memory
-_ANEW_US = 30_000_000  # time allowed for an engine restart and an election
+_RESTART_US = 30_000_000  # time allowed for an engine restart and an election
 _LOADED_BYTES_US = 2  # lowest expected rate of writing and loading a file, in bytes per microsecond
 
 
-def patience_us(size: int) -> int:
+def load_timeout_us(size: int) -> int:
     """Return the time within which a shard should serve again after accepting a file of `size` bytes."""
-    return _ANEW_US + size // _LOADED_BYTES_US
+    return _RESTART_US + size // _LOADED_BYTES_US
 
 
 def decode_load(payload: bytes) -> tuple[Index, Snapshot]:

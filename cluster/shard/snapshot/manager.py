@@ -58,7 +58,7 @@ from azimuth.cluster.wal.format import Directory
 
 OFFER_US = 200_000
 APPLIED_POLL_US = 1_000
-ROOM_RETRY_US = 1_000_000
+SPACE_RETRY_US = 1_000_000
 SENDING_US = 30_000_000  # a follower that requests nothing for this long has given up
 SENDING_FACTOR = 8  # log kept for a fetching follower, as a multiple of the log size that triggers a snapshot
 ENTRY_BYTES = 64  # overhead of a log entry besides its effects
@@ -135,7 +135,7 @@ class ShardSnapshots:
         self._log = log
         self._last_us = host.now_us()
         self._not_before_us = 0
-        self._lacked_room = False  # the last job failed for lack of disk space
+        self._lacked_space = False  # the last job failed for lack of disk space
         self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
         self._next_offer_us = 0
         self._next_transfer_us = 0
@@ -195,9 +195,9 @@ class ShardSnapshots:
     def _may_begin(self, now_us: int) -> bool:
         if now_us < self._not_before_us:
             return False
-        return not self._lacked_room or self._has_room_for_next()
+        return not self._lacked_space or self._has_space_for_next()
 
-    def _has_room_for_next(self) -> bool:
+    def _has_space_for_next(self) -> bool:
         return self.has_free_space(0 if self.newest is None else self._next_takes * self.newest.size)
 
     def _is_due(self, now_us: int) -> bool:
@@ -325,12 +325,12 @@ class ShardSnapshots:
         assert job is not None
         now_us = self._host.now_us()
         # Without an earlier snapshot to estimate the size from, the job would be retried again and again.
-        self._lacked_room = job.lacked_space or (job.outgrew_space and self.newest is not None)
+        self._lacked_space = job.lacked_space or (job.outgrew_space and self.newest is not None)
         self._next_takes = 2 if job.outgrew_space else 1
         if snapshot is None:
             self._count_failure(reason)
-            self._not_before_us = now_us + (ROOM_RETRY_US if self._lacked_room else self._policy.retry_us)
-            if self._lacked_room:
+            self._not_before_us = now_us + (SPACE_RETRY_US if self._lacked_space else self._policy.retry_us)
+            if self._lacked_space:
                 self._prune()
             if job.base is not None and job.failed_in is Phase.FILL:
                 self._reverify(job.base)
@@ -377,7 +377,7 @@ class ShardSnapshots:
         """
         settled = [one for one in self.kept if one.index <= self._marked]
         can_recover = len(self._raft.membership.voters) >= VOTERS_MIN
-        keeps = 1 if can_recover and not self._has_room_for_next() else store.KEPT
+        keeps = 1 if can_recover and not self._has_space_for_next() else store.KEPT
         surplus, due = settled[:-keeps], settled[-keeps:]
         in_use = [one for one in surplus if self._is_in_use(one)]
         gone = [one for one in surplus if one not in in_use and not self._held.get(one.name)]

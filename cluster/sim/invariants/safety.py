@@ -166,7 +166,7 @@ class Safety(Watcher):
             kept = wal.last_index
         for index in range(covered + 1, kept + 1):
             assert wal.term(Index(index)) == disk.terms[index - 1], f"durable entry {index} has changed"
-        file, end = wal.journal.file, wal.journal.position
+        file, end = wal.writer.file, wal.writer.position
         assert process.machine.disk.damaged or not file.read(end, file.size()).strip(b"\0"), (
             f"{process.id}: a part of a torn batch is still behind the end of its log (5)"
         )

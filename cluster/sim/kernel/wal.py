@@ -102,24 +102,24 @@ class SimWal(DurableLog):
             self._use_disk(self._idle_step, self._next)
 
     def _idle_step(self) -> None:
-        if not self.journal.idle():
-            self.journal.seal()
+        if not self.writer.idle():
+            self.writer.write_sync_marker()
 
     # -- `HandoffLog` (cluster/node/native_handoff.py) --
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
-        place = None if self._busy or self._failed or self.reclaim is not None else self.journal.hand_off()
+        place = None if self._busy or self._failed or self.reclaim is not None else self.writer.hand_off()
         self.reclaim = None if place is None else reclaim
         return place
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
-        written = self.journal.adopt(records)
+        written = self.writer.adopt(records)
         self.on_written(written)
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
         self.reclaim = None
-        self._queue.insert(0, partial(self.journal.resume, let_go(), unfinished))
+        self._queue.insert(0, partial(self.writer.resume, let_go(), unfinished))
         if not self._busy:
             self._next()
 
@@ -132,8 +132,8 @@ class SimWal(DurableLog):
             if self.reclaim is None and not self._busy:
                 self._next()
 
-        batch = self.journal.encrypted_batch(position, records)
-        self._use_disk(partial(self.journal.file.write_durable, position, batch), done)
+        batch = self.writer.encrypted_batch(position, records)
+        self._use_disk(partial(self.writer.file.write_durable, position, batch), done)
 
     def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:
         """Run `work` on the disk and call `then` when it completes. After a disk error `then` is not
@@ -179,7 +179,7 @@ class SimWal(DurableLog):
             group.append(item)
         del self._queue[: len(group)]
         self._work(
-            lambda: self.journal.write([(hard_state, entries) for hard_state, entries, _ in group]),
+            lambda: self.writer.write([(hard_state, entries) for hard_state, entries, _ in group]),
             [on_durable for _, _, on_durable in group],
         )
 
@@ -202,7 +202,7 @@ class SimWal(DurableLog):
         self._when_done(done)
 
     def _compact_step(self, item: _Compact) -> None:
-        if self.journal.compact_step(item.up_to):
+        if self.writer.compact_step(item.up_to):
             self._queue.append(item)  # requeue at the end, so that waiting appends go first
 
     def _next(self) -> None:
@@ -218,7 +218,7 @@ class SimWal(DurableLog):
             self._use_disk(item, self._next)
         elif isinstance(item, _Mark):
             mark = item.mark
-            self._work(lambda: self.journal.mark_snapshot(mark.index, mark.term), [item.on_durable])
+            self._work(lambda: self.writer.mark_snapshot(mark.index, mark.term), [item.on_durable])
         else:
             self._use_disk(partial(self._compact_step, item), self._next)
 

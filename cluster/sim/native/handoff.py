@@ -111,7 +111,7 @@ class SimLogHandoff(LogHandoff):
             return False
         link = self._sim_links[sender]
         link.frames_received += 1
-        self._core.hear_for_log(
+        self._core.receive_for_log(
             list(handed_off.links).index(sender), frame(link.frames_received, message), self._now_us()
         )
         self._turn()
@@ -120,7 +120,7 @@ class SimLogHandoff(LogHandoff):
     def takes_effects(self, data: bytes) -> bool:
         if not self.leads:
             return False
-        self._core.hear_for_log(-1, data, self._now_us())
+        self._core.receive_for_log(-1, data, self._now_us())
         self._turn()
         return True
 

@@ -95,7 +95,7 @@ def _prose(root: Table, key: str) -> str:
 def _read_subjects(root: Table) -> tuple[Subject, ...]:
     subjects: list[Subject] = root.words("subjects", get_args(Subject), ["azimuth"])
     if "azimuth" not in subjects:
-        root.fail("must name azimuth, whose promises the scenario tests", "subjects")
+        root.fail("must name azimuth, whose guarantees the scenario tests", "subjects")
     return tuple(subjects)
 
 

@@ -354,11 +354,11 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "isolate": ActionSpec(
         "cut all links between the target and the other nodes",
         NODES - {"all"},
-        undo="mend these links",
+        undo="repair these links",
         options={
             "direction": OptionSpec(
                 str,
-                'as the target sees it: `"in"`, it hears nothing; `"out"`, no node hears it',
+                'as the target sees it: `"in"`, it receives nothing; `"out"`, its messages are lost',
                 "both",
                 words=get_args(Direction),
             ),
@@ -368,7 +368,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "cut": ActionSpec(
         "drop all messages `from` some nodes `to` others; the opposite direction still works",
         frozenset(),
-        undo="mend these links",
+        undo="repair these links",
         options={
             "from": OptionSpec(Target, "whose messages are lost", attribute="link_from"),
             "to": OptionSpec(Target, "the receivers", attribute="link_to"),
@@ -384,7 +384,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
     "lossy": ActionSpec(
         "lose or duplicate some of the messages between nodes that leave or reach the target",
         NODES,
-        undo="mend these links",
+        undo="repair these links",
         options={
             "drop_percent": OptionSpec(int, "how many are lost", 0, least=0, most=100),
             "duplicate_percent": OptionSpec(int, "how many arrive twice", 0, least=0, most=100),

@@ -58,7 +58,9 @@ def test_default_user_without_password_means_no_login_is_required(record: list[A
 
 
 def test_documented_access_strings_allow_cluster_commands_and_deny_dangerous_ones() -> None:
-    text = (ROOT / "docs" / "operations.md").read_text() + (ROOT / "cli/security/users.py").read_text()
+    text = (ROOT / "docs" / "operate" / "access.md").read_text() + (
+        ROOT / "cli/security/users.py"
+    ).read_text()
     examples = sorted(set(re.findall(r'--access "([^"]+)"', text)))
     assert examples
     allowed = ("GET app:1", "CLUSTER SLOTS", "COMMAND", "PING", "READONLY")

@@ -120,7 +120,7 @@ def test_foreign_directory_is_refused_untouched(make_launcher: MakeLauncher, opt
     launcher = make_launcher()
     launcher.directory.mkdir()
     (launcher.directory / "thesis.tex").write_text("years of work")
-    with pytest.raises(ConfigError, match="holds other things"):
+    with pytest.raises(ConfigError, match="holds other files"):
         up(launcher, options)
     assert [path.name for path in launcher.directory.iterdir()] == ["thesis.tex"]
 

@@ -455,9 +455,9 @@ def test_dead_proxy_is_detected_by_the_next_command(peers: Peers) -> None:
 
 PARENT = """
 import time
-from azimuth.cluster.live.faults.links import HopLinks
+from azimuth.cluster.live.faults.links import ProxyLinks
 from tests.live.faults.test_links import a_topology
-links = HopLinks(a_topology())
+links = ProxyLinks(a_topology())
 links.start()
 print(links.pid, flush=True)
 time.sleep(600)

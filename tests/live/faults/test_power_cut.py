@@ -374,7 +374,7 @@ def test_partial_undo_record_is_removed_when_the_disk_is_full(
 WRITER = """
 import os, sys
 from pathlib import Path
-from azimuth.cluster.live import unsynced
+from azimuth.cluster.live.faults import power_cut as unsynced
 from azimuth.cluster.live.faults.shim import Shim, ShimControl
 data = Path(sys.argv[1])
 with Shim(data):

@@ -56,7 +56,7 @@ def filled(data: Path, provider: str = "") -> None:
     found = opened(data, provider)
     entry = Entry(Index(1), Term(3), EntryKind.EFFECTS, MARK)
     found.wal._writer.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
-    found.wal._writer.seal()
+    found.wal._writer.write_sync_marker()
     closed(found)
     unmark(data, RECOVERING_NAME)
 

@@ -170,7 +170,7 @@ def test_a_failed_write_is_final(again: int) -> None:
     loop.run_until(lambda: bool(failures))
     disk.trip_at = None  # the next fsync would report success
     wal.append(None, [entry(3)], lambda: acked.append(3))
-    wal.seal()
+    wal.write_sync_marker()
     wal.close()
     assert acked == []
     assert len(failures) == 1 and isinstance(failures[0], WalFailed)
@@ -190,7 +190,7 @@ def test_close_writes_pending_appends_and_a_sync_marker(tmp_path: Path) -> None:
     assert "wal" not in {thread.name for thread in threading.enumerate()}
     again = open_wal(tmp_path)
     assert again.last_index == 49
-    assert again._writer.recovered.sealed
+    assert again._writer.recovered.ends_with_sync_marker
     again.close()
 
 
@@ -200,17 +200,17 @@ def test_sync_marker_is_written_only_once() -> None:
     wal = Wal(disk, IDENTITY, 64 << 10, NullLog(), 1 << 20)
     wal.start(loop.call_soon_threadsafe, never_fails)
     append_durably(wal, loop, HardState(Term(1), None), [entry(1)])
-    assert not Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.sealed
+    assert not Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.ends_with_sync_marker
     for _ in range(3):
-        wal.seal()
+        wal.write_sync_marker()
     deadline = time.monotonic() + 30
     while wal.counters["syncs"] < 2 and time.monotonic() < deadline:
-        wal.seal()
+        wal.write_sync_marker()
         time.sleep(0.001)
-    wal.seal()
+    wal.write_sync_marker()
     append_durably(wal, loop, None, [])
     assert wal.counters["syncs"] == 2
-    assert Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.sealed
+    assert Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.ends_with_sync_marker
     wal.close()
 
 

@@ -82,7 +82,8 @@ def test_spare_descriptors_allow_creating_files_at_the_limit(tmp_path: Path) -> 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     taken: list[int] = []
     try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 400), hard))
+        highest = max(map(int, os.listdir("/dev/fd")))  # the spare descriptors must lie below the limit
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, highest + 50), hard))
         with pytest.raises(OSError, match="Too many open files"):
             while True:
                 taken.append(os.dup(0))

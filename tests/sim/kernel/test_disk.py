@@ -28,13 +28,13 @@ class Bench:
         self.world = World(seed)
         self.disk = SimDisk(self.world, random.Random(seed))
         self.segment_bytes = segment_bytes
-        self.journal = self.open()
+        self.writer = self.open()
 
     def open(self) -> WalWriter:
         self.disk.begin()
-        self.journal = WalWriter.open(self.disk, IDENTITY, self.segment_bytes)
+        self.writer = WalWriter.open(self.disk, IDENTITY, self.segment_bytes)
         self.wait()
-        return self.journal
+        return self.writer
 
     def wait(self) -> None:
         """Advance time until the disk has completed all operations."""
@@ -43,14 +43,14 @@ class Bench:
     def write(self, index: int, term: int = 1, size: int = 20, count: int = 1) -> None:
         self.disk.begin()
         entries = [entry(index + more, term, size) for more in range(count)]
-        self.journal.write([(None, entries)])
+        self.writer.write([(None, entries)])
 
     def vote(self, term: int, vote: str) -> None:
         self.disk.begin()
-        self.journal.write([(HardState(Term(term), NodeId(vote)), ())])
+        self.writer.write([(HardState(Term(term), NodeId(vote)), ())])
 
     def last_index(self) -> int:
-        return self.journal.recovered.positions.last_index
+        return self.writer.recovered.positions.last_index
 
 
 def entry(index: int, term: int = 1, size: int = 20) -> Entry:
@@ -63,7 +63,7 @@ def test_failed_sync_of_a_sync_marker_does_not_corrupt_the_log_after_a_power_cut
     bench.wait()
     bench.disk.fail_syncs = 1
     with pytest.raises(OSError):
-        bench.journal.seal()
+        bench.writer.write_sync_marker()
     bench.disk.on_kill()  # the process exits; the marker is only in the page cache
     bench.open()
     bench.write(2)
@@ -83,17 +83,17 @@ def test_remains_of_a_torn_batch_behind_a_sync_marker_are_discarded() -> None:
     bench.write(1)
     bench.wait()
     bench.disk.begin()
-    assert bench.journal.seal()
+    assert bench.writer.write_sync_marker()
     bench.wait()
     file = bench.disk.names[segment_name(1)]
-    end = bench.journal._position
+    end = bench.writer._position
     seal = end - RECORD_HEADER_BYTES
     ghost = encode_record(segment_seed(IDENTITY, 1), end, seal, KIND_HARD_STATE, 0, 7, b"\x010001-009")
     file.durable[end : end + len(b"".join(ghost))] = b"".join(ghost)
     bench.disk.on_power_cut()
     bench.open()
-    assert bench.journal.recovered.cut_bytes > 0
-    assert bench.journal.recovered.hard_state.term == 0
+    assert bench.writer.recovered.cut_bytes > 0
+    assert bench.writer.recovered.hard_state.term == 0
     bench.write(2)
     bench.wait()
     bench.disk.on_power_cut()
@@ -105,20 +105,20 @@ def test_remains_of_a_torn_batch_behind_a_sync_marker_are_discarded() -> None:
 def test_zeros_whose_sync_failed_leave_nothing_behind_the_end_of_a_segment(zeroed_by: str) -> None:
     bench = Bench()
     bench.write(1)
-    place = bench.journal.hand_off()
+    place = bench.writer.hand_off()
     assert place is not None
-    bench.journal.file.write_durable(place.position, b"unfinished" * 100)
+    bench.writer.file.write_durable(place.position, b"unfinished" * 100)
     bench.wait()
     bench.disk.fail_syncs = 1
     with pytest.raises(OSError):
-        bench.open() if zeroed_by == "a start" else bench.journal.resume(0, 1000)
+        bench.open() if zeroed_by == "a start" else bench.writer.resume(0, 1000)
     bench.disk.on_kill()  # the zeros are in the page cache, and not on the disk
     bench.open()
     bench.write(2, size=3900)  # too large for this segment
     bench.wait()
     bench.disk.on_power_cut()
     bench.open()
-    assert (bench.last_index(), bench.journal.recovered.segment) == (2, 2)
+    assert (bench.last_index(), bench.writer.recovered.segment) == (2, 2)
 
 
 def test_power_cut_keeps_synced_data_and_may_lose_unsynced_data() -> None:

@@ -17,10 +17,10 @@ LAST, COVERED = 30, 25  # last entry of the log, and of the snapshot
 def _long_log() -> MemoryDisk:
     """Return a disk with a log of at least five segments, whose term and vote are only in the first."""
     disk = MemoryDisk()
-    journal = open_journal(disk)
-    journal.write([(VOTED, [entry(1, 1)])])
+    writer = open_journal(disk)
+    writer.write([(VOTED, [entry(1, 1)])])
     for index in range(2, LAST + 1):
-        journal.write([(None, [entry(index, 1, b"x" * 100)])])
+        writer.write([(None, [entry(index, 1, b"x" * 100)])])
     assert len(disk.list()) >= 5
     return disk
 
@@ -43,11 +43,11 @@ def _cut_short() -> Iterator[tuple[str, MemoryDisk]]:
     whole = _long_log()
     for steps in itertools.count(1):
         disk = whole.copy()
-        journal = open_journal(disk)
+        writer = open_journal(disk)
         disk.trip_at = disk.operations + steps
         try:
-            journal.mark_snapshot(COVERED, 1)
-            journal.compact(COVERED)
+            writer.mark_snapshot(COVERED, 1)
+            writer.compact(COVERED)
         except PowerCut:
             pass
         else:
@@ -59,10 +59,10 @@ def _cut_short() -> Iterator[tuple[str, MemoryDisk]]:
 
 def _recoveries(disk: MemoryDisk) -> Iterator[Recovered]:
     """Yield the state recovered after a restart, and after another restart once compaction has finished."""
-    journal = open_journal(disk)
-    yield journal.recovered
-    journal.mark_snapshot(COVERED, 1)
-    journal.compact(COVERED)
+    writer = open_journal(disk)
+    yield writer.recovered
+    writer.mark_snapshot(COVERED, 1)
+    writer.compact(COVERED)
     yield open_journal(disk).recovered
 
 
@@ -105,23 +105,23 @@ def tears_at_a_beginning() -> list[str]:
 
 def _torn_beginning(rng: random.Random, *, newer: bool) -> list[str]:
     disk = MemoryDisk()
-    journal = open_journal(disk)
-    journal.write([(VOTED, [entry(index, 1, b"x" * 100) for index in (1, 2, 3)])])
-    journal.mark_snapshot(3, 1)
+    writer = open_journal(disk)
+    writer.write([(VOTED, [entry(index, 1, b"x" * 100) for index in (1, 2, 3)])])
+    writer.mark_snapshot(3, 1)
     disk.trip_at = disk.operations + 6  # the new segment exists by then
     try:
-        journal.write([(None, [entry(4, 1, b"y" * 700)])])
+        writer.write([(None, [entry(4, 1, b"y" * 700)])])
     except PowerCut:
         pass
     disk = disk.after_power_cut(rng)
     try:
-        journal = open_journal(disk)
-        last = int(journal.recovered.positions.last_index)
+        writer = open_journal(disk)
+        last = int(writer.recovered.positions.last_index)
         if newer:
             last += 1
-            journal.write([(None, [entry(last, 1)])])
-            journal.mark_snapshot(last, 1)
-        journal.compact(3)
+            writer.write([(None, [entry(last, 1)])])
+            writer.mark_snapshot(last, 1)
+        writer.compact(3)
         found = open_journal(disk).recovered
     except WalCorrupt as error:
         return [f"recovery failed: {error}"]

@@ -23,14 +23,14 @@ from tests.support.memory_disk import MemoryDisk, PowerCut
 
 def _term_vote_torn() -> list[str]:
     disk = MemoryDisk()
-    journal = open_journal(disk)
+    writer = open_journal(disk)
     old, new = voted(7, "0001-001"), voted(8, "0001-003")
-    journal.write([(old, [])])
-    start = journal._position
-    journal.write([(new, [])])
+    writer.write([(old, [])])
+    start = writer._position
+    writer.write([(new, [])])
     seen = set()
-    for size in range(journal._position - start + 1):
-        for low, high in ((start + size, journal._position), (start, start + size)):
+    for size in range(writer._position - start + 1):
+        for low, high in ((start + size, writer._position), (start, start + size)):
             torn = disk.copy()
             torn.names[segment_name(1)].current[low:high] = bytes(high - low)
             seen.add(state_of(torn)[0])
@@ -53,12 +53,12 @@ def _dirent_lost() -> list[str]:
     lines = []
     for steps in range(1, 12):
         disk = MemoryDisk()
-        journal = open_journal(disk)
-        journal.write([(voted(1, "0001-001"), [entry(1, 1, b"a" * 700)])])
+        writer = open_journal(disk)
+        writer.write([(voted(1, "0001-001"), [entry(1, 1, b"a" * 700)])])
         disk.trip_at = disk.operations + steps
         acked = 1
         try:
-            journal.write([(None, [entry(2, 1, b"b" * 700)])])
+            writer.write([(None, [entry(2, 1, b"b" * 700)])])
             acked = 2
         except PowerCut:
             pass
@@ -78,12 +78,12 @@ def scenario_06_dirent_lost() -> list[str]:
 def _torn_tail() -> list[str]:
     """Tear a last batch of three records by losing every subset of its sectors."""
     disk = MemoryDisk()
-    journal = open_journal(disk)
-    journal.write([(voted(1, "0001-001"), [entry(1, 1), entry(2, 1)])])
-    start, old = journal._position, bytes(disk.names[segment_name(1)].current)
+    writer = open_journal(disk)
+    writer.write([(voted(1, "0001-001"), [entry(1, 1), entry(2, 1)])])
+    start, old = writer._position, bytes(disk.names[segment_name(1)].current)
     torn = [entry(3, 1, b"x" * 20), entry(4, 1, b"y" * 20), entry(5, 1, b"z" * 20)]
-    journal.write([(None, torn)])
-    step = (journal._position - start + 5) // 6
+    writer.write([(None, torn)])
+    step = (writer._position - start + 5) // 6
     lines = []
     for kept in itertools.product((False, True), repeat=6):
         cut = disk.copy()

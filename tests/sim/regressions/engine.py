@@ -429,7 +429,7 @@ REGRESSIONS = (
         "Digests of all replicas are equal at equal offset, and one that diverged halts.",
         scenario_28_engine_divergence,
         # Eviction is not covered, because it is disabled in the engines.
-        on_processes="tests/runtime/valkey/test_engine.py::test_what_a_script_drew_is_the_same_everywhere",
+        on_processes="tests/runtime/valkey/test_engine.py::test_script_with_random_results_replicates_exactly",
     ),
     Regression(
         29,

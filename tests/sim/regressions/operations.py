@@ -253,6 +253,6 @@ REGRESSIONS = (
         "two-failovers",
         "After two failovers in a row a client goes on, and all nodes name the newest primary.",
         scenario_34_two_failovers,
-        on_processes="tests/clients/test_failovers.py::test_redis_py_carries_on",
+        on_processes="tests/clients/test_failovers.py::test_redis_py_survives_failovers_and_new_addresses",
     ),
 )

@@ -23,14 +23,14 @@ def _one_place_twice() -> list[str]:
     With the same nonce, the XOR of the ciphertexts would equal the XOR of the plaintexts.
     """
     disk = MemoryDisk()
-    journal = open_encrypted(disk)
-    journal.write([(voted(1, "0001-001"), [entry(1, 1)])])
-    before, cipher = disk.copy(), journal._codec.cipher
+    writer = open_encrypted(disk)
+    writer.write([(voted(1, "0001-001"), [entry(1, 1)])])
+    before, cipher = disk.copy(), writer._codec.cipher
     assert cipher is not None
-    first, second = (cipher.seal(journal._position, text) for text in (b"a" * 64, b"b" * 64))
+    first, second = (cipher.encrypt(writer._position, text) for text in (b"a" * 64, b"b" * 64))
     common = bytes(a ^ b for a, b in zip(first[8:72], second[8:72], strict=True))
     lines = ["the same place has the same nonce twice"] if common == bytes([ord("a") ^ ord("b")]) * 64 else []
-    journal.write([(None, [entry(2, 1, b"a marked value")])])
+    writer.write([(None, [entry(2, 1, b"a marked value")])])
     content = bytes(disk.names[segment_name(1)].current)
     if (
         b"marked" in content
@@ -45,9 +45,9 @@ def _altered() -> list[str]:
     """Forge a record with a valid checksum. Recovery must report corruption, not truncate it as a torn
     batch."""
     disk = MemoryDisk()
-    journal = open_encrypted(disk)
-    written = journal.write([(voted(1, "0001-001"), [entry(1, 1), entry(2, 1)])])
-    at, file, seed = written.spans[1][0], disk.names[segment_name(1)], journal._codec.seed
+    writer = open_encrypted(disk)
+    written = writer.write([(voted(1, "0001-001"), [entry(1, 1), entry(2, 1)])])
+    at, file, seed = written.spans[1][0], disk.names[segment_name(1)], writer._codec.seed
     record = decode_record(seed, bytes(file.current), at, at)
     assert record is not None
     forged = encode_record(seed, at, record.batch, record.kind, record.entry_index, 9, record.payload)
@@ -66,13 +66,13 @@ def _log_is_converted() -> list[str]:
     for cut in (0, 4):
         plain, sealed = MemoryDisk(), MemoryDisk()
         log = DurableLog(plain, IDENTITY, SEGMENT_BYTES, 0)
-        log.on_written(log.journal.write([(voted(3, "0001-002"), [entry(1, 2)])]))
+        log.on_written(log.writer.write([(voted(3, "0001-002"), [entry(1, 2)])]))
         for index in range(2, 9):
-            log.on_written(log.journal.write([(None, [entry(index, 3, b"x" * 300)])]))
+            log.on_written(log.writer.write([(None, [entry(index, 3, b"x" * 300)])]))
         if cut:
-            log.on_written(log.journal.mark_snapshot(6, 3))
+            log.on_written(log.writer.mark_snapshot(6, 3))
             log.compact(cut)
-            log.journal.compact(cut)
+            log.writer.compact(cut)
             log = DurableLog(plain, IDENTITY, SEGMENT_BYTES, 0)
         copy_log(log, open_encrypted(sealed))
         survivor = sealed.after_power_cut(random.Random(cut))

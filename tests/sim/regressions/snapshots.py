@@ -122,7 +122,7 @@ def asked_too_early(stage: Stage) -> None:
 
 def replaced_leader() -> list[str]:
     """Check that a deposed leader cannot form a majority with a member that has lost its disk."""
-    story = test_recovery.test_a_leader_that_was_replaced_finds_no_majority_in_a_member_that_has_forgotten
+    story = test_recovery.test_deposed_leader_gets_no_majority_from_a_wiped_member
     return attempt(story)
 
 

@@ -45,7 +45,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
-from azimuth.cluster.shard.snapshot.bulk_load import patience_us
+from azimuth.cluster.shard.snapshot.bulk_load import load_timeout_us
 from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
@@ -163,7 +163,7 @@ class Loading:
         Replicas are awaited only until the timeout. Raises RestoreFailed if a shard has no primary by then.
         """
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
-        deadline = time.monotonic() + 2 * patience_us(size) / 1e6 * slowness()
+        deadline = time.monotonic() + 2 * load_timeout_us(size) / 1e6 * slowness()
         while self._awaited:
             answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
             self.taken |= {
