@@ -38,6 +38,8 @@ class ShardBootstrap:
         return BootstrapPhase.NONE if bootstrap is None else bootstrap.phase
 
     def on_tick(self, now_us: int) -> None:
+        if self._store is not None:
+            self._gossip.announce_founder_id(self._store.founder_id)
         history, phase = self.history, self.phase
         if history is None or phase is BootstrapPhase.NONE:
             return
@@ -56,6 +58,8 @@ class ShardBootstrap:
         context, history = self._context, self.history
         if history is None:
             return
+        if self._store is not None and gossip.founder_id and shard_of(sender) == context.shard.id:
+            self._store.record_founder(sender, gossip.founder_id)
         asks = all(shard != shard_of(sender) for shard, _, _ in gossip.leaderships)
         if asks and context.raft.leader is not None:  # an answer that names a leader does not trigger another
             self._gossip.send(sender)

@@ -14,6 +14,7 @@ class Gossiping:
     def __init__(self, context: NodeContext, parameters: Parameters) -> None:
         self._context = context
         self._parameters = parameters
+        self._founder_id = 0
         parameters.on_local_change = self.send_to_all
         parameters.memory.send_to_members = self._send_to_members
         self._roll = SilenceTracker()
@@ -36,6 +37,7 @@ class Gossiping:
             self._parameters.said + memory,
             grace_us,
             scripts=self._scripts.update_for(peer),
+            founder_id=self._founder_id,
         )
         context.host.send(peer, gossip)
 
@@ -47,6 +49,12 @@ class Gossiping:
         for peer in self._context.peers:
             if shard_of(peer) == shard_of(self._context.node_id):
                 self.send(peer)
+
+    def announce_founder_id(self, founder_id: int) -> None:
+        """Include `founder_id` in all gossip from now on. Send it to the shard's members if it is new."""
+        if founder_id != self._founder_id:
+            self._founder_id = founder_id
+            self._send_to_members()
 
     def ask_for_grace(self, grace_us: int) -> None:
         """Request a grace period: a leader from all members, a follower from its leader. A former leader asks

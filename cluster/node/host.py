@@ -85,6 +85,15 @@ class HistoryStore(Protocol):
         """The history that was on record when the node started."""
         ...
 
+    @property
+    def founder_id(self) -> int:
+        """The random number that this node drew when it formed its shard, once it is on disk; else 0."""
+        ...
+
+    def record_founder(self, member: NodeId, founder_id: int) -> None:
+        """Record the founder id of another member, to recognise a log of another forming later."""
+        ...
+
     def record_formed(self, *, as_founder: bool) -> None:
         """Record that the shard has a leader. `as_founder` is whether this node has just taken part in
         forming it."""

@@ -140,6 +140,12 @@ class RaftNode(RaftState):
         return [peer for peer, each in progress.items() if each.state is ProgressState.SNAPSHOT]
 
     @property
+    def peers_with_lost_entries(self) -> list[NodeId]:
+        """The followers that reject entries which they had acknowledged to this leader, sorted."""
+        progress = {} if self._leadership is None else self._leadership.progress
+        return [peer for peer, each in progress.items() if each.has_lost_entries]
+
+    @property
     def first_index(self) -> Index:
         """The index of the oldest entry that can be read."""
         return self.log.first_index

@@ -57,3 +57,11 @@ def snapshot_problems(node: Node) -> list[str]:
     count = snapshots.failures_in_a_row
     which = "its last snapshot" if count == 1 else f"its last {count} snapshots"
     return [f"{which} failed ({snapshots.last_failure})"]
+
+
+def follower_problems(node: Node) -> list[str]:
+    """Describe the followers that this leader cannot bring up to date because they run on an old log."""
+    return [
+        f"{peer} runs on an outdated copy of its disk: restart it without its wal/ and snapshots/"
+        for peer in node.raft.peers_with_lost_entries
+    ]

@@ -49,7 +49,7 @@ from azimuth.cluster.runtime.config import (
 )
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
 from azimuth.cluster.runtime.daily_snapshot import DailySnapshots
-from azimuth.cluster.runtime.health import CrashLoop, engine_problems, snapshot_problems
+from azimuth.cluster.runtime.health import CrashLoop, engine_problems, follower_problems, snapshot_problems
 from azimuth.cluster.runtime.info_fields import process_facts
 from azimuth.cluster.runtime.logs.events import History
 from azimuth.cluster.runtime.memory.node import NodeMemory
@@ -190,8 +190,16 @@ class NodeProcess:
         )
         in_thread = partial(self.loop.run_in_executor, None)
         self._history_files = HistoryFiles(
-            self.config, self._config_path.parent, self.spec.shard, self.data, self.log, in_thread
+            self.config,
+            self._config_path.parent,
+            self.spec.shard,
+            self.data,
+            self.log,
+            in_thread,
+            has_log=not opened.recovering,
         )
+        self.transport.founder_id = lambda: self._history_files.founder_id
+        self.transport.check_founder = self._history_files.check_member
         self.wal: Wal = opened.wal
         self.keys = opened.keys
         if self.keys is not None:
@@ -568,7 +576,12 @@ class NodeProcess:
 
     def problems(self) -> list[str]:
         """Describe what is broken on this node, one phrase for each cause."""
-        found = [*snapshot_problems(self.node), *self._daily.problems()]
+        found = [
+            *snapshot_problems(self.node),
+            *follower_problems(self.node),
+            *self._daily.problems(),
+            *self._history_files.problems([spec.id for spec in self.node.shard.nodes]),
+        ]
         if self.engine is not None and self._crash_loop is not None:
             found += engine_problems(self.node, self.engine, self._crash_loop)
         if self.keys is not None and self.keys.lost:

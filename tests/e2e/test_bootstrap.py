@@ -145,3 +145,57 @@ def test_shard_that_lost_all_disks_waits_for_the_operator(
         wait_until(lambda: cluster.overview()["verdict"] == "ok", "all shards serve")
         with cluster.client() as client:
             assert cluster.try_until_acked(client, "GET", "a") is None
+
+
+def test_logs_of_two_first_starts_are_never_mixed(supervisor: Supervisor) -> None:
+    """The shard forms again while its volumes are not mounted, and they return one node at a time."""
+
+    def start_all_and_write(value: str) -> None:
+        supervisor.start(*NODES)
+        files = [supervisor.root / node / "founders.json" for node in NODES]
+        wait_until(
+            lambda: all(f.exists() and len(json.loads(f.read_text())) == 2 for f in files), "ids are known"
+        )
+        assert supervisor.call(NODES[0], "SET", "key", value)
+
+    def mount(node: str) -> None:
+        supervisor.lose_disks(node)
+        (supervisor.root / f"{node}.volume").rename(supervisor.root / node)
+        supervisor.start(node)
+
+    start_all_and_write("original")
+    supervisor.wait_for("ok:")
+    supervisor.kill()
+    for node in NODES:
+        (supervisor.root / node).rename(supervisor.root / f"{node}.volume")
+    shutil.rmtree(supervisor.etc / "markers")
+    start_all_and_write("replaced")
+    supervisor.wait_for("has started again empty")
+
+    mount(NODES[2])
+    supervisor.wait_for("are from different first starts")
+    assert supervisor.call(NODES[0], "GET", "key") == "replaced"
+    mount(NODES[1])
+    mount(NODES[0])
+    supervisor.wait_for("ok:")
+    assert supervisor.call(NODES[2], "GET", "key") == "original"
+
+
+def test_status_names_a_follower_that_runs_on_an_old_copy_of_its_disk(supervisor: Supervisor) -> None:
+    supervisor.start(*NODES)
+    supervisor.wait_for("ok:")
+    running = RunningCluster(supervisor.launcher)
+    primary = running.primary()
+    follower = next(node for node in NODES if node != primary)
+    data, copy = supervisor.root / follower, supervisor.root / "copy"
+    supervisor.kill(follower)
+    shutil.copytree(data / "wal", copy)
+    supervisor.start(follower)
+    supervisor.call(primary, "SET", "key", "value")
+    running.wait_caught_up()
+    running.admin.close()
+    supervisor.kill(follower)
+    shutil.rmtree(data / "wal")
+    copy.rename(data / "wal")
+    supervisor.start(follower)
+    supervisor.wait_for(f"{follower} runs on an outdated copy of its disk")

@@ -42,8 +42,8 @@ def formation_problem(
     """Return what is wrong with the forming of `shard`, or None. Also records its founder ids."""
     if _has_formed_again(directory, shard, answers):
         return FormationProblem(
-            f"shard {shard.id} lost all its disks and has started again empty: restore a snapshot, or run "
-            f"`azimuth shard accept-loss {shard.id}`",
+            f"shard {shard.id} lost all its disks and has started again empty: check that its volumes are "
+            f"mounted; else restore a snapshot, or run `azimuth shard accept-loss {shard.id}`",
             is_loss=True,
         )
     return why_not_formed(shard, answers)
@@ -118,15 +118,17 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
 
 
 def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
-    """Compare the founder ids with the recorded ones, and update the record. A loss stays recorded."""
+    """Return whether the shard has formed again since its founder ids were recorded, and update the record.
+
+    A loss stays recorded until a majority of the nodes runs on the original disks again.
+    """
     path = _record_path(directory, shard)
     recorded = _read_record(path)
-    founders, lost = dict(recorded[0]), recorded[1]
-    for node in shard.nodes:
-        founder_id = _founder_id(answers.get(node.id))
-        if founder_id is not None:
-            lost |= founder_id not in (0, founders.get(node.id, founder_id))
-            founders[node.id] = founder_id
+    now = {str(node.id): it for node in shard.nodes if (it := _founder_id(answers.get(node.id))) is not None}
+    founders = {**now, **recorded[0]}  # the first id of each node stays recorded
+    has_other_id = any(founder_id not in (0, founders[node]) for node, founder_id in now.items())
+    originals = sum(recorded[0].get(node) == founder_id for node, founder_id in now.items())
+    lost = has_other_id or (recorded[1] and 2 * originals <= len(shard.nodes))
     if (founders, lost) != recorded:
         with suppress(OSError):  # a read-only directory keeps no evidence
             make_directories(path.parent)

@@ -111,8 +111,9 @@ def shard_problem(
     if 2 * len(lost) < len(voters) or has_leader:
         return None
     return (
-        f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}) and cannot serve again: "
-        "restore a snapshot into a new cluster (docs/operate/recovery.md)"
+        f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}): "
+        "check that their volumes are mounted; else restore a snapshot into a new cluster "
+        "(docs/operate/recovery.md)"
     )
 
 

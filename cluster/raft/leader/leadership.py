@@ -210,6 +210,7 @@ class Leadership:
         progress.responded_ticked_us = self._clock.ticked_us
         self.lease.answered(from_node, message.round)
         if message.success:
+            progress.has_lost_entries = False
             rose = progress.maybe_match(message.match_index, message.round)
             if rose and message.match_index > self._log.commit_index:
                 self.maybe_commit()
@@ -249,6 +250,7 @@ class Leadership:
             # The peer rejects entries that it acknowledged. Keep its match index, and retry only with
             # heartbeats.
             self._events.warning("peer_forgot_entries", peer=peer, match_index=progress.match_index)
+            progress.has_lost_entries = True
             progress.probe_sent = True
 
     def on_recovery_request(self, from_node: NodeId, incarnation: int) -> None:

@@ -30,6 +30,7 @@ class Progress:
     """A leader's view of one peer. `next_index > match_index` always holds."""
 
     __slots__ = (
+        "has_lost_entries",
         "heartbeat_due",
         "incarnation",
         "incarnation_round",
@@ -56,6 +57,7 @@ class Progress:
         self.responded_ticked_us = ticked_us  # when the peer last responded in this term, on the tick clock
         self.sent_at_us: int | None = None  # when the last AppendEntries was sent
         self.heartbeat_due = False
+        self.has_lost_entries = False  # the peer rejects entries that it had acknowledged
         self.sent_commit = Index(0)  # the commit index in the last AppendEntries
         self.incarnation = 0  # from the peer's last RecoveryRequest
         self.incarnation_round = 0  # acknowledgements up to this round are from an earlier incarnation

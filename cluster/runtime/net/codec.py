@@ -91,6 +91,7 @@ class Hello:
     from_node: NodeId
     to_node: NodeId
     session: int
+    founder_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +173,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     silent=message.silent,
                     grace_us=message.grace_us,
                     scripts=message.scripts,
+                    founder_id=message.founder_id,
                     parameters=[
                         pb.ParameterChange(name=name, version=version, is_over=is_over, value=value)
                         for name, version, is_over, value in message.parameters
@@ -364,6 +366,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
         ),
         _number(body.grace_us, "grace_us"),
         body.scripts,
+        _number(body.founder_id, "founder_id"),
     )
 
 
@@ -399,6 +402,7 @@ def _hello(hello: pb.Hello) -> Hello:
         NodeId(_name(hello.from_node, "node")),
         NodeId(_name(hello.to_node, "node")),
         hello.session,
+        _number(hello.founder_id, "founder_id"),
     )
 
 

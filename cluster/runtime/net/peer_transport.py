@@ -225,6 +225,9 @@ class PeerTransport:
         self._arrived: set[asyncio.Task[None]] = set()  # tasks of incoming connections
         self._dialers: dict[NodeId, asyncio.Task[None]] = {}
         self.on_part: Callable[[NodeId], None] = lambda peer: None  # part of a large message has arrived
+        self.founder_id: Callable[[], int] = lambda: 0
+        # Returns why a peer with this founder id is refused, or "" (storage/shard_history.py).
+        self.check_founder: Callable[[NodeId, int], str] = lambda peer, founder_id: ""
         self.on_linked: Callable[[NodeId], None] = lambda peer: None  # a new link to the peer is up
         self.on_unlinked: Callable[[NodeId], None] = lambda peer: None
         self._last_warnings: dict[str, str] = {}  # the last reason logged, by peer or address
@@ -484,7 +487,8 @@ class PeerTransport:
     # Both sides
 
     def _hello(self, peer: NodeId, session: int) -> bytes:
-        return encode_hello(Hello(PROTOCOL_VERSION, self._cluster_id, self._node_id, peer, session))
+        hello = Hello(PROTOCOL_VERSION, self._cluster_id, self._node_id, peer, session, self.founder_id())
+        return encode_hello(hello)
 
     def _check_hello(self, frame: Frame, peer: NodeId, session: int) -> None:
         """Raise ProtocolError if `frame` is not a hello, and _Refused if its version, cluster, nodes or
@@ -502,6 +506,8 @@ class PeerTransport:
             raise _Refused(f"{peer} wants to talk to {hello.to_node}, this is {self._node_id}")
         if hello.from_node != peer or hello.session != session or frame.session != session:
             raise _Refused(f"{hello.from_node} answered in place of {peer}, or in another session")
+        if reason := self.check_founder(peer, hello.founder_id):
+            raise _Refused(reason)
 
     async def _run(self, peer: NodeId, session: int, wire: Wire) -> None:
         """Run an established stream until either side ends it. The stream replaces any older link to

@@ -163,7 +163,7 @@ class Leadership(_message.Message):
     def __init__(self, shard: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Gossip(_message.Message):
-    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us", "scripts")
+    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us", "scripts", "founder_id")
     LEADERSHIPS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -173,6 +173,7 @@ class Gossip(_message.Message):
     PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     GRACE_US_FIELD_NUMBER: _ClassVar[int]
     SCRIPTS_FIELD_NUMBER: _ClassVar[int]
+    FOUNDER_ID_FIELD_NUMBER: _ClassVar[int]
     leaderships: _containers.RepeatedCompositeFieldContainer[Leadership]
     access_version: int
     members: _containers.RepeatedCompositeFieldContainer[MembersVersion]
@@ -182,7 +183,8 @@ class Gossip(_message.Message):
     parameters: _containers.RepeatedCompositeFieldContainer[ParameterChange]
     grace_us: int
     scripts: bytes
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ...) -> None: ...
+    founder_id: int
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ..., founder_id: _Optional[int] = ...) -> None: ...
 
 class ParameterChange(_message.Message):
     __slots__ = ("name", "version", "is_over", "value")
@@ -391,18 +393,20 @@ class SlotUpdate(_message.Message):
     def __init__(self, ownership: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session")
+    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
     TO_NODE_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
+    FOUNDER_ID_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     from_node: str
     to_node: str
     session: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ...) -> None: ...
+    founder_id: int
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("hello", "session", "sequence", "messages")

@@ -2,15 +2,22 @@
 
     DATA/formed                          survives the loss of `wal/` and `snapshots/`. If this node took part
                                          in forming the shard, the file holds a random number, its founder id
+    DATA/founders.json                   the founder ids of the other members
     CONFIG/markers/CLUSTER.SHARD.formed  beside cluster.toml: survives the loss of the data directory
 
 The second file is skipped where the directory of cluster.toml is read-only. Losing either is harmless as long
 as one voter keeps its log (cluster/raft/bootstrap.py).
+
+If a shard forms twice, for example while its volumes are not mounted, both logs use the same terms and
+indexes, and Raft would take them for equal. So a node refuses a member whose founder id has changed.
 """
 
+import json
 import os
 import secrets
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from pathlib import Path
 
 from azimuth.cluster.raft.bootstrap import ShardHistory
@@ -18,7 +25,9 @@ from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.storage.data_directory import BAD_NAME
 from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.runtime.system.markers import FORMED, mark_shared, shared_marker
-from azimuth.cluster.types import Log, ShardId
+from azimuth.cluster.types import Log, NodeId, ShardId
+
+FOUNDERS_NAME = "founders.json"
 
 
 class HistoryFiles:
@@ -32,6 +41,8 @@ class HistoryFiles:
         data: Path,
         log: Log,
         run_blocking: Callable[[Callable[[], None]], object],
+        *,
+        has_log: bool,
     ) -> None:
         """Read the shard's markers. `run_blocking` runs a function on another thread."""
         self._own = data / FORMED
@@ -42,6 +53,45 @@ class HistoryFiles:
         has_slots = bool(config.topology.shard(shard).slots)  # a shard that is added later has no seed
         self.history = ShardHistory(formed_before=formed_before, needs_seed=config.restored and has_slots)
         self._founder_id = _read_number(self._own)
+        self._founders_path = data / FOUNDERS_NAME
+        if not has_log:  # the shard may form again, with new ids
+            self._founders_path.unlink(missing_ok=True)
+        self._founders = _read_founders(self._founders_path)
+        self._saving = threading.Lock()
+        self._refused: set[NodeId] = set()
+
+    @property
+    def founder_id(self) -> int:
+        return self._founder_id or 0
+
+    def record_founder(self, member: NodeId, founder_id: int) -> None:
+        if member not in self._founders:
+            self._founders = {**self._founders, member: founder_id}
+            self._run_blocking(self._save_founders)
+
+    def _save_founders(self) -> None:
+        with self._saving:
+            try:
+                save_atomically(self._founders_path, json.dumps(self._founders).encode())
+            except OSError as error:
+                self._log.warning("marker_not_written", path=str(self._founders_path), reason=error.strerror)
+
+    def check_member(self, member: NodeId, founder_id: int) -> str:
+        """Return why a connection to `member` must be refused, or "" if its log may be used with ours."""
+        if founder_id in (0, self._founders.get(member, founder_id)):
+            self._refused.discard(member)
+            return ""
+        self._refused.add(member)
+        return f"the log of {member} is from another first start of the shard"
+
+    def problems(self, members: Collection[NodeId]) -> list[str]:
+        """Describe the members that were refused at their last connection, for `azimuth status`."""
+        refused = ", ".join(sorted(self._refused.intersection(members)))
+        if not refused:
+            return []
+        return [
+            f"its log and that of {refused} are from different first starts: check which volumes are mounted"
+        ]
 
     def record_formed(self, *, as_founder: bool) -> None:
         self._run_blocking(lambda: self._write(secrets.randbits(52) + 1 if as_founder else 0))
@@ -68,3 +118,9 @@ def _read_number(path: Path) -> int | None:
         return int(path.read_bytes())
     except (OSError, ValueError):
         return None
+
+
+def _read_founders(path: Path) -> dict[str, int]:
+    with suppress(OSError, ValueError, TypeError):
+        return dict(json.loads(path.read_bytes()))
+    return {}

@@ -50,6 +50,7 @@ class Gossip:
     parameters: tuple[ParameterChange, ...] = ()
     grace_us: int = 0
     scripts: bytes = b""
+    founder_id: int = 0  # identifies the forming of the shard in which the sender took part; 0: none
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.types import NodeId
 
 SHARE = 0.15  # of the runs that keep snapshots
 LATE_US_MAX = 300_000
@@ -26,6 +27,10 @@ class NoHistoryFiles:
     @property
     def history(self) -> ShardHistory:
         return ShardHistory()
+
+    founder_id = 0
+
+    def record_founder(self, member: NodeId, founder_id: int) -> None: ...
 
     def record_formed(self, *, as_founder: bool) -> None: ...
 
