@@ -227,3 +227,10 @@ def test_follower_needs_no_extra_permission_for_commands_that_it_answers_in_a_tr
     pipeline(client, "WATCH k")
     pipeline(world.client(primary), "SET k 2")
     assert pipeline(client, "MULTI", "PING", "SET k 3", "EXEC")[-1] is None
+
+
+def test_login_at_a_node_that_has_not_caught_up_gets_a_retryable_error() -> None:
+    world, _, follower = started(access="~* +@all")
+    assert pipeline(world.client(follower), "AUTH nobody secret") == ["WRONGPASS"]
+    follower.node.replica.restart_engine()
+    assert pipeline(world.client(follower), "AUTH nobody secret") == ["LOADING"]

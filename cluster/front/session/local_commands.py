@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.errors import Err, NoAuth, ReplyError
+from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
 from azimuth.cluster.front.commands.info import Replication
 from azimuth.cluster.front.commands.wait import wanted
@@ -54,6 +54,11 @@ class NodeView(ClientsView, Protocol):
 
     def log_in(self, name: str, password: bytes) -> bool:
         """Return whether the cluster admits this user with this password."""
+        ...
+
+    @property
+    def may_lack_users(self) -> bool:
+        """Whether the node is still catching up with its log, which may hold users that it does not know."""
         ...
 
     def by_token(self, name: str) -> bool:
@@ -120,6 +125,7 @@ def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
     if len(args) > 3:
         raise Err("syntax error")
     if len(args) == 2 and view.access.is_open:
+        _raise_if_users_unknown(view)
         raise Err(
             "AUTH <password> called without any password configured for the default user. "
             "Are you sure your configuration is correct?"
@@ -128,9 +134,16 @@ def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return OK
 
 
+def _raise_if_users_unknown(view: NodeView) -> None:
+    """Raise the retryable error LOADING instead of refusing a login that may be correct."""
+    if view.may_lack_users:
+        raise Loading("this node cannot check the login until it has caught up with its shard")
+
+
 def _log_in(session: Session, name: str, password: bytes, view: NodeView) -> None:
     if not view.log_in(name, password):
         view.note_refused(session, name)
+        _raise_if_users_unknown(view)
         raise WrongPass("invalid username-password pair or user is disabled.")
     session.log_in(name)
     session.login_ends_us = view.now_us() + LOGIN_US if view.by_token(name) else 0

@@ -637,6 +637,10 @@ class Clients:
             if spec.name != "azimuth.client":
                 self.answered.add(spec.full_name, self.now_us() - began_us)
 
+    @property
+    def may_lack_users(self) -> bool:
+        return self._context.replica.loads or self._context.installing
+
     def note_refused(self, session: Session, name: str) -> None:
         self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)
         self._refused_logins.add(name, describe(session, self), self.now_us(), self.wall_ms())

@@ -53,6 +53,8 @@ class NodeState(Protocol):
 class AsyncFront:
     """The front of an `async` node. Implements `SessionHost` and `NodeView`."""
 
+    may_lack_users = False
+
     def __init__(self, node: NodeState, process: SimProcess) -> None:
         self.native_path: NativePath | None = None
         self.table: CommandTable | None = None
