@@ -447,6 +447,7 @@ class EngineClient(Connection):
         def dispatch_again(reply: bytes) -> bytes:
             if not reply:
                 self._held = command
+                self._skips_next = self._skipping
             return reply
 
         self._ask_host(command, open_relay, on_reply=dispatch_again)

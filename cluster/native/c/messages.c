@@ -82,7 +82,7 @@ int next_message(Slice *frame, AppendEntries *append, AppendResponse *response, 
     if (field.number != FRAME_MESSAGE || !next_field(&message, &body) || message.size > 0 || body.bytes.data == NULL)
         return BROKEN;
     if (body.number != APPEND_ENTRIES && body.number != APPEND_RESPONSE)
-        return body.number > 32 || RAFT >> body.number & 1 ? BROKEN : OTHER_MESSAGE;
+        return body.number >= 32 || RAFT >> body.number & 1 ? BROKEN : OTHER_MESSAGE;
     if (read_fields(body.bytes, n, &unused) == BROKEN)
         return BROKEN;
     if (body.number == APPEND_ENTRIES)

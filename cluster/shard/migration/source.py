@@ -310,7 +310,7 @@ class Export:
         size = 0
         for key, dumped, expires in zip(keys, replies[::2], replies[1::2], strict=True):
             if dumped[:1] != b"$" or expires[:1] != b":":
-                self.give_up(f"the engine replied {_text(dumped)}")
+                self.give_up(f"the engine replied {_text(expires if dumped[:1] == b'$' else dumped)}")
                 return
             if dumped[:2] == b"$-" or expires == b":-2\r\n":
                 continue  # it has expired, or was deleted before
