@@ -9,7 +9,7 @@ MINUTES ?= 10
 FUZZ_SECONDS ?= 120
 BATCH := 1000
 
-.PHONY: demo test test-python test-in-venv nightly nightly-pure nightly-nodes check lock bench chaos sim sweep soak mutants fuzz compat proto wheels clean
+.PHONY: demo test test-python test-in-venv nightly nightly-pure nightly-nodes check docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -30,6 +30,10 @@ $(VENV)/.installed-dev: $(VENV)/.installed
 
 $(VENV)/.installed-test: $(VENV)/.installed
 	$(PIP_INSTALL) --no-build-isolation --editable '.[test]'
+	touch $@
+
+$(VENV)/.installed-docs: $(VENV)/.installed
+	$(PIP_INSTALL) --no-build-isolation --editable '.[docs]'
 	touch $@
 
 # Renews constraints.txt: read the difference, then run `make check test` before you commit it.
@@ -78,6 +82,10 @@ check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/pytest tests/test_layers.py
+
+# Builds the manual as a searchable site in site/. Strict mode makes a broken link an error.
+docs: $(VENV)/.installed-docs
+	$(BIN)/mkdocs build --strict
 
 bench: $(VENV)/.installed
 	$(BIN)/azimuth bench
@@ -138,4 +146,4 @@ wheels: $(VENV)/.installed-dev
 	@rm -rf dist/raw build; ls dist
 
 clean:
-	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis *.egg-info
+	rm -rf $(VENV) site .pytest_cache .mypy_cache .ruff_cache .hypothesis *.egg-info

@@ -1,10 +1,10 @@
-"""Prints the parts of the documents that come from the code: state diagrams, and the table of commands.
+"""Generates parts of the manual from the code: the state diagrams and the table of commands.
 
     python docs/generated.py            print all parts
     python docs/generated.py --write    put them into the documents
 
-A part stands between `<!-- generated: NAME -->` and `<!-- end of NAME -->`. tests/test_docs.py fails when a
-document and the code say different things. States appear in the order of their enum, so the output never
+A part is between `<!-- generated: NAME -->` and `<!-- end of NAME -->`. tests/test_docs.py fails when a
+part is out of date. States appear in the order of their enum, so the output never
 depends on the order of a set.
 """
 
@@ -40,7 +40,7 @@ def _state_diagram(starts: list[Enum], arrows: list[tuple[Enum, Enum, str]]) -> 
 
 
 def roles() -> str:
-    """Raft roles. Events with the same two ends share an arrow, in the order of the table."""
+    """Return the diagram of Raft roles. Events between the same two roles share an arrow."""
     arrows: list[tuple[Enum, Enum, str]] = []
     for old in Role:
         by_target: dict[Role, list[str]] = {}
@@ -51,7 +51,7 @@ def roles() -> str:
 
 
 def serving() -> str:
-    """What a node does for clients. A state may also be entered again from itself; that is not drawn."""
+    """Return the diagram of serving states, without transitions from a state to itself."""
     arrows: list[tuple[Enum, Enum, str]] = [
         (old, new, "")
         for old in Serving
@@ -62,7 +62,7 @@ def serving() -> str:
 
 
 def move() -> str:
-    """The source of a move of slots."""
+    """Return the diagram of a slot migration's phases on the source shard."""
     arrows: list[tuple[Enum, Enum, str]] = [
         (old, new, "") for old in Phase for new in Phase if new in MOVE_TRANSITIONS[old]
     ]
@@ -70,7 +70,7 @@ def move() -> str:
 
 
 def leaves(command: click.Command, name: str) -> Iterator[tuple[str, click.Command]]:
-    """Every command that does something, with its full name."""
+    """Yield the full name and the command for every command that is not a group."""
     if isinstance(command, click.Group):
         for word in sorted(command.commands):
             yield from leaves(command.commands[word], f"{name} {word}")
@@ -79,7 +79,7 @@ def leaves(command: click.Command, name: str) -> Iterator[tuple[str, click.Comma
 
 
 def commands() -> str:
-    """Each command with the first sentence of its help and its options."""
+    """Return the table of commands, each with its summary and options."""
     lines = ["| command | what it does | options |", "|---|---|---|"]
     for name, command in leaves(cli, "azimuth"):
         shown: list[Any] = [each for each in command.params if not getattr(each, "hidden", False)]
@@ -102,12 +102,12 @@ PARTS: dict[str, tuple[str, Callable[[], str]]] = {
 
 
 def part(name: str) -> str:
-    """One part as it stands in the document, markers included."""
+    """Return the text of one part, including its markers."""
     return f"<!-- generated: {name} -->\n{PARTS[name][1]()}\n<!-- end of {name} -->"
 
 
 def with_parts(document: str, text: str) -> str:
-    """`text` with every part brought up to date. ValueError if a marker is missing."""
+    """Return `text` with every part regenerated. Raises ValueError if a marker is missing."""
     for name, (where, _) in PARTS.items():
         if where == document:
             start, end = text.index(f"<!-- generated: {name} -->"), f"<!-- end of {name} -->"

@@ -1,14 +1,12 @@
-"""The documents say what the code does, as far as a machine can tell.
+"""Checks the manual against the code.
 
-Diagrams and the table of commands come from the code, links lead somewhere, and every command, error,
-message, exit code, file and function that a document names exists. The one snippet that users will copy is
-run against a server that breaks connections and counts what arrives.
+Generated parts must be current, links must resolve, and every command, error, message, exit code, file and
+function that a page names must exist. The redis-py example runs against a server that drops connections.
 """
 
 import ast
 import importlib
 import importlib.util
-import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -48,7 +46,7 @@ def code_spans(text: str) -> list[str]:
 
 
 def table_rows(text: str, heading: str) -> list[list[str]]:
-    """Cells of the first table below a heading, without its head."""
+    """Return the cells of the first table below a heading, without the header row."""
     part = text[text.index(f"# {heading}\n") :]
     lines = [
         line for line in part[part.index("\n|") + 1 :].split("\n\n")[0].splitlines() if line.startswith("|")
@@ -57,7 +55,7 @@ def table_rows(text: str, heading: str) -> list[list[str]]:
 
 
 def slug(heading: str) -> str:
-    """The anchor that GitHub makes of a heading."""
+    """Return the anchor that GitHub generates for a heading."""
     plain = re.sub(r"[^\w\- ]", "", heading.strip().lower())
     return plain.replace(" ", "-")
 
@@ -74,39 +72,22 @@ def load_script(name: str) -> ModuleType:
 
 
 @pytest.mark.parametrize("document", ["docs/reference/protocol.md", "docs/reference/cli.md"])
-def test_generated_parts_are_what_the_code_says(document: str) -> None:
+def test_generated_parts_are_up_to_date(document: str) -> None:
     text = text_of(document)
     assert load_script("generated").with_parts(document, text) == text, (
         "run: python docs/generated.py --write"
     )
 
 
-def test_the_table_of_live_runs_has_every_scenario_and_is_made_by_the_script() -> None:
-    text = text_of("docs/internals/scenarios.md")
-    rows = table_rows(text, "What live runs showed")
-    assert [row[0] for row in rows] == sorted(path.stem for path in (ROOT / "scenarios").glob("*.toml"))
-    script = load_script("live_runs")
-    gap = {"each": [{"ms": 1234.5}]}
-    run = {"scenario": "az_loss", "ok": True, "acked": 2000, "lost": 0, "write_gap_ms": gap}
-    told = script.results_in(json.dumps({"ok": True, "runs": [run, run]})) + script.results_in(
-        json.dumps(run)
-    )
-    written = script.with_table(text, script.table(told))
-    new = ["az_loss", "3", "3", "6,000", "0", "3", "1,234", "1,234", "1,234"]
-    assert table_rows(written, "What live runs showed") == [
-        new if row[0] == "az_loss" else row for row in rows
-    ]
-
-
 def test_every_state_is_explained() -> None:
     from azimuth.cluster.shard.replica_host import Serving
 
-    rows = table_rows(text_of("docs/reference/protocol.md"), "What a node does for clients")
+    rows = table_rows(text_of("docs/reference/protocol.md"), "Serving states")
     assert [row[0] for row in rows] == [serving.value for serving in Serving]
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_links_lead_somewhere(document: Path) -> None:
+def test_links_resolve(document: Path) -> None:
     for target in re.findall(r"\]\(([^)\s]+)\)", without_code(document.read_text(encoding="utf-8"))):
         if re.match(r"[a-z]+:", target):
             continue
@@ -118,10 +99,13 @@ def test_links_lead_somewhere(document: Path) -> None:
             assert anchor in [slug(heading) for heading in headings], f"{target}: no such heading"
 
 
-def test_every_page_is_found_from_the_entry() -> None:
-    entry = text_of("README.md") + text_of("CONTRIBUTING.md")
-    for page in ROOT.glob("docs/*.md"):
-        assert f"(docs/{page.name})" in entry, page.name
+def test_every_page_is_in_the_index_and_in_the_site_navigation() -> None:
+    pages = [path.relative_to(ROOT / "docs").as_posix() for path in ROOT.glob("docs/**/*.md")]
+    assert pages
+    for page in pages:
+        if page != "README.md" and "decisions/0" not in page:
+            assert f"({page})" in text_of("docs/README.md"), page
+            assert page in text_of("mkdocs.yml"), page
 
 
 def test_every_decision_has_its_parts_and_is_listed() -> None:
@@ -140,7 +124,7 @@ def test_every_decision_has_its_parts_and_is_listed() -> None:
 
 
 def members_of(name: str, sources: list[str]) -> Iterator[str]:
-    """Names that our classes with this name define, `self.name` included; read, not imported."""
+    """Yield the methods and attributes of the classes called `name`, by parsing `sources`."""
     for source in sources:
         for node in ast.parse(source).body if f"class {name}" in source else ():
             if isinstance(node, ast.ClassDef) and node.name == name:
@@ -163,6 +147,18 @@ def test_functions_named_in_the_documents_exist() -> None:
                 named += 1
                 assert match[2] in members_of(match[1], sources), f"{document.name}: there is no {span}"
     assert named > 3
+
+
+@pytest.mark.parametrize("document", ["docs/internals/architecture.md", "docs/internals/native-path.md"])
+def test_identifiers_and_c_files_in_the_code_tour_exist(document: str) -> None:
+    files = [path for pattern in ("*.py", "*.c") for path in (ROOT / "cluster").rglob(pattern)]
+    words = {word for path in files for word in re.findall(r"\w+", path.read_text(encoding="utf-8"))}
+    spans = code_spans(text_of(document))
+    identifiers = {span for span in spans if re.fullmatch(r"[A-Za-z]\w*", span) and not span.isupper()}
+    c_files = {span for span in spans if re.fullmatch(r"\w+\.c", span)}
+    assert identifiers and c_files
+    assert identifiers - words == set()
+    assert c_files - {path.name for path in files} == set()
 
 
 def test_files_named_in_the_documents_exist() -> None:
@@ -192,10 +188,10 @@ def reply_errors() -> dict[str, Outcome]:
 
 def test_every_error_is_listed_with_its_outcome() -> None:
     rows = table_rows(text_of("docs/use/errors.md"), "Replies")
-    said = {re.findall(r"`(\w+)", row[0])[0]: row[1] for row in rows if "`" in row[0]}
+    documented = {re.findall(r"`(\w+)", row[0])[0]: row[1] for row in rows if "`" in row[0]}
     words = {Outcome.DEFINITE: "definite", Outcome.INDEFINITE: "in doubt"}
     for code, outcome in reply_errors().items():
-        assert said.get(code) == words[outcome], code
+        assert documented.get(code) == words[outcome], code
 
 
 def test_the_described_configuration_is_valid_and_has_every_key(tmp_path: Path) -> None:
@@ -214,13 +210,15 @@ def test_the_described_configuration_is_valid_and_has_every_key(tmp_path: Path) 
 def test_exit_codes_are_those_of_the_node() -> None:
     source = text_of("cluster/runtime/system/process_setup.py")
     constants = {int(value) for value in re.findall(r"^EXIT_\w+ = (\d+)$", source, re.M)}
-    said = {int(row[0]) for row in table_rows(text_of("docs/operate/recovery.md"), "Exit codes of a node")}
-    assert said == constants | {0}
+    documented = {
+        int(row[0]) for row in table_rows(text_of("docs/operate/recovery.md"), "Exit codes of a node")
+    }
+    assert documented == constants | {0}
 
 
-def test_default_times_are_those_of_the_core() -> None:
+def test_documented_timeouts_are_valid_and_start_with_the_defaults() -> None:
     times = RaftConfig()
-    rows = table_rows(text_of("docs/operate/lifecycle.md"), "Slow networks")
+    rows = table_rows(text_of("docs/operate/hosts.md"), "Slow networks")
     default = [
         f"{times.election_timeout_min_ms}, {times.election_timeout_max_ms}",
         f"{times.heartbeat_ms}",
@@ -271,13 +269,13 @@ def cli() -> Any:
 
 
 def named_commands() -> Iterator[tuple[str, list[str]]]:
-    """Document, and the words after each `azimuth`, in code spans and code blocks."""
+    """Yield the document name and the arguments of each `azimuth` command in the manual."""
     for document in DOCUMENTS:
         text = document.read_text(encoding="utf-8")
         blocks = re.findall(r"^```\w*\n(.*?)^```$", text, re.M | re.S)
         lines = [line for block in blocks for line in block.splitlines()]
         for line in [*lines, *code_spans(text)]:
-            for match in re.finditer(r"(?:^|bin/| {2,})azimuth ([a-z][^#`]*)", line):
+            for match in re.finditer(r"(?:^|^\$ |bin/| {2,})azimuth ([a-z][^#`]*)", line):
                 yield document.name, match[1].split()
 
 
@@ -308,8 +306,8 @@ def server() -> Iterator[FakeNode]:
 
 
 def snippet(port: int) -> Callable[..., tuple[str, Any]]:
-    """README's redis-py code, pointed at `port`; returns its `write`."""
-    text = text_of("README.md")
+    """Run the manual's redis-py example against `port`, and return its `write` function."""
+    text = text_of("docs/use/connect.md")
     marked = text[text.index("<!-- snippet: redis-py -->") : text.index("<!-- end of redis-py -->")]
     code = re.search(r"```python\n(.*?)```", marked, re.S)
     assert code is not None
@@ -343,14 +341,16 @@ def test_the_snippet_sends_a_write_once_and_reports_doubt_when_the_connection_br
         (b"-READONLY You can't write against a read only replica.\r\n", "refused"),
     ],
 )
-def test_the_snippet_tells_doubt_from_refusal(server: FakeNode, reply: bytes, outcome: str) -> None:
+def test_the_snippet_distinguishes_in_doubt_from_refused(
+    server: FakeNode, reply: bytes, outcome: str
+) -> None:
     server.behaviour = in_turn(reply)
     assert snippet(server.port)("INCR", "n")[0] == outcome
     assert server.count("INCR") == 1
 
 
 def test_a_client_with_its_default_retries_applies_a_write_twice(server: FakeNode) -> None:
-    """Why README warns: two increments, one success."""
+    """The manual warns about this: the client increments twice and reports one success."""
     from redis.cluster import RedisCluster
 
     server.behaviour = in_turn(None, b":2\r\n")

@@ -1,4 +1,4 @@
-"""docs/use/commands.md, made from the command table of the bundled engine and what the front does with it.
+"""docs/use/commands.md, generated from the bundled engine's command table and the front's rules.
 
 python -m tests.front.command_docs             print it
 python -m tests.front.command_docs --write     write it
@@ -14,8 +14,9 @@ from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "use" / "commands.md"
 HEAD = """# Redis commands
 
-What happens to each command of {engine}. Some differ from a single server: see
-[limits](limits.md#features) and [protocols](../reference/protocol.md#client-to-node).
+This page lists how Azimuth handles each command of {engine}. See also the
+[differences from Valkey](differences.md), the [limits](limits.md#features) and the
+[protocol](../reference/protocol.md#client-to-node).
 
 Azimuth is tested with redis-py, valkey-glide, ioredis and `redis-cli -c` (`make compat`). Of redis-py 8.2.1's
 own tests for clusters 781 pass and none fails. 36 do not apply; most of them configure the server. Replies
@@ -27,21 +28,21 @@ In a [plain cluster](plain.md) `MOVE` and `SWAPDB` work as well, and `CLUSTER` d
 SECTIONS = {
     Disposition.PLAIN: (
         "Executed by the engine",
-        "Arguments and replies are the engine's. Keys decide which shard. A few forms are "
+        "Arguments and replies are the engine's. The keys determine the shard. A few forms are "
         "[rewritten](determinism.md).",
     ),
     Disposition.BLOCKING: (
-        "Executed by the engine, on a connection of the client's own",
-        "These commands may wait.",
+        "Executed by the engine, on a dedicated connection",
+        "These commands may block.",
     ),
     Disposition.TRANSACTION: ("Transactions", "All commands are executed together at `EXEC`, or none."),
     Disposition.PUBSUB: ("Subscriptions", "A `PUBLISH` reaches the subscribers of all nodes."),
-    Disposition.LOCAL: ("Answered by the node", "They are about the connection or the cluster."),
+    Disposition.LOCAL: ("Answered by the node", "These commands concern the connection or the cluster."),
 }
 
 
 def text(table: CommandTable, engine: str) -> str:
-    """The document. Of commands with subcommands only those are listed."""
+    """Return the page. A command with subcommands is listed only through its subcommands."""
     names: dict[Disposition, list[str]] = defaultdict(list)
     refused: dict[str, list[str]] = defaultdict(list)
     for spec in table.all_specs():
@@ -64,7 +65,7 @@ def shown(spec: CommandSpec) -> str:
 
 
 def wrapped(names: list[str]) -> str:
-    """Lines of at most 120 characters."""
+    """Join `names` with commas, in lines of at most 120 characters."""
     lines = [""]
     for place, name in enumerate(names):
         piece = name + ("," if place < len(names) - 1 else "")

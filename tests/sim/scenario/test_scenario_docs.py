@@ -1,7 +1,6 @@
-"""docs/internals/scenarios.md and scenarios/README.md say what the tables of `azimuth.cluster.sim.scenario.schema` say.
+"""Checks docs/reference/scenario-files.md and scenarios/README.md against the scenario schema.
 
-Whatever can be printed from the tables is: `pytest tests/sim/scenario/test_scenario_docs.py --rewrite` writes
-it.
+`pytest tests/sim/scenario/test_scenario_docs.py --rewrite` regenerates their tables.
 """
 
 import re
@@ -30,7 +29,7 @@ from azimuth.cluster.sim.scenario.schema import (
 )
 
 ROOT = Path(__file__).resolve().parents[3]
-REFERENCE = ROOT / "docs" / "internals" / "scenarios.md"
+REFERENCE = ROOT / "docs" / "reference" / "scenario-files.md"
 FOLDER = ROOT / "scenarios"
 
 
@@ -124,7 +123,7 @@ PRINTED: dict[str, tuple[Path, Callable[[], str]]] = {
 
 
 @pytest.mark.parametrize("name", sorted(PRINTED))
-def test_printed_blocks_are_those_of_the_tables(name: str, request: pytest.FixtureRequest) -> None:
+def test_generated_blocks_are_up_to_date(name: str, request: pytest.FixtureRequest) -> None:
     path, content = PRINTED[name]
     text = path.read_text(encoding="utf-8")
     if request.config.getoption("--rewrite"):
@@ -144,7 +143,7 @@ def example() -> str:
     return match[1]
 
 
-# Each: what of the example is replaced, by what. The message is printed into the document.
+# Pairs of (text in the example, replacement). The resulting error messages appear in the document.
 MISTAKES = [
     ('target = "primary_az:0001"', 'target = "az-d"'),
     ('target = "primary_az:0001"', 'target = "primary_az:0004"'),
@@ -177,7 +176,7 @@ def test_the_example_is_a_scenario_and_gives_every_default() -> None:
 
 
 def documented(heading: str) -> dict[str, str]:
-    """First and second column of the first table after a text."""
+    """Return the first two columns of the first table after `heading`."""
     part = (
         REFERENCE.read_text(encoding="utf-8").split(heading)[1].split("\n|---|---|---|\n")[1].split("\n\n")[0]
     )

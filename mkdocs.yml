@@ -1,0 +1,67 @@
+# The manual as a site: `make docs`.
+site_name: Azimuth
+site_description: A Redis-compatible database that does not lose an acknowledged write.
+strict: true
+use_directory_urls: false # so that site/index.html can also be opened as a file
+theme:
+  name: readthedocs
+  highlightjs: false # it would be loaded from a CDN
+hooks: [docs/site_hooks.py]
+exclude_docs: |
+  /*.py
+  __pycache__/
+not_in_nav: |
+  /internals/decisions/0*
+  /source/
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+nav:
+  - Index: README.md
+  - Get started: [install.md, tutorial.md, glossary.md]
+  - Use:
+      - use/connect.md
+      - use/errors.md
+      - use/plain.md
+      - use/commands.md
+      - use/differences.md
+      - use/determinism.md
+      - use/limits.md
+      - use/testing-your-app.md
+      - use/service.md
+      - use/console.md
+      - use/memorydb.md
+  - Operate:
+      - operate/troubleshooting.md
+      - operate/lifecycle.md
+      - operate/scaling.md
+      - operate/hosts.md
+      - operate/upgrade.md
+      - operate/sizing.md
+      - operate/memory.md
+      - operate/recovery.md
+      - operate/snapshots.md
+      - operate/consistency.md
+      - operate/access.md
+      - operate/security.md
+      - operate/metrics.md
+      - operate/logs.md
+  - Reference:
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/scenario-files.md
+      - reference/protocol.md
+      - reference/performance.md
+  - Internals:
+      - internals/architecture.md
+      - internals/native-path.md
+      - internals/simulator.md
+      - internals/scenarios.md
+      - internals/async.md
+      - internals/testing.md
+      - internals/decisions/README.md
+  - Project:
+      - source/CHANGELOG.md
+      - source/CONTRIBUTING.md
