@@ -16,6 +16,12 @@ DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 # A code block, which is skipped, or the path of a link without its anchor.
 LINK = re.compile(r"^```.*?^```$|(?<=\]\()(?P<path>[^)\s#:]+)(?=[)#])", re.M | re.S)
+TABLE_ROW = re.compile(r"^\|.*$", re.M)
+
+
+def unescape_pipes(row: re.Match[str]) -> str:
+    """Unescape pipes in a table row's code spans. GitHub needs the backslash, but MkDocs would show it."""
+    return re.sub(r"`[^`]*`", lambda span: span[0].replace("\\|", "|"), row[0])
 
 
 def site_path(path: Path) -> str:
@@ -50,7 +56,7 @@ def rewrite_links(path: Path) -> tuple[str, list[Path]]:
         targets.append(target)
         return os.path.relpath(site_path(target), Path(site_path(path)).parent)
 
-    return LINK.sub(rewrite, markdown_for(path)), targets
+    return TABLE_ROW.sub(unescape_pipes, LINK.sub(rewrite, markdown_for(path))), targets
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
