@@ -6,6 +6,7 @@ use_directory_urls: false # so that site/index.html can also be opened as a file
 theme:
   name: readthedocs
   highlightjs: false # it would be loaded from a CDN
+extra_css: [site.css]
 hooks: [docs/site_hooks.py]
 exclude_docs: |
   /*.py
