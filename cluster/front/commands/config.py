@@ -34,16 +34,17 @@ _NO_OP: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's
 class Parameters(Protocol):
     @property
     def values(self) -> Mapping[str, str]:
-        """The parameters that clients can change, with their values."""
+        """The configuration parameters that clients can change with CONFIG SET, with their current values."""
         ...
 
     @property
     def facts(self) -> Mapping[str, str]:
-        """The settings that the node manages itself, with their values."""
+        """The settings that the node manages itself. CONFIG GET reports these values instead of the
+        engine's."""
         ...
 
     def say(self, values: Mapping[str, str]) -> None:
-        """Apply and distribute parameter values that a client has set."""
+        """Apply the parameter values of a client's CONFIG SET, and distribute them to the other nodes."""
         ...
 
 
@@ -54,8 +55,8 @@ def _name(word: bytes) -> str:
 
 
 def engine_value(name: str, value: str) -> str:
-    """Return the parameter value to set in the engine. Log lengths are quadrupled, so that the node's own
-    commands do not push clients' entries out of the engine's logs."""
+    """Return the value to set in the engine for a configuration parameter. The maximum lengths of SLOWLOG and
+    COMMANDLOG are quadrupled, so that the node's own commands do not push out the entries of clients."""
     length = strict_integer(value.encode()) if name in LOG_LENGTHS.values() else None
     return str(4 * length) if length is not None and 0 < length < 1 << 32 else value
 
@@ -108,8 +109,9 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
 
 
 def _validation_error(name: str, value: str, fact: str | None) -> str:
-    """Return why a parameter cannot be set to `value`, or "". Covers only the checks that the engine cannot
-    make. `fact` is the current value if the node manages the setting."""
+    """Return the reason why CONFIG SET must reject `value`, or "" if there is none. Only the checks that the
+    engine cannot make are done here. `fact` is the current value of a setting that the node manages itself,
+    and None for other settings."""
     seconds = strict_integer(value.encode())
     if len(value) > VALUE_CHARS_MAX:
         fault = "the value is too long"

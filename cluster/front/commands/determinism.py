@@ -272,20 +272,24 @@ def keeps_ttl(args: Sequence[bytes]) -> bool:
 
 
 def _stores_by_pattern(args: Sequence[bytes]) -> bool:
-    """Return whether a SORT may need the rewrite. The Lua parses the options and decides."""
+    """Return whether a SORT … STORE may store different results on primary and replica, because it reads hash
+    fields (`->`) or combines BY with ALPHA. This test is approximate: the Lua script that replaces the
+    command parses the options exactly."""
     words = {word.lower() for word in args[2:]}
     return b"store" in words and ({b"by", b"alpha"} <= words or any(b"->" in word for word in words))
 
 
 def _stores_by_encoding(args: Sequence[bytes]) -> bool:
-    """Return whether a ZRANGESTORE has BYLEX or a negative offset."""
+    """Return whether a ZRANGESTORE has BYLEX or a negative LIMIT offset. The result then depends on the
+    sorted set's internal encoding, which may differ on a replica."""
     options = [word.lower() for word in args[5:]]
     offsets = [word for option, word in pairwise(options) if option == b"limit"]
     return b"bylex" in options or any(offset.startswith(b"-") for offset in offsets)
 
 
 class _Rule(NamedTuple):
-    """The rewrite of one command."""
+    """The Lua code that makes one write command deterministic, and the conditions under which it is
+    needed."""
 
     lua: bytes
     applies: Callable[[Sequence[bytes]], bool]
@@ -325,15 +329,18 @@ ACL_RULES: Final = tuple(f"+eval|{script.decode()}" for script in _SCRIPTS.value
 
 
 def safe_arity(name: str, table: CommandTable) -> int | None:
-    """Return the number of words with which a command needs no rewrite.
+    """Return the argument count, including the name, with which a command has the same result on all
+    replicas.
 
-    Returns None if the command never needs one, and 0 if the number of words does not tell."""
+    Returns None if the command is always deterministic, and 0 if no argument count guarantees that.
+    """
     rule = _rule(name, table)
     return None if rule is None else rule.safe_arity
 
 
 def as_script(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> bytes | None:
-    """Encode a client's command as the EVAL that replaces it. Returns None if it needs no rewrite."""
+    """Encode the EVAL that replaces a client's command whose result could differ on a replica. Returns None
+    if the command is deterministic as it is."""
     rule = _rule(spec.name, table)
     if rule is None or not rule.applies(args):
         return None
@@ -341,16 +348,19 @@ def as_script(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> 
 
 
 def as_typed(args: list[bytes]) -> list[bytes]:
-    """Return the client's command for an entry of the engine's slow log, which may be from `as_script`."""
+    """Return the command that the client sent, given the arguments of an entry in the engine's slow log. The
+    two differ if the node replaced a nondeterministic command with an EVAL."""
     is_ours = len(args) > 3 and args[0] == b"EVAL" and args[1].startswith(b"local rewrites = {} ")
     return args[3:] if is_ours else args
 
 
 def probe(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> bytes | None:
-    """Encode a form of a replaced command that needs the same rights and memory, and changes nothing.
+    """Encode a variant of a command that changes no data, but gets the same permission and memory checks.
 
-    The engine aborts a transaction if it refuses to queue a command, but it cannot see into the script of
-    `as_script`. So the probe is queued as well. Returns None if the command is not replaced."""
+    The node replaces nondeterministic commands with an EVAL, which hides them from the checks that the engine
+    makes while it queues a transaction. Queueing this variant as well lets the engine abort the transaction
+    as usual. Returns None if the command is not replaced.
+    """
     rule = _rule(spec.name, table)
     if rule is None or not rule.applies(args):
         return None
@@ -366,6 +376,7 @@ def probe(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> byte
 
 
 def for_scripts(names: Iterable[str], table: CommandTable) -> bytes:
-    """Return the Lua that CHECK_IN_SCRIPT needs for calls of these commands; b"" if none needs a rewrite."""
+    """Return the Lua definitions that make a script's calls of the named commands deterministic. Returns b""
+    if all of these commands are deterministic already."""
     pieces = {rule.lua for name in names if (rule := _rule(name, table)) is not None}
     return _definitions(pieces) if pieces else b""

@@ -52,8 +52,8 @@ class ReplicaInfo:
 
 @dataclass(frozen=True, slots=True)
 class Replication:
-    """The replication state for INFO and ROLE: a primary's responsive replicas, or a replica's primary if
-    known."""
+    """The replication state that INFO and ROLE report. A primary lists its responsive replicas. A replica
+    names its primary, if it knows one."""
 
     replicas: tuple[ReplicaInfo, ...] = ()
     primary: tuple[str, int] | None = None
@@ -61,7 +61,8 @@ class Replication:
 
 
 class Counters:
-    """The baselines of the INFO counters that CONFIG RESETSTAT sets to 0."""
+    """The values of the node's INFO counters at the last CONFIG RESETSTAT. They are subtracted from the
+    totals, so that the reported counters restart at 0."""
 
     _NAMES: Final = (
         "acl_access_denied_auth", "rejected_connections", "total_commands_processed",
@@ -115,8 +116,9 @@ class Answered:
         return "".join(f"cmdstat_{name}:{lines[name]}\r\n" for name in sorted(lines)).encode()
 
     def histograms(self, asked: Sequence[bytes], protocol: int) -> list[bytes]:
-        """Return the encoded name-histogram pairs for LATENCY HISTOGRAM, for the commands in `asked`, or for
-        all if it is empty."""
+        """Return the LATENCY HISTOGRAM entries for the commands that the node has answered without the
+        engine. Each entry is an encoded name and histogram. `asked` selects commands by name; if it is empty,
+        all are included."""
         wanted, found = {word.decode("utf-8", "replace").lower() for word in asked}, []
         for name, calls in sorted(self._calls.items()):
             if not wanted or wanted & {name, name.partition("|")[0]}:
@@ -132,8 +134,8 @@ class Answered:
 
 
 class Rates:
-    """The `instantaneous_*` fields of INFO. Rates are measured since the previous INFO, or since the one
-    before if the previous one was less than a second ago."""
+    """A calculator for the per-second rates in INFO's `instantaneous_*` fields. It measures from the previous
+    INFO call, or from an earlier call if that interval is shorter than a second."""
 
     def __init__(self, now_us: int) -> None:
         self._before = self._last = now_us, 0, 0, 0
@@ -213,8 +215,9 @@ def _is_clients(command: bytes) -> bool:
 
 
 def of_clients(reply: bytes, answered: Sequence[bytes] = ()) -> bytes:
-    """Rewrite the reply to LATENCY HISTOGRAM: drop the commands that only the node sends to the engine, and
-    add the histograms of those that the node has `answered`."""
+    """Rewrite the engine's reply to LATENCY HISTOGRAM so that it covers only clients' commands. The node's
+    internal commands are dropped. `answered` holds encoded entries to add, for commands that the node has
+    answered without the engine."""
     return change_pairs(reply, lambda name, head, value: head + value if _is_clients(name) else b"", answered)
 
 

@@ -233,8 +233,12 @@ def slots_text(slots: Iterable[SlotRange]) -> str:
 
 
 def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bool = True) -> bytes:
-    """Return the script or library with guards around its calls, or unchanged if no call needs one. `keys`
-    enables the check for keys of other shards."""
+    """Return a Lua script or library with run-time checks wrapped around the `redis.call` calls that need
+    them.
+
+    The wrappers keep SCAN cursors valid across a failover and make writes deterministic. With `keys`, they
+    also reject keys of other shards.
+    """
     head, code = lua.split(text)
     if text.startswith(b"#!") and not head:
         return text  # the engine reports the error
@@ -285,8 +289,8 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
 
 
 def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
-    """Return whether a call may need a rewrite by determinism.py. `at` is the position after the command's
-    name."""
+    """Return whether a `redis.call` in a script may have a different result on a replica. `bare` is the Lua
+    source with comments and most strings blanked out, and `at` is the position after the command's name."""
     arity = determinism.safe_arity(spec.name, table)
     if arity is None:
         return False
@@ -297,9 +301,12 @@ def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -
 def _wrappers(
     commands: set[str], rewritten: set[str], table: CommandTable, *, library: bool, keys: bool
 ) -> bytes:
-    """Return the Lua that defines the guards, with only the parts that are needed, since a script defines
-    them on every run. `commands` are those that may be called, except single-key ones. `rewritten` are those
-    that may need determinism.py."""
+    """Return the Lua code that defines the run-time checks around a script's `redis.call` calls.
+
+    Only the needed checks are included, because the script defines them again on every run. `commands` names
+    the commands that the script may call, except single-key ones. `rewritten` names the commands that may
+    have to be made deterministic.
+    """
     parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
     if keys:
         shapes = "".join(
@@ -324,9 +331,9 @@ def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -
 
 
 def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
-    """Return whether the script may make calls that the source does not show: it uses `redis` other than as
-    `redis.name`, or can reach it under another name. Attempts to change globals are left for the engine to
-    reject."""
+    """Return whether a script may run commands that a scan of its source cannot find. That is the case if it
+    uses `redis` other than as `redis.name`, or can reach that table indirectly, such as through `_G`.
+    Assignments to globals are ignored, because the engine rejects them."""
     for use in _uses(api + b"|" + _API_GLOBALS, bare):
         before = bare[max(use.start() - 80, 0) : use.start()].rstrip()
         is_set = _SET.match(bare, use.end()) or (use[0] == b"_G" and before.endswith(b"metatable("))
@@ -337,7 +344,8 @@ def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
 
 
 def _blank(found: re.Match[bytes]) -> bytes:
-    """Blank out a matched Lua comment or string, keeping its length. A string of one word is kept."""
+    """Replace a matched Lua comment or the contents of a matched string with spaces, keeping the length. A
+    string of one word is kept, because it may be a command name."""
     text = found[0]
     if text.startswith(b"--"):
         return b" " * len(text)
@@ -345,14 +353,16 @@ def _blank(found: re.Match[bytes]) -> bytes:
 
 
 def _uses(name: bytes, bare: bytes) -> Iterator[re.Match[bytes]]:
-    """Find the uses of the variables that match the pattern `name`, skipping fields and strings."""
+    """Find each use, in the Lua source `bare`, of a variable whose name matches the regular expression
+    `name`. Table fields and strings of that name are skipped."""
     found = re.finditer(_NO_FIELD + rb"(?:%b)(?!\w)" % name, bare)
     return (one for one in found if not bare.startswith(b'"%b"' % one[0], one.start() - 1))
 
 
 def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the spans that may refer to `redis.call` or `redis.pcall`. For `local rcall = redis.call` these
-    are the calls of `rcall`, unless it is also used in another way."""
+    """Yield the start and end of each place in the Lua source that may refer to `redis.call` or
+    `redis.pcall`. If an alias such as `local rcall = redis.call` is only ever called, yield its calls instead
+    of its definition."""
     call = rb"(?:%b)\s*\.\s*p?call" % api
     skipped = {found.end() for found in re.finditer(rb"\bfunction\s+", bare)}
     names = [call]
@@ -369,15 +379,17 @@ def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _is_only_read(name: bytes, bare: bytes, definitions: int = 0) -> bool:
-    """Return whether the Lua table `name` is only ever read, so that it always holds what the client sent."""
+    """Return whether the Lua source only reads the table `name` (such as KEYS), so that the table always
+    holds what the client sent. `definitions` is the number of occurrences of `name` that merely declare
+    it."""
     reads = rb"(?:#|\b(?:unpack|i?pairs)\s*\()\s*%b\b|%b%b\s*\[[^\[\]]*\](?!%b)"
     harmless = re.findall(reads % (name, _NO_FIELD, name, _ASSIGNED.pattern), bare)
     return len(list(_uses(name, bare))) == len(harmless) + definitions
 
 
 def _key_parameters(bare: bytes) -> set[bytes]:
-    """Return the names under which a library receives KEYS: the first parameters of functions that only the
-    engine calls."""
+    """Return the parameter names through which the functions of a Lua library receive the keys of FCALL. A
+    name counts only if its function is called by the engine alone, and the parameter is never modified."""
     names = Counter(re.findall(_CALLBACK + rb"function\s*\(\s*(\w+)", bare))
     registered, words = Counter(re.findall(_CALLBACK + rb"(\w+)", bare)), Counter(re.findall(rb'"?\w+', bare))
     for function, name in re.findall(rb"\bfunction\s+(\w+)\s*\(\s*(\w+)", bare):
@@ -387,8 +399,9 @@ def _key_parameters(bare: bytes) -> set[bytes]:
 
 
 def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes]) -> bool:
-    """Return whether a call uses only declared keys, or none, so that it needs no key check. `at` is the
-    position after the command's name."""
+    """Return whether a `redis.call` in a script needs no check for keys of other shards, because all its keys
+    come from KEYS. `declared` holds the names of the KEYS table, and `at` is the position after the command's
+    name in the source `bare`."""
     count = 0
     while (element := _ELEMENT.match(bare, at)) and element[1] in declared:
         count, at = count + 1, element.end()
@@ -396,9 +409,12 @@ def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes
 
 
 def _shape(spec: CommandSpec) -> str:
-    """Encode a command's key positions for the Lua guard: kind, first, last and step for each group of keys.
-    Kinds are `r`ange, `n`umber of keys at `first`, and `s`treams. The STORE key of GEORADIUS is left to
-    shard/cross_shard_writes.py."""
+    """Encode the positions of a command's keys as text for the Lua code that checks a script's keys.
+
+    Each group of keys becomes `<kind><first>,<last>,<step>`. The kind is `r` for a range, `n` if the argument
+    at `first` is the number of keys, or `s` for keys after STREAMS. The STORE key of GEORADIUS is omitted;
+    shard/cross_shard_writes.py checks it.
+    """
     if spec.subcommands:  # all subcommands that take a key have it at the same position
         return max(map(_shape, spec.subcommands.values()))
     if spec.first_key:

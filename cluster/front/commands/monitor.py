@@ -55,8 +55,9 @@ class Monitors:
     def report(
         self, client: Client, command: Command, gathered: list[Command] | None, table: CommandTable
     ) -> None:
-        """Report a received command to all monitors. The commands queued since MULTI (`gathered`) are
-        reported at EXEC instead."""
+        """Report a received command to all clients that run MONITOR. Commands inside a transaction are
+        reported only at EXEC. `gathered` holds the commands queued since MULTI, or is None outside a
+        transaction."""
         try:
             spec = table.lookup(command.args)
         except ReplyError:
@@ -97,8 +98,8 @@ class Monitors:
     # -- scripts -------------------------------------------------------------------------------------------
 
     def follow(self, engine: OpensLanes | None) -> None:
-        """Open or close the engine's MONITOR connection, depending on whether any client monitors. Call this
-        periodically with the serving engine."""
+        """Keep a MONITOR connection to the engine open while any client runs MONITOR, to report the calls
+        that scripts make. Call this periodically; `engine` is None while no engine serves clients."""
         if self._lane is None and self._listeners and engine is not None:
             self._rest = b""
             self._lane = engine.open_lane(self._on_engine, self._on_lost)

@@ -33,7 +33,7 @@ class _Entry(NamedTuple):
 
 
 class _Pool:
-    """Scripts by digest, the oldest first."""
+    """A size-limited collection of Lua scripts by digest, which evicts the oldest script first."""
 
     def __init__(self, count_max: int) -> None:
         self.entries: dict[bytes, _Entry] = {}
@@ -84,21 +84,23 @@ class ScriptCache:
             self.mark_used(digest)
 
     def add_forwarded(self, text: bytes, *, is_loaded: bool) -> None:
-        """Store a script that this node forwards to the leader, in case the leader fails before it has
-        replicated the script. The timestamp is as old as possible, so that the leader's next flush wins."""
+        """Cache a script that this node forwards to the leader, in case the leader fails before it replicates
+        the script. The script gets the oldest possible timestamp, so that the leader's next SCRIPT FLUSH
+        removes it."""
         digest, pool = digest_of(text), self._pool(is_loaded)
         if self.find(digest) is None:
             timestamp = max(self._newest, self.flushed + 1, pool.evicted_up_to + 1)
             self._store_local(digest, Script(timestamp, is_loaded, text))
 
     def mark_used(self, digest: bytes) -> None:
-        """Keep a script that is in use from being evicted, on all members."""
+        """Record that a script was used, so that no member of the shard evicts it from its cache soon."""
         entry = self._entry(digest)
         if entry is not None and self.position - entry.position > POOL_BYTES_MAX // 2:
             self._store_local(digest, entry.script._replace(timestamp=self._next_timestamp()))
 
     def begin_flush(self) -> int:
-        """Return the timestamp for a SCRIPT FLUSH that is being sent to the engine."""
+        """Assign and return a timestamp for a SCRIPT FLUSH that is being sent to the engine. Scripts that are
+        added afterwards get newer timestamps, so they survive that flush."""
         self._flush_begun = self._next_timestamp()
         return self._flush_begun
 
@@ -113,7 +115,8 @@ class ScriptCache:
         self.on_local_change()
 
     def merge(self, script: Script) -> None:
-        """Store a peer's script, unless it is known, flushed or evicted."""
+        """Cache a script received from another member of the shard. It is ignored if this cache has an
+        equally recent copy, or if it is old enough to have been flushed or evicted here."""
         digest = digest_of(script.text)
         known = self.find(digest)
         if known is None:
@@ -123,7 +126,8 @@ class ScriptCache:
             self._store(digest, script._replace(timestamp=max(script.timestamp, known.timestamp)))
 
     def changes_after(self, position: int, bytes_max: int) -> tuple[list[Script], int]:
-        """Return the scripts stored after a position, up to about `bytes_max`, and the position reached."""
+        """Return the scripts that were cached after `position` in this cache's sequence of changes, up to
+        about `bytes_max` in total. Also returns the position to pass to the next call."""
         entries = [
             entry
             for pool in (self._loaded, self._evaluated)

@@ -51,7 +51,8 @@ class Scripts:
         *,
         plain: bool = False,
     ) -> None:
-        """Create the script editor. `place` returns the node's constant INFO fields. `slots` returns this
+        """Create the editor that adapts clients' Lua scripts to the cluster. `place` returns the node's
+        values of constant INFO fields, which scripts see instead of the engine's. `slots` returns this
         shard's slots, or None if there is no other shard."""
         self._place = place
         self._table = table
@@ -81,8 +82,9 @@ class Scripts:
         return spec.is_write and b"no-writes" not in flags
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
-        """Return the bytes to send to the engine for a command in ABOUT_SCRIPTS, and the function that
-        rewrites its reply. `mark` is the engine's cursor mark (front/engine/cursors.py)."""
+        """Return the bytes to send to the engine for an EVAL, EVALSHA or SCRIPT command, and the function
+        that rewrites its reply. `mark` identifies the engine process in the SCAN cursors that the script
+        gets."""
         args, slots = list(command.args), self._slots()
         known: _Known | None
         if at := _TEXT_AT.get(spec.full_name):
@@ -103,16 +105,18 @@ class Scripts:
         return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
 
     def edit_for_engine(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes]:
-        """Return the text that the engine runs for a client's script, and the digest of that text."""
+        """Edit a client's script for the engine, and return the edited text and its SHA-1 digest."""
         _, runs, known = self._learn(text, is_loaded=is_loaded)
         return runs, known.digest
 
     def engine_digest(self, digest: bytes) -> bytes:
-        """Return the digest that the engine is sent in place of a client's."""
+        """Translate a client's script digest to the digest by which the engine knows the script. The two
+        differ if the node has edited the script."""
         return self._engines(digest, self._slots() is not None)
 
     def _learn(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes, _Known]:
-        """Edit a script as `_edit` does, and remember what a later EVALSHA needs."""
+        """Edit a client's script for the engine, and remember its flags and new digest for later EVALSHA
+        calls. Returns the original digest, the edited text, and the script's properties."""
         edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
         theirs, runs, known = edit(text, self._slots() is not None)
         is_special = known.flags or known.lacks_guard or known.digest != theirs
@@ -121,8 +125,8 @@ class Scripts:
         return theirs, runs, known
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
-        """Return the function that edits a library for the engine, or None if the engine has no FUNCTION
-        support."""
+        """Return the function that adds the node's wrappers to a Lua function library before the engine loads
+        it. Returns None if the engine has no FUNCTION support."""
         table = self._table()
         return self.library_for_engine if table is not None and "fcall" in table.specs else None
 
@@ -144,8 +148,9 @@ class Scripts:
         return known.digest if known else digest
 
     def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known]:
-        """Edit a script. Returns the client's digest, the text that the engine runs, and the properties to
-        remember."""
+        """Add the node's wrappers to a client's script; with `guards`, these include the check for keys of
+        other shards. Returns the original digest, the edited text, and the properties that a later EVALSHA
+        needs."""
         edited = self._guarded(text, keys=guards)
         lacks_guard = not (guards or self._plain) and (
             edited != text or self._guarded(text, keys=True) != text
@@ -173,15 +178,16 @@ def digests_in(command: Command, spec: CommandSpec) -> list[bytes]:
 
 
 def without_slots(args: list[bytes]) -> list[bytes]:
-    """Restore a guarded script's slow log entry: remove the hidden last argument, and show the client's
-    digest."""
+    """Remove the node's changes from the slow log entry of a script that the node edited. The added last
+    argument (the shard's slots) is dropped, and the script is shown by its original digest."""
     if len(args) < 4 or not (args[0].lower().startswith(b"eval") and args[-1].startswith(_SLOTS_MARK)):
         return args
     return [args[0], args[-1].removeprefix(_SLOTS_MARK).partition(b" ")[0], *args[2:-1]]
 
 
 def libraries_as_written(reply: bytes) -> bytes:
-    """Undo the edits to library code in a reply to FUNCTION LIST."""
+    """Remove the node's Lua wrappers from the library code in a reply to FUNCTION LIST, so that clients see
+    the code as they loaded it."""
 
     def field(name: bytes, head: bytes, value: bytes) -> bytes:
         return head + (_as_written(value) if name == b"library_code" else value)
@@ -200,5 +206,6 @@ def _flags_of(text: bytes) -> list[bytes]:
 
 
 def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:
-    """Replace the engine's digest with the client's in an error, or in the reply to SCRIPT LOAD."""
+    """Replace the digest of an edited script (`ours`) with the digest of the client's original (`theirs`).
+    Only errors and the reply to SCRIPT LOAD are changed."""
     return reply.replace(ours, theirs) if reply[:1] == b"-" or reply == encode_bulk(ours) else reply

@@ -30,7 +30,8 @@ class Receiver(Protocol):
 
 
 class SlotScan:
-    """A receiver that answers one COUNTKEYSINSLOT or GETKEYSINSLOT with repeated SCANs."""
+    """One running CLUSTER COUNTKEYSINSLOT or GETKEYSINSLOT, which finds the slot's keys by sending repeated
+    SCANs to the engine."""
 
     def __init__(
         self,
@@ -39,8 +40,9 @@ class SlotScan:
         send: Callable[["SlotScan", bytes], None],
         owns: Callable[[Slot], bool],
     ) -> None:
-        """Parse the arguments, and raise Err if they are invalid. `send` submits a command on the lane, and
-        `owns` returns whether a slot belongs to this shard."""
+        """Parse the arguments of CLUSTER COUNTKEYSINSLOT or GETKEYSINSLOT, and raise Err if they are invalid.
+        `send` sends a command to the engine, `owns` returns whether a slot belongs to this shard, and
+        `receiver` gets the final reply."""
         numbers = [strict_integer(word) for word in args[2:]]
         if None in numbers:
             raise Err("value is not an integer or out of range")

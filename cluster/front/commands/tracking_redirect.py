@@ -20,7 +20,8 @@ _NULL: Final = b"_\r\n"
 
 
 class Listener(Protocol):
-    """The client that receives redirected invalidations."""
+    """The target client of CLIENT TRACKING … REDIRECT, which receives another client's cache
+    invalidations."""
 
     id: int
     closed: bool
@@ -32,8 +33,8 @@ class Listener(Protocol):
 
 
 class Relay:
-    """The receiver for one client's redirected invalidations. It passes them from the engine to the
-    listener."""
+    """A forwarder for CLIENT TRACKING … REDIRECT. It receives one client's cache invalidations on a separate
+    engine connection, and passes them to the target client."""
 
     only_blocks = False
 
@@ -57,7 +58,8 @@ class Relay:
             self.listener.send_invalidation(data)
 
     def with_listener_id(self, reply: bytes) -> bytes:
-        """Replace the engine's ID for the relay connection in a reply with the listener's client ID."""
+        """Rewrite a reply that names the target of CLIENT TRACKING … REDIRECT. The engine reports the ID of
+        the node's relay connection, which is replaced with the ID of the real target client."""
         return reply.replace(b":%d\r\n" % self.number, b":%d\r\n" % self.listener.id)
 
     def for_engine(self, args: list[bytes]) -> bytes:
@@ -70,8 +72,8 @@ class Relay:
             self.lane.close()
 
     def lose(self) -> None:
-        """Close the relay and invalidate the listener's whole cache, because changes can no longer be
-        reported."""
+        """Stop forwarding invalidations, and send the target client an invalidation of its whole cache,
+        because later changes can no longer be reported."""
         self.close()
         self.deliver(_HEAD + _NULL, 0)
 

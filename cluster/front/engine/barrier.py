@@ -16,7 +16,8 @@ _ROLE: Final = encode_command([b"ROLE"])
 
 
 class Carries(Protocol):
-    """A connection to the engine."""
+    """A connection to the engine that may have clients' commands in flight, so that a barrier must wait for
+    it."""
 
     @property
     def closed(self) -> bool: ...
@@ -27,9 +28,12 @@ class Settling:
     def __init__(
         self, lanes: Sequence[Carries], unblock_client: Callable[[], None], on_settled: Callable[[bool], None]
     ) -> None:
-        """Start the barrier. `unblock_client` is called repeatedly, because a client may be about to block.
-        `on_settled` receives True on success, or False if a script keeps the engine busy. It is never called
-        from the constructor."""
+        """Start waiting until all commands sent on the engine connections `lanes` are executed and committed.
+
+        `unblock_client` must end blocking commands such as BLPOP. It is called repeatedly, because a client
+        may be about to block. `on_settled` receives True on success, or False if a script keeps the engine
+        busy; it is never called from the constructor.
+        """
         self._open = dict(enumerate(lanes))
         self._unblock_client = unblock_client
         self._on_settled: Callable[[bool], None] | None = on_settled
@@ -38,8 +42,8 @@ class Settling:
         unblock_client()
 
     def look(self) -> None:
-        """Unblock clients again and drop closed lanes, which may complete the barrier. Call this on every
-        tick."""
+        """Unblock any newly blocked clients, and stop waiting for engine connections that have closed. If no
+        connection is left to wait for, report success. Call this on every tick."""
         if self._on_settled is not None:
             self._unblock_client()
             for number in [number for number, lane in self._open.items() if lane.closed]:

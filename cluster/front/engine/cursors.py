@@ -38,13 +38,15 @@ end
 
 
 def mark_of(run_id: str) -> int:
-    """Return the 13-digit mark of the engine process with this run ID. A mark of 0 would disable marking."""
+    """Derive a 13-digit number (the mark) from an engine's run ID. It is embedded in SCAN cursors to identify
+    the process that issued them. It is never 0, which means that cursors are not marked."""
     return int(run_id[:10], 16) + 10**12
 
 
 def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
-    """Encode a scan command with the mark removed from its cursor. Another engine's cursor becomes 0, and an
-    invalid one is left for the engine to reject."""
+    """Encode a client's scan command for the engine, removing the engine identifier (`mark`) that the node
+    embedded in the cursor. A cursor from another engine process becomes 0, which restarts the scan. An
+    invalid cursor is left for the engine to reject."""
     cursor = args[cursor_at]
     if not mark or (strict_integer(cursor) or 0) <= 0:
         return encode_command(args)
@@ -54,7 +56,8 @@ def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
 
 
 def for_client(reply: bytes, mark: int) -> bytes:
-    """Add the mark to the cursor in a scan reply. Errors and the final cursor 0 stay unchanged."""
+    """Embed the engine identifier `mark` in the cursor of a scan reply, so that the cursor is recognized as
+    stale after a failover. Errors and the final cursor 0 stay unchanged."""
     head, _, rest = reply.partition(b"\r\n")
     if head != b"*2" or not mark:
         return reply
@@ -64,7 +67,8 @@ def for_client(reply: bytes, mark: int) -> bytes:
 
 
 def _marked(place: int, mark: int) -> bytes:
-    """Combine a cursor position with the mark. A position has at most ten digits, since a larger table would
-    hold more than eight billion elements."""
+    """Build the 14-digit SCAN cursor that clients see, from the engine's own cursor `place` and the engine
+    identifier `mark`. `place` has at most ten digits, because more would take a table of over eight billion
+    elements."""
     digits = b"%02d" % place
     return b"%d%b%b" % (len(digits) - 1, (b"%d" % mark)[len(digits) :], digits)

@@ -26,13 +26,14 @@ ACCEPTS_RETURNS = b"+"
 
 
 def farewell_of(token: bytes) -> bytes:
-    """Return the reply with which the leader ends a forwarded client. It contains the token, so no client can
-    forge it."""
+    """Return the reply by which the leader tells a forwarding node to disconnect a client. It contains the
+    cluster's secret token, so no client can forge it."""
     return b"-" + token + b"\r\n"
 
 
 def returned_reply(farewell: bytes) -> bytes:
-    """Return the reply for a blocking command that was not executed and belongs at another node."""
+    """Return the reply by which a former leader hands a blocking command back, unexecuted, to the node that
+    forwarded it. It is derived from `farewell`, the reply that contains the cluster's secret token."""
     return farewell.removesuffix(b"\r\n") + b" returned\r\n"
 
 
@@ -40,7 +41,8 @@ Connect = Callable[[NodeId, Callable[[bytes], None], Callable[[], None]], Lane]
 
 
 def token_of(cluster_id: str) -> bytes:
-    """Return the token with which the nodes of a cluster authenticate each other's client introductions."""
+    """Return the secret token with which a node proves to the leader that a forwarded client connection comes
+    from this cluster."""
     return hashlib.sha256(f"{cluster_id}/clients".encode()).hexdigest().encode()
 
 
@@ -55,7 +57,8 @@ class Guest(Protocol):
 
 
 class LeaderFront:
-    """The leader's front, presented as an engine to one lane or subscription of a forwarding session."""
+    """A way to open connections to the leader for a client whose commands this node forwards. It has the
+    engine's interface, so the session uses it in place of the local engine."""
 
     def __init__(
         self,
@@ -66,9 +69,12 @@ class LeaderFront:
         on_unreached: Callable[[], None],
         farewell: bytes,
     ) -> None:
-        """Set up forwarding to `node`. `greeting` returns the commands that open a connection; each must have
-        a one-line reply. `on_unreached` is called if the connection closes before they are answered.
-        `farewell` is the leader's last reply when CLIENT KILL ends this client there."""
+        """Set up the forwarding of the client `guest` to the leader `node`.
+
+        `greeting` returns the first commands to send on each new connection; each must have a one-line reply.
+        `on_unreached` is called if a connection closes before those replies arrive. `farewell` is the reply
+        that the leader sends when CLIENT KILL disconnects this client.
+        """
         self.node = node
         self.reached = False
         self.is_former_leader = False  # that node is no longer the leader

@@ -27,7 +27,7 @@ from azimuth.cluster.types import Offset
 
 
 class Receiver(Protocol):
-    """A recipient of replies: a session, or a wrapper around one."""
+    """A recipient of the engine's replies: a client session, or a wrapper around one."""
 
     def deliver(self, data: bytes, count: int) -> None:
         """Accept `count` replies, concatenated in order and ready to be sent."""
@@ -42,8 +42,8 @@ class Blocking(Receiver, Protocol):
 
 
 class LoneRead:
-    """The receiver for a single-key read by a session with nothing else in flight. Its reply may overtake
-    earlier replies if the key has no uncommitted changes (shard/gate.py, rule 3)."""
+    """A wrapper that marks a single-key read from a client with no other command in flight. If the key has no
+    uncommitted changes, the reply is sent at once, ahead of other clients' replies that wait for a commit."""
 
     __slots__ = ("key", "receiver")
 
@@ -68,9 +68,9 @@ class ReplyTo:
 
 
 class ScriptReply:
-    """The receiver for a script, which may write keys that it did not declare (shard/cross_shard_writes.py).
-    With `apart`, the script gets a boundary on both sides, so that its effects can be told from those of
-    other scripts."""
+    """A wrapper for the recipient of a script's reply. It reports the range of the replication stream that
+    holds the script's writes, so that writes to other shards' keys can be traced to the script. With `apart`,
+    that range contains no other command's writes."""
 
     __slots__ = ("_on_executed", "apart", "receiver", "refusal")
 
@@ -94,8 +94,8 @@ class ScriptReply:
 
 
 class ShowsNoData:
-    """The receiver for a reply that describes the engine and shows no data. Such a reply need not wait for an
-    offset, which a busy engine does not report."""
+    """A wrapper that marks a reply as containing no stored data, such as that of FUNCTION STATS. The reply
+    can thus be sent even while a script keeps the engine from reporting its replication offset."""
 
     __slots__ = ("receiver",)
 
@@ -107,7 +107,8 @@ class ShowsNoData:
 
 
 class Queued:
-    """The receiver for the engine's replies before EXEC. It keeps the first error and drops each QUEUED."""
+    """A recipient for the engine's replies to MULTI and the queued commands. It keeps the first error and
+    drops all other replies."""
 
     __slots__ = ("refusal",)
 
@@ -141,7 +142,8 @@ _ID: Final = _Marker()  # the reply to CLIENT ID
 
 
 class _Local:
-    """A reply of the front itself, queued in order among the engine's replies."""
+    """A reply that the node produced without the engine, queued among the engine's replies to keep their
+    order."""
 
     __slots__ = ("data", "receiver")
 
@@ -174,8 +176,7 @@ _NOT_EXECUTED: Final = re.compile(
 
 
 def role_offset(reply: bytes) -> Offset | None:
-    """Return the offset in a primary's reply to ROLE (`*3 $6 master :offset *n …`), or None for any other
-    reply."""
+    """Return the replication offset in a primary's reply to ROLE, or None for any other reply."""
     if not reply.startswith(b"*3\r\n$6\r\nmaster\r\n:"):
         return None
     return Offset(int(reply[17 : reply.index(b"\r\n", 17)]))
@@ -184,15 +185,18 @@ def role_offset(reply: bytes) -> Offset | None:
 class ClientLane:
     """A connection to the engine that sends clients' commands in batches and delivers the replies in order.
 
+    On a primary, each batch ends with ROLE, which returns the engine's replication offset. The replies then
+    wait in the queue `gate` until that offset is committed.
+
     * `on_boundary` receives every offset that ROLE returns.
-    * `on_role_refused` is called if ROLE returned no offset, or the lane's SELECT was rejected. The caller
-      must then call `ask_role`, but not at once.
+    * `on_role_refused` is called if ROLE returned no offset, or the initial SELECT was rejected. The caller
+      must then call `ask_role` after a delay.
     * `on_lost` is called when the connection is lost.
     * `user` is logged in on the connection, so the engine applies that user's ACL. None is the node itself,
       which has all permissions.
     * `database` is selected first. A submitted SELECT changes it for all later commands.
-    * With `learns_id`, the lane fetches `client_id`, which CLIENT UNBLOCK needs.
-    * `turns` is the work budget that is shared with all other work for clients.
+    * With `learns_id`, the connection fetches its `client_id`, which CLIENT UNBLOCK needs.
+    * `turns` limits the work done for all clients in one iteration of the event loop.
     * `on_slow` receives the commands of a batch that took `slow_us` or longer.
     """
 
@@ -260,7 +264,8 @@ class ClientLane:
 
     @property
     def asking(self) -> bool:
-        """Whether a ROLE is scheduled or awaits its reply."""
+        """Whether a ROLE command, which fetches the engine's replication offset, is scheduled or awaits its
+        reply."""
         return self._roles_pending > 0 or self._scheduled
 
     def waits_since(self, then_us: int) -> bool:
@@ -269,11 +274,13 @@ class ClientLane:
 
     @property
     def busy(self) -> bool:
-        """Whether commands are in flight whose replies have not reached the gate yet."""
+        """Whether any command on this connection is still unanswered, or its reply has not yet been passed to
+        the queue of replies that wait for a commit."""
         return bool(self._pending) or self._early is not None
 
     def began_at_or_after(self, offset: Offset) -> bool:
-        """Return whether every command that waits for its reply is known to have run at or after `offset`."""
+        """Return whether all commands with undelivered replies are known to have run at or after `offset` of
+        the replication stream."""
         begin = self._undelivered[0] if self._undelivered else self._last_offset
         return self._gate is not None and begin >= offset
 
@@ -283,8 +290,12 @@ class ClientLane:
         self._submit(receiver, raw)
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """Insert a ROLE before the first script of a batch, so that earlier effects are not attributed to
-        that script. A script marked `apart` always gets a ROLE before and after it."""
+        """Queue a ROLE command where needed to separate a script's writes from others in the replication
+        stream.
+
+        ROLE returns the current offset of that stream. It is queued before the first script of a batch, and
+        both before and after a script whose receiver has `apart` set.
+        """
         if isinstance(receiver, ScriptReply):
             if receiver.apart or not self._has_script:
                 self._add_role()
@@ -308,8 +319,8 @@ class ClientLane:
     def submit_block(
         self, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None = None
     ) -> None:
-        """Queue several commands as one unit (MULTI … EXEC). Only the last reply goes to `receiver`. The
-        `skipped` replies before it go to `queued`, or are discarded."""
+        """Queue several commands to be sent together, such as MULTI … EXEC. Only the last reply goes to
+        `receiver`. `skipped` is the number of earlier replies, which go to `queued` or are discarded."""
         self._set_apart(receiver)
         if queued is not None and not (self._has_script or self._has_transaction):
             self._add_role()  # as before a script, for `began_at_or_after`
@@ -326,13 +337,15 @@ class ClientLane:
         self._wake()
 
     def submit_local(self, receiver: Receiver, data: bytes) -> None:
-        """Queue a reply of the front itself, to be delivered after the replies to earlier commands."""
+        """Queue a reply that the node produced without the engine. It is delivered after the replies to
+        earlier commands."""
         self._pending.append(_Local(receiver, data))
         self._gathered += 1
         self._wake()
 
     def ask_role(self) -> None:
-        """Schedule a ROLE, to learn the boundary after effects that no client command caused."""
+        """Schedule a ROLE command to fetch the engine's replication offset. This is needed to find where a
+        write ends that no client command caused, such as a key's expiry."""
         self._wake()
 
     def _wake(self) -> None:
@@ -341,8 +354,9 @@ class ClientLane:
             self._call_soon(self.flush)
 
     def flush(self) -> None:
-        """Send the batch, followed by ROLE. Does nothing while the previous batch is unanswered, so the next
-        one keeps growing."""
+        """Send the queued commands to the engine as one batch. On a primary, append ROLE to fetch the
+        replication offset after them. Does nothing while the previous batch is unanswered, so the next one
+        keeps growing."""
         if self.closed:
             return
         if self._unselected:
@@ -374,8 +388,8 @@ class ClientLane:
             self._roles_out += 1
 
     def refuse_gathered(self, refusal: bytes) -> None:
-        """Reply with `refusal` to the commands that have not been sent yet. Used while another client's
-        script blocks the engine: only the batch already sent has to wait for the script."""
+        """Answer all commands that have not been sent yet with the error `refusal`. This is used while a
+        script blocks the engine, so that only the commands already sent have to wait for the script."""
         if self._gate is None or not (self._roles_pending or self._unselected) or self.closed:
             return
         gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
@@ -434,8 +448,8 @@ class ClientLane:
             _deliver(runs)
 
     def _read(self, splitter: ReplySplitter, data: bytes) -> None:
-        """Process bytes of a huge reply, or bytes that follow it: at once if they are few, otherwise in later
-        turns."""
+        """Process bytes from the engine while a very large reply is being received. A small piece is parsed
+        at once. A large one is parsed in steps, over later iterations of the event loop."""
         if not self._unread and len(data) <= STEP_BYTES:
             self._read_step(splitter, data)
             return
@@ -465,7 +479,8 @@ class ClientLane:
         self._deliver_ungated()
 
     def _take_whole(self, reply: bytes) -> None:
-        """Match one complete reply to the next expected receiver, without scanning it again."""
+        """Assign one complete reply from the engine to the oldest unanswered command, without parsing it
+        again."""
         self._take_local()
         if self.closed:
             return
@@ -481,14 +496,15 @@ class ClientLane:
         self._take_local()
 
     def _take_local(self) -> None:
-        """Move the front's own replies from the head of the queue into the current batch."""
+        """Move replies that the node produced without the engine into the batch to deliver, if no unanswered
+        command precedes them."""
         while self._pending and isinstance(item := self._pending[0], _Local):
             self._pending.popleft()
             self._runs.append((item, item.data, 1))
 
     def _split(self, data: bytes) -> int:
-        """Match the complete replies in `data` to their receivers. Returns the position of the first
-        incomplete reply."""
+        """Split `data` from the engine into replies, and assign each to the oldest unanswered command.
+        Returns the position of the first incomplete reply."""
         pending = self._pending
         runs = self._runs
         find = data.find
@@ -548,7 +564,7 @@ class ClientLane:
         return position
 
     def _on_unexpected_data(self) -> None:
-        """Close the lane after unexpected data from the engine, because later replies can no longer be
+        """Close this connection after unexpected data from the engine, because later replies can no longer be
         matched to commands."""
         self.close()
         self._on_lost()
@@ -564,7 +580,8 @@ class ClientLane:
             self.client_id = int(reply[1:-2])
 
     def _greet(self) -> None:
-        """Send the lane's setup commands (CLIENT ID, AUTH, HELLO). No submitted command has been sent yet."""
+        """Send the commands that set up this engine connection (CLIENT ID, AUTH, HELLO), ahead of any client
+        command."""
         self._pending.extendleft(marker for marker, _ in reversed(self._greeting))
         for marker, raw in self._greeting:
             # If AUTH failed, later commands would run with the node's permissions, so hold them back.
@@ -641,8 +658,8 @@ class ClientLane:
             self._hand_over(self._gate, runs, offset)
 
     def _release_refusals(self, gate: GateLike) -> None:
-        """Release the leading replies that show no data, such as BUSY errors and the front's own replies,
-        since an offset may never arrive. Stop at the first reply that has to wait, so that each client's
+        """Release the replies that contain no stored data, such as BUSY errors, after the engine failed to
+        report its replication offset. Stop at the first reply that does need a commit, so that each client's
         replies stay in order."""
         self._take_early()
         runs = list(takewhile(_shows_nothing, self._runs))
@@ -662,8 +679,8 @@ class ClientLane:
             self._undelivered.pop()
 
     def _release_reads(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
-        """Deliver the single-key reads that show only committed data. Returns the replies that have to
-        wait."""
+        """Deliver at once the replies to single-key reads whose key has no uncommitted change. Returns the
+        other replies, which must wait until `offset` is committed."""
         waiting = []
         for run in runs:
             receiver, data, count = run
@@ -683,10 +700,10 @@ class ClientLane:
 
 
 class PushingLane(ClientLane):
-    """A lane that also carries RESP3 push messages from the engine, for CLIENT TRACKING.
+    """A connection to the engine that also carries RESP3 push messages, for CLIENT TRACKING.
 
-    Push messages keep their position among the replies, also in the gate. An invalidation that overtook the
-    reply to the preceding read would leave the client with a stale value forever.
+    Push messages keep their position among the replies, even while those wait for a commit. An invalidation
+    that overtook the reply to the preceding read would leave the client with a stale value forever.
     """
 
     def push_to(self, receiver: Blocking) -> None:
@@ -694,8 +711,9 @@ class PushingLane(ClientLane):
         self._receiver = receiver
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """Also insert a ROLE if push messages still wait for an offset, so that they are released before the
-        next command, which may block."""
+        """Queue a ROLE command before the next command if undelivered push messages need a replication offset
+        to be released. Otherwise a blocking command could delay them. Scripts get their ROLE commands as in
+        the base class."""
         if self._runs and not (self._roles_pending or self._roles_out):
             self._add_role()
         super()._set_apart(receiver)

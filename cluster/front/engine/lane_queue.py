@@ -15,7 +15,8 @@ POLL_US: Final = 1_000
 
 
 class Connecting(Protocol):
-    """A session that waits for its turn to open a connection."""
+    """A client session that needs a new connection to the engine or the leader, and may have to queue for
+    it."""
 
     @property
     def is_connecting(self) -> bool: ...
@@ -36,7 +37,8 @@ class LaneQueue:
         return len(self._waiting)
 
     def admit(self, session: Connecting) -> bool:
-        """Return whether the session may connect now. If not, its `retry` is called when it may."""
+        """Return whether the session may open its connection to the engine or the leader now. If too many are
+        being opened, queue the session, and call its `retry` when its turn comes."""
         if session in self._connecting:
             return True
         if not self._waiting and self._free_places() > 0:

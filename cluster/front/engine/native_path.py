@@ -41,8 +41,8 @@ NOT_NATIVE = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides commands 
 
 
 class NativeState(NamedTuple):
-    """The C core's progress: the numbers of commands `sent` to the engine, `answered` by it, and whose
-    replies have `left` the gate."""
+    """A snapshot of the C core's progress. It counts the commands `sent` to the engine, those `answered` by
+    the engine, and those whose replies have `left` for the client."""
 
     boundary: int  # the newest offset that ROLE returned
     sent: int
@@ -115,17 +115,18 @@ class ThreadCore(Core, Protocol):
 
 
 class NativePathHost(Protocol):
-    """The services that the node provides to the native path."""
+    """The services that the node provides to the driver of the C core, which handles simple client
+    commands."""
 
     def now_us(self) -> int: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
-        """Record that a command ends at `offset`. With `is_awaited`, wake the native path once that offset is
-        committed."""
+        """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
+        end there. With `is_awaited`, wake the C core's driver once that offset is committed."""
         ...
 
     def on_native_path_lost(self) -> None:
-        """Handle the loss of the native path's connection to the engine."""
+        """Handle the loss of the C core's connection to the engine."""
         ...
 
     def on_slow(self, commands: list[tuple[object, bytes]]) -> None:
@@ -134,14 +135,14 @@ class NativePathHost(Protocol):
 
 
 class Receiver(Protocol):
-    """A recipient of replies, like `Receiver` in lane.py."""
+    """A recipient of encoded replies from the engine."""
 
     def deliver(self, data: bytes, count: int) -> None: ...
 
 
 class NativeClient(Protocol):
-    """A session as the native path sees it: it receives the core's replies, and any bytes that the core hands
-    back."""
+    """A client session whose commands the C core handles. It receives the C core's replies, and any input
+    that the C core leaves to Python."""
 
     def send_on_native_path(self, data: bytes) -> None: ...
     def resume_in_python(self, unread: bytes) -> None: ...
@@ -159,20 +160,23 @@ class Proof(Protocol):
 
 
 def greeting(protocol: int, user: str | None) -> bytes:
-    """Encode the HELLO that sets the RESP version and user of an engine connection. `user` is a name in the
-    engine, where users have no password (users.py), or None for the node itself."""
+    """Encode the HELLO that sets the RESP version and user of a connection to the engine. `user` is the
+    user's name in the engine, or None for the node itself. The password is empty, because users have none
+    there."""
     return encode_command([b"HELLO", b"%d" % protocol, b"AUTH", (user or DEFAULT).encode(), b""])
 
 
 def lost_replies(why: str = "") -> tuple[bytes, bytes]:
-    """Return the errors for a write (INDOUBT) and for a read (TRYAGAIN) whose replies are lost."""
+    """Return the two errors for commands whose replies are lost: INDOUBT for a write, and TRYAGAIN for a
+    read. `why` replaces the default text of INDOUBT."""
     usual = "The primary lost its role before this write was committed; it may or may not have happened"
     again = "The primary lost its role before this read could be answered"
     return InDoubt(why or usual).resp(), TryAgain(again).resp()
 
 
 class NativePath:
-    """The driver of one node's C core. It serves clients from `serve` until `lose`."""
+    """The Python driver of the C core, which executes simple client commands. It passes the node's state and
+    the clients' bytes to the C core, and writes out the C core's output."""
 
     has_thread = False
 
@@ -197,7 +201,8 @@ class NativePath:
     # -- state passed to the core -------------------------------------------------------------------------
 
     def learn(self, table: CommandTable) -> None:
-        """Register the engine's commands with the core, marking those that it may handle."""
+        """Register the engine's commands with the C core, and flag those that it may handle without
+        Python."""
         for spec in table.specs.values():
             arity = safe_arity(spec.name, table)  # other forms of such a command are rewritten in Python
             flags = _flags(spec)
@@ -212,14 +217,14 @@ class NativePath:
             )
 
     def reset(self, offset: Offset) -> None:
-        """Reset the core for an engine that was promoted at `offset`. Everything before that offset is
-        committed."""
+        """Reset the C core after the engine was promoted to primary at replication offset `offset`.
+        Everything before that offset is committed."""
         self._boundary = offset
         self.core.reset(offset)
 
     def serve(self, engine: Engine) -> None:
-        """Connect to the engine and serve clients until `lose`. Does nothing if a connection was lost within
-        `RECONNECT_US`."""
+        """Connect the C core to the engine, so that it starts to handle clients' commands. Does nothing if
+        the previous connection was lost less than `RECONNECT_US` ago."""
         if self._host.now_us() >= self._next_try_us and self._connect(engine):
             self._proven, self._round = 0, None
             self._last_update = (0, 0, 0)
@@ -235,8 +240,9 @@ class NativePath:
         return not (self.closed or self._held)
 
     def lose(self, why: str, *, breaks: bool = False) -> None:
-        """Stop serving: fail all commands in flight and return all clients to Python. With `breaks`, waiting
-        clients are disconnected instead of getting errors."""
+        """Stop handling commands in the C core: fail its commands in flight, and hand all clients back to
+        Python. `why` is the error text for writes. With `breaks`, clients that await a reply are disconnected
+        instead of getting errors."""
         if self.closed:
             return
         self.closed = True
@@ -259,19 +265,19 @@ class NativePath:
         self._host.on_native_path_lost()
 
     def hold(self, held: bool) -> None:
-        """Set whether new commands go to Python instead of the core."""
+        """Route clients' new commands to Python while `held` is True, and to the C core otherwise."""
         if held != self._held:
             self._held = held
             self.core.hold(held)
 
     def note_slow_from(self, slow_us: int) -> None:
-        """Set the duration from which the core reports a batch as slow."""
+        """Set the threshold, in microseconds, from which the C core reports a batch of commands as slow."""
         if slow_us != self._slow_us:
             self._slow_us = slow_us
             self.core.note_slow_from(slow_us)
 
     def own(self, ranges: Iterable[SlotRange], held: Iterable[Slot]) -> None:
-        """Let the core accept commands for the slots in `ranges`, except those in `held`."""
+        """Let the C core accept commands for the hash slots in `ranges`, except the slots in `held`."""
         bits = 0
         for first, last in ranges:
             bits |= (1 << last + 1) - (1 << first)
@@ -280,14 +286,14 @@ class NativePath:
         self.core.own(bits.to_bytes(SLOT_COUNT // 8, "little"))
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
-        """Deliver a ROLE reply to `receiver` once the replies to all earlier commands have been released.
-        Used by barrier.py; `raw` is ignored."""
+        """Notify `receiver` once the C core has released the replies to all commands sent so far. The
+        notification has the form of a reply to ROLE, as barrier.py expects. `raw` is ignored."""
         self._settling.append((self.standing.sent, receiver))
         self.wake()
 
     def advance(self, committed: Offset, proof: Proof) -> None:
-        """Pass the committed offset and the proof of leadership to the core. Call this before sending a Raft
-        message and after receiving any."""
+        """Pass the committed offset and the state of the leader lease or ReadIndex to the C core, so that it
+        can release replies. Call this before sending a Raft message and after receiving any."""
         if self.closed or proof.reclaim is not None:  # during a handoff, the log's C path updates the core
             return
         lease_until_us = proof.lease_until_us()
@@ -300,8 +306,8 @@ class NativePath:
                 self.wake()
 
     def _needs_update(self, committed: Offset, lease_until_us: int) -> bool:
-        """Return whether the core needs an update. A shortened lease always requires one; a small extension
-        does not."""
+        """Return whether the committed offset, the lease or the ReadIndex progress has changed enough to pass
+        it to the C core. Every change counts, except a small extension of the lease."""
         last_committed, last_until_us, last_proven = self._last_update
         return (
             committed != last_committed
@@ -310,8 +316,8 @@ class NativePath:
         )
 
     def _prove(self, proof: Proof) -> None:
-        """Prove leadership without a lease: collect a finished ReadIndex round, and start one for the replies
-        that still need proof."""
+        """Confirm leadership with ReadIndex, for use when there is no valid lease. Record the result of a
+        finished round, and start a new round if more replies wait for confirmation."""
         standing = self.standing
         if self._round is not None and proof.read_confirmed(self._round[0]):
             self._proven, self._round = self._round[1], None
@@ -327,7 +333,7 @@ class NativePath:
 
     @property
     def busy(self) -> bool:
-        """Whether the core has commands in flight."""
+        """Whether the C core has client commands whose replies it has not released yet."""
         standing = self.core.standing()
         return standing[1] > standing[3]
 
@@ -380,7 +386,7 @@ class NativePath:
             yield self._session_of(client), noted[at - size : at]
 
     def _session_of(self, client: int) -> object:
-        """Return the session of a core client, or None if it has disconnected."""
+        """Return the session with the C core's client ID `client`, or None if the client has disconnected."""
         return self._native_clients.get(client)
 
     def _pass_bytes(self) -> None:
@@ -391,8 +397,11 @@ class NativePath:
                 self._native_clients[client].resume_in_python(unread)
 
     def _write_output(self) -> None:
-        """Run the core and write its output to the engine and to clients. Returned clients are not resumed
-        here: their sessions would continue at once, while the caller may be closing lanes."""
+        """Run the C core once, and write its output to the engine and to clients.
+
+        Clients that the C core hands back to Python are only recorded here. Resuming them would run their
+        commands at once, while the caller may be closing engine connections.
+        """
         for_engine, outputs = self.core.turn(self._host.now_us())
         if for_engine and self._lane is not None:
             self._lane.write(for_engine)
@@ -414,9 +423,10 @@ class NativePath:
             self.core.close(client)
 
     def receive(self, client: int, data: bytes) -> None:
-        """Pass a client's bytes to the core, unless earlier bytes are on their way back to its session.
+        """Pass a client's bytes to the C core.
 
-        The core would take the new bytes for the start of a command.
+        If the C core has just handed this client's earlier input back to Python, append the bytes to that
+        input instead. The C core would mistake them for the start of a command.
         """
         if client in self._returned:
             self._returned[client] += data

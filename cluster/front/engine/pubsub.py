@@ -27,8 +27,9 @@ _ADDING: Final = (b"subscribe", b"psubscribe", b"ssubscribe")
 
 
 class Subscriptions:
-    """The subscriptions of one client. `on_reply` receives a confirmation, or an error in place of all
-    outstanding confirmations. `on_message` receives published messages."""
+    """One client's pub/sub subscriptions, and their dedicated connection to the engine. `on_reply` receives
+    each confirmation of a subscribe or unsubscribe command, or one error if the command failed. `on_message`
+    receives published messages."""
 
     def __init__(
         self,
@@ -40,9 +41,9 @@ class Subscriptions:
         on_lost: Callable[[], None],
         on_refused: Callable[[], None],
     ) -> None:
-        """Open the connection as `user`, which is a name in the engine or None for the node itself. `on_lost`
-        is called if the engine closes the connection, and `on_refused` if the client has lost the permission
-        for a subscription."""
+        """Open a pub/sub connection to the engine, logged in as `user` (None: the node itself). `on_lost` is
+        called if the engine closes the connection. `on_refused` is called if the client has lost the
+        permission for a subscription."""
         self._on_lost = on_lost
         self._on_refused = on_refused
         self._protocol = protocol
@@ -73,8 +74,9 @@ class Subscriptions:
         return channel in self._names[0]
 
     def expected(self, name: bytes, channels: Sequence[bytes]) -> int:
-        """Return the number of confirmations that a command gets: one per channel, or, without channels, one
-        per current subscription and at least one."""
+        """Return how many confirmations the engine sends for the subscribe or unsubscribe command `name`. It
+        sends one per channel given. If none is given, it sends one per current subscription, and at least
+        one."""
         return len(channels) or max(1, len(self._names[_KINDS[name][0]]))
 
     def send(self, raw: bytes) -> None:
@@ -91,7 +93,8 @@ class Subscriptions:
 
     def end_channels(self, is_gone: Callable[[bytes], bool]) -> None:
         """Unsubscribe from the shard channels that have moved to another shard, and notify the client as
-        Valkey does. The connection is reopened for the remaining subscriptions."""
+        Valkey does. `is_gone` returns whether a channel has moved. The engine connection is reopened for the
+        remaining subscriptions."""
         gone = [name for name in self._names[2] if is_gone(name)]
         for name in gone:
             del self._names[2][name]

@@ -16,16 +16,16 @@ def is_busy(reply: bytes) -> bool:
 
 
 class Rewritten:
-    """A receiver that rewrites the reply to one command before passing it on. For EXEC, `rewrite` maps the
-    positions of elements to their rewrites."""
+    """A wrapper that rewrites the reply to one command before passing it on to its recipient. `rewrite` is a
+    function, or for EXEC a mapping from positions in the reply array to functions."""
 
     __slots__ = ("_queued", "_rewrite", "receiver")
 
     def __init__(
         self, receiver: Receiver, rewrite: Rewrite | Mapping[int, Rewrite], queued: Queued | None = None
     ) -> None:
-        """Wrap `receiver`. `queued` holds the error, if any, that the engine returned for a command before
-        EXEC."""
+        """Wrap `receiver` so that its reply is rewritten first. For EXEC, `queued` collects the engine's
+        first error for a queued command, which is then reported as the reason for EXECABORT."""
         self.receiver = receiver
         self._rewrite = rewrite
         self._queued = queued
@@ -39,7 +39,8 @@ class Rewritten:
 
 
 def rewrite_elements(reply: bytes, rewrites: Mapping[int, Rewrite]) -> bytes:
-    """Apply `rewrites` by position to the elements of an EXEC reply. A BUSY error becomes EXECABORT."""
+    """Rewrite the elements of an EXEC reply, each with the function that `rewrites` has for its position. If
+    the whole reply is a BUSY error, it becomes EXECABORT."""
     if is_busy(reply):
         return ABORTED + reply[1:]
     return change_elements(reply, lambda place, one: rewrites.get(place, bytes)(one)) if rewrites else reply

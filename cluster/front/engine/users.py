@@ -55,8 +55,8 @@ OnReply = Callable[[bytes], None]
 
 
 def engine_name(user: str) -> str:
-    """Return a user's name in the engine. The node uses `default` there, so the clients' `default` gets a
-    name that no real user can have."""
+    """Return the name under which a user is configured in the engine. Only `default` is renamed, because the
+    node itself logs in as the engine's `default`. No real user can have the substitute name."""
     return "azimuth.default" if user == DEFAULT else user
 
 
@@ -67,8 +67,9 @@ def known_users(access: Access) -> dict[str, User]:
 
 
 class EngineUsers:
-    """The users and cached permissions of one engine. `on_change` is called when a result that clients may be
-    waiting for becomes available."""
+    """The node's connection for configuring ACL users in the engine, with a cache of their permissions.
+    `on_change` is called when the users are configured or a permission check is answered, so that waiting
+    clients can retry."""
 
     def __init__(self, engine: Engine, log: Log, on_change: Callable[[], None]) -> None:
         self.version = UNCONFIGURED  # the version of the users that the engine has completely received
@@ -96,8 +97,8 @@ class EngineUsers:
         self._on_closed()
 
     def tell(self, version: int, users: Mapping[str, User]) -> None:
-        """Configure `users` in the engine. Does nothing if it already has this version, or while requests are
-        pending."""
+        """Configure `users` in the engine with ACL SETUSER. Does nothing if the engine already has this
+        `version` of the users, or has not yet answered earlier requests."""
         if self._expected or self.version == version:
             return
         refused: set[str] = set()
@@ -144,8 +145,8 @@ class EngineUsers:
         self._send(["PING"], on_users_set)
 
     def probe(self, access: str, on_done: Callable[[str], None]) -> None:
-        """Check whether the engine accepts an access string. `on_done` receives "" or the engine's error, and
-        is not called if the engine dies first."""
+        """Check whether the engine accepts the ACL rules in `access`. `on_done` receives "" if it does, and
+        otherwise the engine's error. It is not called if the engine dies first."""
 
         def answered(reply: bytes) -> None:
             on_done(_text(reply) if reply[:1] == b"-" else "")
@@ -154,8 +155,9 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether the user may run a command that the front answers, or None while the engine is being
-        asked. Raises Busy if a script has just kept the engine from answering."""
+        """Return whether the user may run a command that the node answers without the engine. If the
+        permission is not cached, ask the engine and return None. Raises Busy if a script has just kept the
+        engine from answering."""
         if user not in self._rules:
             return False
         allowed = self._rights.get(self._rules[user], {}).get(spec.full_name)
@@ -166,7 +168,8 @@ class EngineUsers:
         return allowed
 
     def _fetch_right(self, user: str, command: str, arity: int, on_reply: OnReply) -> None:
-        """Ask the engine for a permission, unless the answer is cached or pending."""
+        """Ask the engine with ACL DRYRUN whether `user` may run `command`, cache the answer, and pass the
+        reply to `on_reply`. Does nothing if the answer is already cached or requested."""
         rules = self._rules[user]
         rights = self._rights.setdefault(rules, {})
         if command in rights:
@@ -208,7 +211,8 @@ class EngineUsers:
         self._send(["DISCARD"], lambda reply: None)
 
     def set_active_expiry(self, is_on: bool, on_reply: OnReply) -> None:
-        """Switch the search for expired keys on or off. There is no reply if the engine dies first."""
+        """Switch the engine's background deletion of expired keys on or off. `on_reply` is not called if the
+        engine dies first."""
         self._write([b"DEBUG", b"SET-ACTIVE-EXPIRE", b"%d" % is_on], on_reply)
 
     def describe(self, user: User, on_reply: OnReply) -> None:
@@ -226,7 +230,8 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def request(self, words: list[bytes], on_reply: OnReply) -> None:
-        """Send a command with the node's own permissions. The reply is TRYAGAIN if the engine is lost."""
+        """Send a command to the engine with the node's own permissions, and pass the reply to `on_reply`. The
+        reply is a TRYAGAIN error if the connection is lost."""
         self._questions.append(on_reply)
 
         def answered(reply: bytes) -> None:

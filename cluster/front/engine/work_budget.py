@@ -22,20 +22,22 @@ COMMAND_WORK: Final = 16  # the cost of the smallest command, including its repl
 
 
 def work_of(arguments: int, size: int) -> int:
-    """Return the work units for one command with this number of arguments and size in bytes."""
+    """Estimate the cost of handling one command, in units of about a microsecond. `arguments` is its number
+    of arguments, and `size` its length in bytes."""
     return COMMAND_WORK + (arguments >> 1) + (size >> 10)
 
 
 class Waiting(Protocol):
     def take_turn(self) -> None:
-        """Continue the deferred work, and charge it with `Turns.spend`. Called once for each call of
-        `Turns.wait`."""
+        """Continue work that was deferred to a later iteration of the event loop, and report its cost with
+        `Turns.spend`. Called once for each call of `Turns.wait`."""
         ...
 
 
 class Turns:
     def __init__(self, call_soon: Callable[[Callable[[], None]], None]) -> None:
-        """Create the budget. `call_soon` must defer its callback to the next iteration of the event loop."""
+        """Create the budget that limits the work done for clients in one iteration of the event loop.
+        `call_soon` must defer its callback to the next iteration."""
         self.left = TURN_WORK  # work may start only while this is positive
         self.expect: Callable[[int], None] = lambda size: None  # announces large work to node/grace.py
         self._call_soon = call_soon
@@ -48,7 +50,8 @@ class Turns:
             self._call()
 
     def wait(self, waiting: Waiting) -> None:
-        """Queue `waiting` for one call of its `take_turn`, in first-in, first-out order."""
+        """Schedule one call of `waiting.take_turn` for a later iteration of the event loop that has work
+        budget left. Waiters are called in first-in, first-out order."""
         self._waiting.append(waiting)
         self._call()
 

@@ -187,8 +187,8 @@ _SPELLINGS_MAX: Final = 4096  # limit on cached spellings of names, besides the 
 
 
 def policy(full_name: str) -> tuple[Disposition, str]:
-    """Return a command's disposition, and the error text if it is rejected. `full_name` is
-    `container|subcommand` or a simple name."""
+    """Return how the node handles a command (pass it to the engine, answer it locally, reject it …), and the
+    error text if it is rejected. `full_name` is a name such as `get` or `client|setname`."""
     for names, disposition in (
         (PLAIN, Disposition.PLAIN),
         (LOCAL, Disposition.LOCAL),
@@ -206,13 +206,14 @@ def policy(full_name: str) -> tuple[Disposition, str]:
 
 
 class KeySpec(NamedTuple):
-    """One key specification from COMMAND. The keys begin at an index or after a keyword, and are given by a
-    range or a count.
+    """One key specification from the reply to COMMAND, which describes where a command's keys are.
 
-    With `keyword`, `begin` is where the search starts (negative: backwards from the end). With `counted`, the
-    number of keys is `count_at` arguments after the beginning, and the first key `first_at` after it.
-    Otherwise the keys extend to `last_key`, relative to the beginning. A negative `last_key` counts from the
-    end of the command; with `limit`, only the first 1/`limit` of the remaining arguments are keys.
+    The start is the argument at index `begin`. If `keyword` is set, the start is the argument after that
+    keyword, and the search for it starts at `begin` (backwards from the end, if negative).
+
+    If `counted` is set, the number of keys is at start + `count_at`, and the first key at start + `first_at`.
+    Otherwise the keys run from the start to start + `last_key`. A negative `last_key` counts from the end of
+    the command; with `limit`, only the first 1/`limit` of the remaining arguments are keys.
     """
 
     keyword: bytes | None
@@ -249,8 +250,8 @@ class KeySpec(NamedTuple):
         return range(first, last + 1, self.step)
 
     def _after_keyword(self, args: Sequence[bytes]) -> int:
-        """Return the position after the keyword, or 0 if it is missing. The last argument is never the
-        keyword."""
+        """Return the index of the argument that follows this key specification's keyword, or 0 if the keyword
+        is missing. A keyword in the last position does not count."""
         if self.begin > 0:
             places = range(self.begin, len(args) - 1)
         else:
@@ -338,7 +339,8 @@ _KEY_FINDERS: Final[dict[str, KeyFinder]] = {
 
 @dataclass(frozen=True, slots=True)
 class CommandSpec:
-    """A command or subcommand of the engine, and how the front handles it."""
+    """The description of one command or subcommand: its arity, flags and key positions, and how the node
+    handles it."""
 
     name: str  # lower case; for a subcommand, the container's name: "client"
     full_name: str  # "client|setname", "get"
@@ -415,8 +417,8 @@ class CommandSpec:
 
 
 def _has_block(args: Sequence[bytes]) -> bool:
-    """Return whether XREAD or XREADGROUP has the option BLOCK. A key named "block" also matches, which only
-    costs a dedicated lane."""
+    """Return whether XREAD or XREADGROUP has the option BLOCK. A key named "block" also matches, which is
+    harmless: the command merely gets its own connection to the engine."""
     return any(len(arg) == 5 and arg.upper() == b"BLOCK" for arg in args)
 
 
@@ -426,18 +428,21 @@ def _copies_to_other_database(args: Sequence[bytes]) -> bool:
 
 
 def _loses_writes(args: Sequence[bytes]) -> bool:
-    """Return whether a script contains a call that could lose writes.
+    """Return whether a Lua script contains a call that could lose writes.
 
-    `set_repl` keeps effects from replicas. FLUSHALL and FLUSHDB also delete keys that are being migrated from
-    another shard. Neither clients nor slot migration reach keys in other databases. The check is textual, so
-    an obfuscated call passes.
+    * `set_repl` keeps writes from being replicated.
+    * FLUSHALL and FLUSHDB also delete keys that are being migrated from another shard.
+    * SELECT, MOVE, SWAPDB and COPY … DB put keys into databases that neither clients nor slot migration
+      reach.
+
+    The check is textual, so an obfuscated call passes.
     """
     return _contains_call(args, _LUA_KEEPS_WRITES, _LUA_FLUSHES, _LUA_SELECTS, _LUA_MOVES, _LUA_COPIES)
 
 
 def _calls_set_repl(args: Sequence[bytes]) -> bool:
-    """Return whether a script calls `set_repl`, which keeps its writes out of the log. A plain cluster
-    rejects only this call."""
+    """Return whether a script calls `set_repl`, which keeps its writes out of the Raft log. This is the only
+    script call that is rejected when cluster mode is disabled."""
     return _contains_call(args, _LUA_KEEPS_WRITES)
 
 
@@ -450,7 +455,8 @@ def _contains_call(args: Sequence[bytes], *what: re.Pattern[bytes]) -> bool:
 
 
 def _without_text(found: re.Match[bytes]) -> bytes:
-    """Blank a matched Lua comment or string, unless the string is "0" or a word of `_LOSES_WRITES`."""
+    """Remove the text of a matched Lua comment or string, so that a search for unsafe calls does not match
+    it. Strings that the search needs are kept: "0", and names such as "flushall"."""
     text = found[0]
     if text.startswith(b"--"):
         return b" "
@@ -482,7 +488,8 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
 
 
 def _own(name: bytes, arity: int, subcommands: Sequence[list[object]] = ()) -> list[object]:
-    """Return an entry in the format of COMMAND for a command without keys."""
+    """Build an entry in the format of the reply to COMMAND, for a keyless command that the node implements
+    itself."""
     return [name, arity, [], 0, 0, 0, [], [], [], list(subcommands)]
 
 
@@ -604,8 +611,8 @@ def unknown_command(args: Sequence[bytes]) -> Err:
 
 
 def _quoted(text: bytes, bytes_max: int) -> str:
-    """Truncate `text` as C's `%.128s` does: at `bytes_max` or the first NUL. Bytes that are not UTF-8 pass
-    through `ReplyError.resp` unchanged."""
+    """Truncate `text` for an error message, at `bytes_max` or the first NUL, as C's `%.128s` does. Invalid
+    UTF-8 is decoded so that the client gets the original bytes back."""
     return text[:bytes_max].split(b"\0", 1)[0].decode("utf-8", "surrogateescape")
 
 
@@ -662,8 +669,8 @@ def _read_command(entry: Any, together: bool, container: str | None = None) -> C
 
 
 def _read_key_spec(entry: Any) -> KeySpec | None:
-    """Parse one key specification. Returns None for the type `unknown`, whose commands are in
-    `_KEY_FINDERS`."""
+    """Parse one key specification from the reply to COMMAND. Returns None for the type `unknown`; the keys of
+    such commands (SORT) are found by special functions."""
     fields = _fields(entry)
     begin, find = _fields(fields["begin_search"]), _fields(fields["find_keys"])
     begin_type, find_type = _text(begin["type"]), _text(find["type"])

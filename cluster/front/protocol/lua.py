@@ -81,12 +81,14 @@ end
 
 
 def place_text(place: Mapping[str, object]) -> str:
-    """Encode the node's INFO fields in the format that the Lua wrappers parse."""
+    """Encode INFO fields as `azimuth;name=value;…`. The Lua code that wraps a script's INFO calls parses this
+    text, to report the node's values instead of the engine's."""
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 
 def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) -> bytes:
-    """Return the script with its INFO calls wrapped, so that they report the fields that `place` returns."""
+    """Return the Lua script with its INFO calls wrapped, so that they report the node's values instead of the
+    engine's. `place` returns those values by field name."""
     if not _CALLS_INFO.search(text):
         return text
     return _wrapped(text, _INFO % f"[==[{place_text(place())}]==]".encode(), registers=False)
@@ -95,8 +97,8 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
 def library_for_engine(
     text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
 ) -> bytes:
-    """Return the function library with `guard` applied, and with wrappers for INFO and the `no-cluster`
-    flag."""
+    """Return a Lua function library, edited so that INFO calls report the node's values and the `no-cluster`
+    flag is enforced. `guard` is applied to the source first, to add the checks around `redis.call`."""
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
@@ -106,7 +108,8 @@ def library_for_engine(
 
 
 def as_written(text: bytes) -> bytes:
-    """Undo all edits, and return the script or library as the client wrote it."""
+    """Remove all wrappers that the node added to a Lua script or library, and return it as the client wrote
+    it."""
     head, code = split(text)
     while code.startswith(_BEGIN) and _END in code:
         wrappers, _, code = code.partition(_END)

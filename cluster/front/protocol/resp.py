@@ -129,8 +129,9 @@ class CommandParser:
     )
 
     def __init__(self, limits: ParserLimits | None = None, *, in_steps: bool = False) -> None:
-        """With `in_steps`, `next` pauses after a bounded amount of work: it returns None and sets `has_more`.
-        The caller must then call it again, even if no more bytes arrive."""
+        """Create a parser for one client's commands. With `in_steps`, `next` pauses after a bounded amount of
+        work: it returns None and sets `has_more`. The caller must then call it again, even if no more bytes
+        arrive."""
         self.has_more = False
         self._in_steps = in_steps
         self._limits = limits or ParserLimits()
@@ -144,15 +145,16 @@ class CommandParser:
         self._error: CommandTooLarge | ProtocolError | None = None  # raised in place of the current command
 
     def limit(self, limits: ParserLimits) -> None:
-        """Set the limits for everything that has not been read yet."""
+        """Replace the parser's size limits. The new limits apply to all input that has not been parsed
+        yet."""
         self._limits = limits
 
     @property
     def buffered(self) -> int:
-        """Count the bytes that are held for commands which `next` has not returned yet.
+        """The number of buffered bytes of commands that `next` has not returned yet.
 
-        The count is zero only between two commands, also while a command is being discarded. Callers rely on
-        that: only there may another parser take over the connection.
+        It is at least 1 in the middle of a command, even if that command is being discarded. So 0 means that
+        another parser can safely take over the connection.
         """
         return len(self._buffer) or int(self._state is not _COMMAND)
 
@@ -312,9 +314,9 @@ class CommandParser:
 
 
 def _short_bulks(buffer: bytes | bytearray, position: int, most: int) -> tuple[list[bytes], int]:
-    """Parse up to `most` consecutive bulk strings at `position`, and return them with their end position.
-    Returns no strings if an element in the window is too long for `_HEADERS`, contains CRLF, or is not a bulk
-    string."""
+    """Parse up to `most` consecutive short bulk strings at `position` in one step, as a fast path. Returns
+    the strings and their end position. Returns no strings if any examined element is long, contains CRLF, or
+    is not a bulk string."""
     tokens = bytes(buffer[position : position + _WINDOW_BYTES]).split(CRLF)
     count = min((len(tokens) - 1) // 2, most)  # the last piece is what follows the last CRLF
     headers, bodies = tokens[0 : 2 * count : 2], tokens[1 : 2 * count : 2]
@@ -468,8 +470,8 @@ def _element_end(buffer: bytes | bytearray, position: int) -> tuple[int, int]:
 
 
 def _reply_size(digits: bytes, kind: int) -> int:
-    """Parse a reply length that is not in `_SIZES`. -1 is RESP2's null, which only bulk strings and arrays
-    have."""
+    """Parse the length in the header of a reply of type `kind`; this is the slow path for uncommon lengths. A
+    length of -1 is RESP2's null, which only bulk strings and arrays may have."""
     size = _integer(digits)
     if size is None or size < -1 or (size == -1 and kind not in b"$*"):
         raise ValueError(f"not a length of a RESP reply: {digits[:24]!r}")
@@ -535,7 +537,7 @@ class ReplySplitter:
         return replies
 
     def _keep(self, buffer: bytes | bytearray, start: int) -> None:
-        """Keep the incomplete reply that begins at `start`."""
+        """Buffer the incomplete reply that begins at `start` of `buffer`, until more bytes arrive."""
         if buffer is self._buffer:
             del self._buffer[:start]
         else:

@@ -195,8 +195,9 @@ _ONLY_POSITIVE: Final[dict[bytes, Callable[[bytes, ClientsView], Matches]]] = {
 
 
 def chosen(session: Session, words: Sequence[bytes], view: ClientsView, *, skip_me: bool) -> list[Session]:
-    """Return the clients that match the filters of CLIENT LIST or KILL. Each filter is `option value`, and
-    the last of a repeated option wins. ID takes several numbers, which accumulate."""
+    """Return the clients that match the filters of CLIENT LIST or KILL. `words` holds the filters as `option
+    value` pairs. If an option is repeated, its last value applies, except that all values of ID
+    accumulate."""
     filters: dict[bytes, Matches] = {}
     ids: dict[bytes, set[int]] = {}
     at = 0
@@ -257,8 +258,8 @@ def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
 
 
 def _identity(session: Session) -> object:
-    """Return a key that identifies the client. A forwarded client may have two sessions here, so its address
-    is used."""
+    """Return a key that identifies the client behind a session. A client that another node forwards may have
+    two sessions here, so its address is used instead of the session ID."""
     return session.address if session.farewell else session.id
 
 
@@ -271,8 +272,8 @@ def _end(session: Session, ended: list[Session]) -> None:
 
 
 def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tuple[bytes, Rewrite]:
-    """Prepare CLIENT LIST or KILL on a forwarding node of a plain cluster. Returns the command for the
-    leader, and a function that merges its reply with the local result.
+    """Prepare a CLIENT LIST or KILL that must also run on the leader, to which this node forwards commands.
+    Returns the command for the leader, and a function that merges its reply with the local result.
 
     The leader knows the clients of all nodes, except those that have not sent a command yet.
     """
@@ -301,7 +302,8 @@ def _listed(session: Session, args: list[bytes], view: ClientsView) -> list[byte
 
 
 def _with_lines(own: list[bytes], addresses: set[str], text: bytes) -> bytes:
-    """Merge the lines in `own` into the leader's CLIENT LIST, replacing its lines for this node's clients."""
+    """Merge this node's CLIENT LIST lines (`own`) into the leader's output (`text`). The leader's lines for
+    the clients at `addresses`, which are connected to this node, are dropped."""
     theirs = text.splitlines(keepends=True)
     ours = {b" addr=%b " % address.encode() for address in addresses}
     others = [line for line in theirs if not any(address in line for address in ours)]

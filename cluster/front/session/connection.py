@@ -61,8 +61,9 @@ class Mark(IntEnum):
 
 
 def lost_reply(mark: int | bytes | Command, why: str) -> bytes:
-    """Return the reply for an in-flight command that the engine will never answer: INDOUBT for a write,
-    TRYAGAIN for a read, or the front's own reply if `mark` is one."""
+    """Return the reply for a command in flight that the engine will never answer: INDOUBT for a write, or
+    TRYAGAIN for a read. `mark` is the command's entry in the in-flight queue. If it is bytes, it is a reply
+    that the node has already computed, and is returned as it is."""
     if isinstance(mark, bytes):
         return mark
     in_doubt, try_again = lost_replies(why)
@@ -161,8 +162,8 @@ class Connection(Client):
     @property
     @abstractmethod
     def can_use_native_path(self) -> bool:
-        """Whether the native path can take this client: it has no state that affects replies, and nothing is
-        in flight."""
+        """Whether the C core can handle this client's next commands. The client must have no command in
+        flight, and no state that affects replies, such as an open transaction."""
 
     @abstractmethod
     def _translate_push(self, pushed: bytes) -> bytes:
@@ -187,7 +188,8 @@ class Connection(Client):
 
     @abstractmethod
     def _close_own_lane(self) -> None:
-        """Close the session's dedicated lane, so that the engine drops its state for this client."""
+        """Close this client's dedicated connection to the engine, so that the engine drops its state for the
+        client."""
 
     @abstractmethod
     def lanes_lost(self, why: str = "") -> None:
@@ -206,7 +208,8 @@ class Connection(Client):
 
     @property
     def may_block(self) -> bool:
-        """Whether the client is blocked, or may become blocked without sending more."""
+        """Whether the client is in a blocking command, or has received commands that are still waiting to run
+        and might block."""
         return self._blocks is not None or self._stall is not None
 
     @property
@@ -259,9 +262,9 @@ class Connection(Client):
             self._back_pressure()
 
     def end_of_input(self) -> bool:
-        """Handle the client closing its sending side. Returns True if the socket must stay open for
-        outstanding replies (`… | nc host port`); the session then closes it later. A blocked client counts as
-        disconnected."""
+        """Handle the client's half-close of its socket, as in `… | nc host port`. Returns True if the socket
+        must stay open for outstanding replies; the session then closes it later. A client in a blocking
+        command is treated as disconnected."""
         is_connecting_to_leader = self.leader is not None and not self.leader.reached
         if (self._blocks and self._may_wait_long) or (
             self._stall is Stall.UNAVAILABLE and not is_connecting_to_leader
@@ -319,7 +322,7 @@ class Connection(Client):
     # -- the native path (front/engine/native_path.py) ----------------------------------------------------
 
     def introduce(self, native_path: NativePath) -> None:
-        """Pass the client's protocol and engine user to the native path, which is about to take its
+        """Send the client's RESP version and user to the C core, before the C core starts to handle its
         commands."""
         identity = self.protocol, self._host.engine_user(self.user)
         if identity != self._introduced:
@@ -327,7 +330,7 @@ class Connection(Client):
             native_path.core.introduce(self.native_id, greeting(*identity))
 
     def send_on_native_path(self, data: bytes) -> None:
-        """Write replies from the native path to the client."""
+        """Write replies that the C core produced to the client."""
         self._transport.write(data)
         self.bytes_out += len(data)
         if self._backpressured:
@@ -335,8 +338,9 @@ class Connection(Client):
             self.check_unread()
 
     def resume_in_python(self, unread: bytes) -> None:
-        """Take the client over from the native path, which has nothing in flight for it. `unread` starts with
-        the first command that the native path cannot handle."""
+        """Resume handling this client's commands in Python, after the C core has answered all that it
+        accepted. `unread` is the remaining input, starting with the first command that the C core cannot
+        handle."""
         self._on_native_path = False
         if self._stall is not Stall.CLOSING and not self.closed:
             self._take(unread)
@@ -370,7 +374,7 @@ class Connection(Client):
 
     @property
     def waits_on_closed_lane(self) -> bool:
-        """Whether the client waits for replies on a lane that is closed."""
+        """Whether the client waits for replies from an engine connection that has been closed."""
         return bool(self._inflight) and self._lane is not None and self._lane.closed
 
     @property
@@ -382,9 +386,9 @@ class Connection(Client):
         return self._blocks if self.only_blocks else None
 
     def _requeue_unblocked(self, reply: bytes) -> bool:
-        """Requeue a command that the node unblocked for a failover, so that it waits for the new primary.
-        Returns False if `reply` must go to the client instead, for example because the command got a result
-        first."""
+        """Retry a blocking command at the next primary, if `reply` is the UNBLOCKED error that this node
+        caused for a failover. Returns False if `reply` must go to the client instead, for example because the
+        command got a result first."""
         self._unblocked = False
         command, self._blocks = self._blocks, None
         if command is None or not reply.startswith(b"-UNBLOCKED"):
@@ -416,8 +420,8 @@ class Connection(Client):
         self.bytes_out += len(data)
 
     def _push_late(self, answered: int) -> None:
-        """Write the delayed push messages that are now due. `answered` is the number of replies sent since
-        the last call."""
+        """Write the push messages that were waiting for earlier replies, if those replies have now been sent.
+        `answered` is the number of replies sent since the last call."""
         late = self._late_pushes
         for _ in range(len(late)):
             due, data = late.popleft()
@@ -438,9 +442,11 @@ class Connection(Client):
         self._transport.abort()
 
     def refuse_undone(self, undone_from: Offset, refusal: bytes) -> None:
-        """Answer the writes in flight with a definite error, if their effects lie behind `undone_from`.
+        """Fail this client's writes in flight with the error `refusal`, if they certainly have not been
+        stored.
 
-        The engine has ended, and its effects from that offset on never reached the log.
+        Call this after the engine has exited. `undone_from` is the replication offset from which its writes
+        never reached the Raft log. Does nothing if a command in flight may have run before that offset.
         """
         lane = self._lane
         if lane is None or self.asked is not None or not lane.began_at_or_after(undone_from):
@@ -478,7 +484,7 @@ class Connection(Client):
     # -- commands --------------------------------------------------------------------------------------
 
     def _pump(self) -> None:
-        """Parse and dispatch commands until the input runs out or a stall holds them back."""
+        """Parse and dispatch the client's commands until the input runs out or a command has to wait."""
         turns = self._host.turns
         turns.expect(self._parser.buffered)
         if self._dismissed and not self.closed:
@@ -535,7 +541,8 @@ class Connection(Client):
         self._back_pressure()
 
     def _dispatch_silently(self, command: Command) -> None:
-        """Dispatch the command after CLIENT REPLY SKIP, and suppress its reply. Nothing is in flight."""
+        """Dispatch the command that follows CLIENT REPLY SKIP, and suppress its reply. No other command may
+        be in flight."""
         self._skips_next, self._skipping = False, True
         try:
             self._dispatch(limit_effects(command))
@@ -551,8 +558,8 @@ class Connection(Client):
     # -- waiting and answering -------------------------------------------------------------------------
 
     def _wait(self, command: Command) -> None:
-        """Hold the command until the shard has a primary. Raises a definite error if the wait has timed
-        out."""
+        """Hold the command until the shard has a primary. Raises ClusterDown or Loading if the wait has timed
+        out; the command has then not been executed."""
         so_far_us = self._wait_until_us
         self._wait_until_us = self._host.wait_deadline_us(so_far_us)
         if so_far_us == self._wait_until_us <= self._host.now_us():
@@ -569,7 +576,8 @@ class Connection(Client):
             self._host.add_waiting(self)
 
     def _reply(self, data: bytes) -> None:
-        """Send a reply of the front itself, after the replies to the commands in flight."""
+        """Send a reply that the node produced without the engine, after the replies to the commands in
+        flight."""
         if self._inflight:
             assert self._lane is not None
             self._inflight.append(data)
@@ -615,13 +623,13 @@ class Connection(Client):
             self._transport.close()
 
     def dismiss(self) -> None:
-        """Close the connection together with its next reply, because the node is about to stop. At that
-        moment a client that does not pipeline has no other command on its way."""
+        """Arrange to close the connection together with its next reply, because the node is about to stop.
+        Closing right after a reply interrupts no command, unless the client pipelines."""
         self._dismissed = True
 
     def disconnect_if_silent(self) -> None:
-        """Disconnect the client unless it has unprocessed input. A command that has just arrived must get its
-        reply, or it would be in doubt."""
+        """Disconnect the client unless it has unprocessed input. A command that has just arrived must be
+        answered first, or the client would not know whether it was executed."""
         native_path = self._host.native_path
         if self.closed or self._parser.buffered:
             return

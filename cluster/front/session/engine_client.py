@@ -41,7 +41,8 @@ _INVALIDATE_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
 
 class _Confirming(NamedTuple):
-    """The state of a subscription command inside a transaction that is waiting for its confirmations."""
+    """The confirmations received so far for a subscribe or unsubscribe command inside a transaction, and the
+    callback to call once all have arrived."""
 
     expected: int
     confirmations: list[bytes]
@@ -80,8 +81,8 @@ class EngineClient(Connection):
     # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
 
     def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
-        """Forward a command to the leader, where the client has a session of its own. Returns False if the
-        command has to wait, or was returned to the forwarding node."""
+        """Forward a client's command to the leader. Returns False if the command has to wait, or if it is a
+        blocking command that was handed back to the node that forwarded it here."""
         if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
             self._wait_until_us, self._has_returned = None, True
             self._reply(returned_reply(self.farewell))
@@ -105,8 +106,8 @@ class EngineClient(Connection):
         return True
 
     def _maybe_reroute(self, reply: bytes) -> bool:
-        """Dispatch a blocking command again if `reply` shows that a former leader returned it. Returns
-        whether it did."""
+        """Dispatch a forwarded blocking command again if `reply` shows that its target is no longer the
+        leader and did not execute it. Returns whether the command was dispatched again."""
         if self.leader is None or reply != self.leader.returned_reply:
             return False
         self._held, self._skips_next = self._blocks, self._skipping
@@ -128,7 +129,8 @@ class EngineClient(Connection):
             self._own.submit_and_discard(command.raw)
 
     def _leader_lane(self, command: Command) -> ClientLane | None:
-        """Return the lane to the leader, opening it if needed. Returns None if the command has to wait."""
+        """Return this client's connection to the leader, opening it if needed. Returns None if the connection
+        cannot be used yet; `command` is then held for a retry."""
         if self._must_leave(Route.LEADER, command):
             return None
         if self.leader is not None and self.leader.is_former_leader:
@@ -153,8 +155,8 @@ class EngineClient(Connection):
 
     @property
     def is_ordinary(self) -> bool:
-        """Whether the client has no per-connection engine state, WATCH or subscription, and is not
-        blocked."""
+        """Whether the client is neither blocked nor subscribed, and has no state in the engine such as WATCH
+        or CLIENT TRACKING."""
         special = self._remembered or self._watching or self.is_blocked or self.subscriptions
         return not special
 
@@ -174,12 +176,13 @@ class EngineClient(Connection):
 
     @property
     def is_at_primary(self) -> bool:
-        """Whether the dedicated lane leads to this node's engine as the serving primary."""
+        """Whether the client has a dedicated connection to this node's engine that was opened for the node's
+        role as primary."""
         return self._own is not None and self._own_route is Route.PRIMARY
 
     @property
     def awaits_primary(self) -> bool:
-        """Whether the dedicated lane has commands in flight at the primary's engine."""
+        """Whether the client has commands in flight on a dedicated connection to the local primary engine."""
         return self._own is not None and self.is_at_primary and self._own.busy
 
     def blocks_in(self, slots: frozenset[Slot]) -> bool:
@@ -190,14 +193,15 @@ class EngineClient(Connection):
         return table.lookup(command.args).slot(command.args) in slots
 
     def lane_to_settle(self, slots: frozenset[Slot]) -> ClientLane | None:
-        """Return the session's dedicated lane if it may have commands in flight for `slots`. Returns None if
-        the client is only blocked on other slots."""
+        """Return the client's dedicated engine connection if it may have commands in flight for `slots`, so
+        that the caller can wait for them. Returns None if it has none, or if the client is only blocked on
+        other slots."""
         waits_elsewhere = self._blocks is not None and self._may_wait_long and not self.blocks_in(slots)
         return self._own if self.awaits_primary and not waits_elsewhere else None
 
     def lose_watch(self, slots: frozenset[Slot]) -> None:
-        """Invalidate the WATCH if it covers a key in `slots`, whose changes this engine can no longer
-        detect."""
+        """Make the client's next EXEC fail if it watches a key in `slots`, because this engine can no longer
+        detect changes to those keys."""
         if self._watching and any(key_slot(key) in slots for key in self._watched):
             self._watch_lost = True
 
@@ -211,7 +215,8 @@ class EngineClient(Connection):
 
     @property
     def can_be_unblocked(self) -> bool:
-        """Whether a command may be blocked in the primary's engine, on a lane whose client ID is known."""
+        """Whether CLIENT UNBLOCK can be sent for this client: it has a blocking command in flight at the
+        primary's engine, and the engine's ID for its connection is known."""
         return self._blocks is not None and self.engine_client > 0 and self.awaits_primary
 
     def unblock_client(self) -> int:
@@ -227,7 +232,8 @@ class EngineClient(Connection):
 
     @property
     def is_connecting(self) -> bool:
-        """Whether the session still needs its place in the `LaneQueue`."""
+        """Whether the session is still setting up its connection to the engine or the leader. While it is, it
+        counts against the limit on simultaneous connection attempts."""
         if self.closed or self._stall is None:
             return self._has_returned and not self.closed
         if self._own is None:
@@ -235,7 +241,8 @@ class EngineClient(Connection):
         return not (self.engine_client or (self.leader is not None and self.leader.reached))
 
     def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
-        """Hold a blocking command until it may open a lane. Returns False if it need not wait."""
+        """Hold a blocking command if it cannot get a connection to the engine or the leader yet, for example
+        because too many are being opened. Returns whether the command was held."""
         if self.server_state.is_unblocking():
             self._wait(command)
             return True
@@ -251,9 +258,12 @@ class EngineClient(Connection):
         return True
 
     def lanes_lost(self, why: str = "") -> None:
-        """Close the client's engine connections and fail its commands in flight: INDOUBT for writes, TRYAGAIN
-        for reads. In a plain cluster, forwarded reads are retried, and otherwise the connection is closed
-        unless the client accepts INDOUBT."""
+        """Close the client's engine connections, and fail its commands in flight: INDOUBT for writes,
+        TRYAGAIN for reads.
+
+        With cluster mode disabled, the commands are retried instead if all are forwarded reads. If they are
+        not, the client is disconnected, unless it has declared that it understands INDOUBT.
+        """
         self._resubscribe()
         self._close_own_lane()
         self.leader = None
@@ -278,7 +288,8 @@ class EngineClient(Connection):
 
     @abstractmethod
     def _on_replies_lost(self) -> None:
-        """React to the loss of all replies, just before the commands in flight get TRYAGAIN or INDOUBT."""
+        """Update the session's state when its commands in flight are lost, just before they are answered with
+        TRYAGAIN or INDOUBT."""
 
     def _retry_or_close(self, inflight: list[int | bytes | Command]) -> None:
         """Retry the lost commands at the next leader if all of them are retryable reads. Otherwise close the
@@ -298,7 +309,8 @@ class EngineClient(Connection):
             self._on_drained()
 
     def _own_lane_lost(self) -> None:
-        """Handle the loss of the dedicated lane. Commands in flight on the shared lane are not affected."""
+        """Handle the loss of this client's dedicated engine connection. Commands in flight on the connection
+        that it shares with other clients are not affected."""
         if self._lane is self._own:
             self.lanes_lost()
         else:
@@ -318,15 +330,16 @@ class EngineClient(Connection):
             self._host.renew_subscriptions(self)
 
     def _subscriptions_closed(self) -> None:
-        """Handle the loss of only the subscription connection. Fail a subscribe command that waits for
-        confirmation; it is the only command in flight."""
+        """Handle the loss of the client's pub/sub connection to the engine, while its other connections
+        remain. A subscribe command that still waits for its confirmation fails."""
         self._subscriptions_lost()
         if self._stall is Stall.DRAIN and self._lane is None:
             self.lanes_lost()
 
     @property
     def is_subscriber(self) -> bool:
-        """Whether the client has subscriptions in RESP2, which allows few other commands."""
+        """Whether the client has subscriptions and uses RESP2. In that state Redis allows only a few
+        commands."""
         return self.subscriptions is not None and self.protocol == 2 and self.subscriptions.count > 0
 
     def _subscribe(self, command: Command, spec: CommandSpec) -> None:
@@ -411,8 +424,9 @@ class EngineClient(Connection):
         return pushed if self._relay is None else self._relay.with_listener_id(pushed)
 
     def _is_redirected(self, command: Command) -> bool:
-        """Return whether the relay for CLIENT TRACKING … REDIRECT is open. If not, start opening it; the
-        command is then dispatched again. Raises Err if the target client is invalid."""
+        """Return whether the extra engine connection that CLIENT TRACKING … REDIRECT needs is open. If it is
+        not, start opening it, and dispatch `command` again afterwards. Raises Err if the target client is
+        invalid."""
         number = strict_integer(command.args[redirect_at(command.args) + 1])
         if number is None:
             raise Err("value is not an integer or out of range")
@@ -454,14 +468,15 @@ class EngineClient(Connection):
         return False
 
     def _end_redirection(self) -> None:
-        """Close the relay without notifying its listener, because the client ended the redirection itself."""
+        """Stop forwarding this client's invalidations (CLIENT TRACKING … REDIRECT). The target client is not
+        notified, because this client asked for the change."""
         if self._relay is not None:
             self._relay.close()
             self._relay = None
 
     def _remember(self, command: Command, spec: CommandSpec, reply: bytes) -> None:
-        """Record the state that CLIENT TRACKING, NO-TOUCH or CACHING, or SELECT has set, if the engine
-        replied OK."""
+        """Record the connection state set by a successful SELECT or CLIENT TRACKING, NO-TOUCH or CACHING, so
+        that it also applies on later engine connections."""
         if reply != OK:
             return
         if spec.name == "select":
@@ -483,8 +498,9 @@ class EngineClient(Connection):
             self._remembered[spec.full_name] = [command.raw]
 
     def _switch_lane(self, lane: ClientLane, command: Command) -> bool:
-        """Make `lane` the current lane. If commands are in flight on another lane, hold `command` until they
-        are answered and return False, because lanes have no order between them."""
+        """Make `lane` the engine connection for this client's next commands, and return True. If commands are
+        in flight on another connection, hold `command` until they are answered and return False, because
+        separate connections do not preserve order."""
         if self._lane is not lane:
             if self._inflight:
                 self._hold(command, Stall.DRAIN)
@@ -494,16 +510,16 @@ class EngineClient(Connection):
         return True
 
     def _must_leave(self, route: Route, command: Command) -> bool:
-        """Hold `command` and return True if the dedicated lane has commands in flight on a route other than
-        `route`."""
+        """Return whether `command` must wait because the client's dedicated connection still has commands in
+        flight to a destination other than `route`. If so, hold the command until they are answered."""
         if self._own is None or self._own_route is route or self._lane is not self._own or not self._inflight:
             return False
         self._hold(command, Stall.DRAIN)
         return True
 
     def _own_lane(self, route: Route) -> ClientLane:
-        """Return the dedicated lane for `route`. If a new one is opened, replay the per-connection state on
-        it."""
+        """Return this client's dedicated connection to the destination `route`, opening it if needed. State
+        such as CLIENT TRACKING is set again on a new connection."""
         if self._own is None or self._own.closed or self._own_route is not route:
             self._close_own_lane()
             pushes_to = self if self.protocol == 3 or self._relay is not None else None
@@ -518,20 +534,22 @@ class EngineClient(Connection):
         return self._host.shared_lane(route, self.protocol, self.user, self.database)
 
     def _on_replayed(self, reply: bytes) -> None:
-        """Handle the reply to a replayed state command. After an error such as BUSY, the engine does not
-        track reads although the client assumes so; `sweep` then closes the lane."""
+        """Handle the reply to a command such as CLIENT TRACKING that was sent again on a new engine
+        connection. After an error such as BUSY, the connection lacks state that the client relies on, so it
+        is marked to be closed."""
         self._replay_failed |= reply[:1] == b"-"
         if self._gets_broadcasts and not self.closed:
             self._transport.write(_INVALIDATE_ALL)  # covers what the client cached while there was no lane
 
     @property
     def _gets_broadcasts(self) -> bool:
-        """Whether the client gets invalidations without having read on this connection (BCAST)."""
+        """Whether the client uses CLIENT TRACKING … BCAST, and so gets invalidations for keys that it has not
+        read."""
         return self._gets_invalidations and b"bcast" in self._remembered["client|tracking"][0].lower()
 
     def renew_tracking(self) -> None:
-        """Reopen the dedicated lane for a BCAST client, which may only listen for invalidations and never
-        send a command."""
+        """Reopen the dedicated engine connection of a client that uses CLIENT TRACKING … BCAST. Such a client
+        may only listen for invalidations, so it might never send a command that reopens the connection."""
         if self._own is not None or self.closed or not self._gets_broadcasts:
             return
         with suppress(ReplyError):
@@ -558,7 +576,8 @@ class EngineClient(Connection):
                     self._host.renew_subscriptions(self)
 
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
-        """Route a command and send it to the engine or the leader. Returns False if it has to wait, or is
+        """Route a command, and send it to the local engine or the leader. With `own`, use the client's
+        dedicated connection instead of the shared one. Returns False if the command has to wait, or is
         handled in another way."""
         slot = spec.slot(command.args)
         write = self.server_state.scripts.may_write(command, spec)
@@ -615,8 +634,9 @@ class EngineClient(Connection):
         return True
 
     def _load_scripts(self, command: Command, digests: list[bytes]) -> bool:
-        """Make sure that the engine has the cached scripts with these digests. Returns False if the command
-        has to wait for that. Raises Busy if a script blocks the engine."""
+        """Load the scripts with these digests from the node's cache into the engine, if the engine may lack
+        them. Returns False if `command` has to wait for the loading. Raises Busy if a running script blocks
+        the engine."""
         loader = self.server_state.script_loader
         if loader is None:
             return True
@@ -648,7 +668,8 @@ class EngineClient(Connection):
             add(text, is_loaded=spec.name == "script")
 
     def _maybe_check_pop(self, command: Command) -> bool:
-        """Hold an SPOP until the size of its effects is known. Returns False if it may run now."""
+        """Hold an SPOP with a count while the engine checks that the popped members fit into one log entry.
+        Returns False if the SPOP may run now."""
         check = None if command is self._checked_pop else pop_size_check(command.args)
         execute_in = self.server_state.execute_in
         if check is None or execute_in is None:
@@ -695,10 +716,11 @@ class EngineClient(Connection):
         return True
 
     def _pings_engine(self, command: Command, spec: CommandSpec) -> bool:
-        """Pass a PING to the engine if a local reply would be misleading. Returns whether it did.
+        """Send a client's PING to the engine if the node cannot answer it correctly alone. Returns whether it
+        was sent.
 
         The engine is needed if a script may be blocking it, if SLOWLOG records every command, or if the reply
-        must follow all earlier invalidations.
+        must follow all earlier cache invalidations.
         """
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
@@ -736,8 +758,8 @@ class EngineClient(Connection):
         return raw, rewrite
 
     def _audited(self, args: list[bytes], reply: bytes) -> bytes:
-        """Record a successful CONFIG SET in the audit log, and return the reply. A rejected one is not
-        recorded, because it may contain a password."""
+        """Record a successful CONFIG SET in the audit log, and return `reply` unchanged. A rejected CONFIG
+        SET is not recorded, because it may contain a password."""
         if reply == OK:
             given = [word.decode(errors="replace") for word in args[2:]]
             self._host.record_audit_event("CONFIG SET", given, self.user or "default", self.address)
@@ -750,9 +772,12 @@ class EngineClient(Connection):
         mark: Mark = Mark.READ,
         on_reply: Callable[[bytes], bytes] = lambda reply: reply,
     ) -> None:
-        """Have `ask` answer a command asynchronously, once nothing else is in flight. For commands that
-        neither the engine alone nor the front can answer at once. `on_reply` maps the answer to the client's
-        reply."""
+        """Answer a command through the asynchronous function `ask`, once the client has no other command in
+        flight.
+
+        `ask` is called with the session, the command's arguments and a callback for its result. `on_reply`
+        converts that result to the client's reply. `mark` states whether the command may write.
+        """
         if self._inflight:
             self._hold(command, Stall.DRAIN)
             return

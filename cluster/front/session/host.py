@@ -27,7 +27,8 @@ from azimuth.cluster.types import Slot
 
 
 class Route(Enum):
-    """The destination of a command that this node accepts."""
+    """The destination of a client's command: the local engine as primary or replica, the leader on another
+    node, or none yet (WAIT)."""
 
     PRIMARY = "primary"
     REPLICA = "replica"
@@ -36,7 +37,7 @@ class Route(Enum):
 
 
 class Transport(Protocol):
-    """The client's connection, provided by the shell."""
+    """The socket connection to a client, as provided by the I/O layer."""
 
     def write(self, data: bytes) -> None: ...
     def close(self) -> None:
@@ -82,7 +83,8 @@ class SessionHost(Protocol):
 
     @property
     def is_forwarding(self) -> bool:
-        """Whether this node forwards its clients' commands to the leader of a plain cluster."""
+        """Whether this node forwards its clients' commands to the leader, as non-leaders do when cluster mode
+        is disabled."""
         ...
 
     @property
@@ -96,7 +98,8 @@ class SessionHost(Protocol):
         ...
 
     def by_token(self, name: str) -> bool:
-        """Return whether the user logs in with tokens (runtime/security/iam.py)."""
+        """Return whether the user logs in with a temporary token instead of a password
+        (runtime/security/iam.py)."""
         ...
 
     def first_user(self) -> str:
@@ -104,13 +107,14 @@ class SessionHost(Protocol):
         ...
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether the user may run a command that the front answers, or None while the engine is being
-        asked."""
+        """Return whether the user may run a command that the node answers without the engine. Returns None
+        while the permission is still being fetched from the engine."""
         ...
 
     @property
     def holds_whole(self) -> bool:
-        """Whether commands that may change any key have to wait, because slots are being migrated."""
+        """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
+        migrated."""
         ...
 
     def now_us(self) -> int: ...
@@ -124,27 +128,27 @@ class SessionHost(Protocol):
         ...
 
     def engine_user(self, user: str) -> str | None:
-        """Return the user's name in the engine. Returns None, the node's own user, if clients need no user
-        there."""
+        """Return the name with which this user's connections log in to the engine. Returns None if they need
+        no login, and so run with the node's own permissions."""
         ...
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
     def open_own_lane(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
-        """Open a dedicated lane for a session. `pushes_to` receives the engine's push messages. Raises Err if
-        there are too many connections."""
+        """Open a connection to the engine or the leader for this session alone. `on_lost` is called if it is
+        lost, and `pushes_to` receives its push messages. Raises Err if there are too many connections."""
         ...
 
     def find_client(self, number: int) -> Listener | None: ...
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
-        """Open a RESP3 connection whose push messages go to `relay`. Raises Err if there are too many
-        connections."""
+        """Open a RESP3 connection to the engine for CLIENT TRACKING … REDIRECT. Its push messages go to
+        `relay`. Raises Err if there are too many connections."""
         ...
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """Return the engine to which the session may open another connection, and the user for it. Raises Err
-        if there are too many connections."""
+        """Return the engine to which the session may open an additional connection, such as for pub/sub, and
+        the user name to log in with. Raises Err if there are too many connections."""
         ...
 
     def renew_subscriptions(self, session: Client) -> None:
@@ -159,8 +163,9 @@ class SessionHost(Protocol):
         ...
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
-        """Prepare CLIENT LIST or KILL on a forwarding node. Returns the command for the leader and the
-        function that rewrites its reply. Raises Err for invalid arguments."""
+        """Prepare a CLIENT LIST or KILL that must also run on the leader, to which this node forwards
+        commands. Returns the command for the leader, and a function that merges its reply with the local
+        result. Raises Err for invalid arguments."""
         ...
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
@@ -183,7 +188,8 @@ class SessionHost(Protocol):
         ...
 
     def engine_client(self, session_id: int) -> int:
-        """Return the engine's client ID for the session's dedicated lane, or 0 if it has none."""
+        """Return the client ID by which the engine knows the session's dedicated connection, or 0 if the
+        session has none."""
         ...
 
     def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
@@ -209,11 +215,12 @@ class SessionHost(Protocol):
         ...
 
     def reset_statistics(self) -> None:
-        """Reset the counters that `facts` reports."""
+        """Reset the node's own INFO counters, for CONFIG RESETSTAT."""
         ...
 
     def facts(self) -> Mapping[str, object]:
-        """Return the INFO fields for which the node's value replaces or adds to the engine's."""
+        """Return the INFO fields that the node supplies, by name. Each value replaces the engine's, or is
+        added to it if it is a `Plus`."""
         ...
 
     def replication(self) -> Replication:
@@ -221,13 +228,13 @@ class SessionHost(Protocol):
         ...
 
     def script_receiver(self, receiver: Receiver) -> Receiver:
-        """Return the wrapper around `receiver` for the reply to a script, or to a transaction that contains
-        one."""
+        """Wrap the recipient of a script's reply, so that the script's writes can be traced to it, such as
+        writes to other shards' keys. Also used for a transaction that contains a script."""
         ...
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
-        """Return the time until which a command waits for a primary. `so_far_us` is the previous result, if
-        the command has waited before."""
+        """Return the deadline for a command that waits for the shard to have a primary. `so_far_us` is the
+        command's previous deadline, or None if it has not waited yet."""
         ...
 
     def add_waiting(self, session: Client) -> None: ...
@@ -238,8 +245,8 @@ HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 @dataclass(frozen=True, slots=True)
 class SharedServerState:
-    """State that all sessions share, so that node and engine look like one Valkey. Every field is optional
-    for a host."""
+    """The node-wide state and callbacks that all client sessions share, such as scripts and command
+    statistics. Every field has a default, so a node need not supply it."""
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)

@@ -43,7 +43,8 @@ class WrongPass(ReplyError):
 
 
 class NodeView(ClientsView, Protocol):
-    """The part of the node that locally answered commands use."""
+    """The node's interface for the commands that it answers without the engine, such as AUTH, HELLO and
+    CLUSTER."""
 
     node_id: NodeId
 
@@ -58,11 +59,12 @@ class NodeView(ClientsView, Protocol):
 
     @property
     def may_lack_users(self) -> bool:
-        """Whether the node is still catching up with its log, which may hold users that it does not know."""
+        """Whether the node may not know all users yet, because it is still catching up with the Raft log."""
         ...
 
     def by_token(self, name: str) -> bool:
-        """Return whether the user logs in with tokens (runtime/security/iam.py)."""
+        """Return whether the user logs in with a temporary token instead of a password
+        (runtime/security/iam.py)."""
         ...
 
     @property
@@ -74,8 +76,8 @@ class NodeView(ClientsView, Protocol):
     def is_primary(self) -> bool: ...
     def monitor(self, session: Session) -> None: ...
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Adopt the identity of a client that another node of a plain cluster forwards. Returns False if
-        `words` is not a valid introduction."""
+        """Handle AZIMUTH.CLIENT, with which another node announces a client that it forwards here. The
+        session takes on that client's ID, address and name. Returns False if `words` is invalid."""
         ...
 
     @property
@@ -86,7 +88,7 @@ class NodeView(ClientsView, Protocol):
         ...
 
     def replicas_with_all(self) -> int:
-        """Return the number of replicas that have everything committed on this node."""
+        """Return the number of replicas that have all the data that this node has committed."""
         ...
 
 
@@ -135,7 +137,8 @@ def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def _raise_if_users_unknown(view: NodeView) -> None:
-    """Raise the retryable error LOADING instead of refusing a login that may be correct."""
+    """Raise the retryable error LOADING if the node may not know all users yet. This avoids rejecting a login
+    that may be correct."""
     if view.may_lack_users:
         raise Loading("this node cannot check the login until it has caught up with its shard")
 

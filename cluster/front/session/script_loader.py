@@ -40,16 +40,19 @@ class ScriptLoader:
         self._waiters: list[OnReply] = []
 
     def forget(self) -> None:
-        """Record that the engine may have lost its scripts."""
+        """Forget which scripts the engine is known to have, because it may have lost them. They are checked
+        again on their next use."""
         self._checked.clear()
 
     def is_ready(self, digests: Sequence[bytes]) -> bool:
-        """Return whether the engine's scripts agree with the cache for these digests."""
+        """Return whether a command that uses these script digests can run now. The engine must have executed
+        the latest SCRIPT FLUSH, and must have each of these scripts that is in the node's cache."""
         return self._flushed == self.cache.flushed and not any(map(self._is_unchecked, digests))
 
     def load(self, digests: Sequence[bytes], on_done: OnReply) -> None:
-        """Send the next batch of requests needed for `is_ready`. Calls `on_done` later, with a transient
-        error or b""."""
+        """Send the engine a missed SCRIPT FLUSH, or else load one batch of the cached scripts with these
+        digests. `on_done` is called later, with a transient error or b"". Repeat until `is_ready` returns
+        True."""
         self._waiters.append(on_done)
         if self._requests:
             return
@@ -80,11 +83,13 @@ class ScriptLoader:
             self._checked[digest] = known_as
 
     def _on_loaded(self, digest: bytes, known_as: bytes, reply: bytes) -> None:
-        """Mark the script as checked, even if it does not compile: EVALSHA then gets NOSCRIPT."""
+        """Record that SCRIPT LOAD was answered, so that the script is not loaded again. This holds even if
+        the script did not compile; EVALSHA then gets NOSCRIPT."""
         self._checked[digest] = known_as
 
     def _send(self, words: list[bytes], on_reply: OnReply) -> None:
-        """Send one request of the batch. `on_reply` is not called for a transient error."""
+        """Send one command to the engine as part of the current batch of script loads, and pass its reply to
+        `on_reply`. A transient error goes to the callers that wait for the batch instead."""
 
         def answered(reply: bytes) -> None:
             if is_transient(reply):

@@ -63,8 +63,8 @@ _UNWATCH = b"*1\r\n$7\r\nUNWATCH\r\n"
 
 class AnsweringHost(SessionHost, Protocol):
     def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
-        """Return the reply to a command that the front answers itself (local_commands.py). Raises
-        ReplyError."""
+        """Return the reply to a command that the node answers without the engine, such as PING or CLUSTER
+        SLOTS. Raises ReplyError if the command fails."""
         ...
 
 
@@ -142,8 +142,8 @@ class Session(EngineClient):
 
     @property
     def can_use_native_path(self) -> bool:
-        """Whether the native path can take this client: it has no state that affects replies, and nothing is
-        in flight."""
+        """Whether the C core can handle this client's next commands. The client must have no command in
+        flight, and no state that affects replies, such as an open transaction."""
         return (
             not self._inflight
             and self._stall is None
@@ -206,9 +206,12 @@ class Session(EngineClient):
                 raise
 
     def _recover(self, command: Command, transaction: Transaction | None) -> bool:
-        """Keep later commands from running in the wrong state after `command` failed transiently. Returns
-        True if the command could be answered after all. `transaction` is the one that was open when it was
-        dispatched."""
+        """Handle a transient error for a command that changes the connection's state, such as MULTI or
+        SELECT, so that pipelined commands do not run in the old state.
+
+        Returns True if the node answered the command itself, in which case the error must not be sent.
+        `transaction` is the transaction that was open when the command was dispatched.
+        """
         name, is_bare = command_name(command.args), len(command.args) == 1
         self._wait_until_us = None
         if name == "multi" and is_bare and transaction is None:
@@ -233,7 +236,8 @@ class Session(EngineClient):
 
     @property
     def _pending_state_change(self) -> Command | None:
-        """The state-changing command that has been sent and awaits its reply, or None."""
+        """The command in flight that changes the connection's state, such as SELECT or CLIENT TRACKING, or
+        None."""
         return self._state_change if self._stall is Stall.DRAIN and self._held is None else None
 
     def deliver(self, data: bytes, count: int) -> None:
@@ -252,12 +256,14 @@ class Session(EngineClient):
             self._fail_state_change(command)
 
     def _fail_state_change(self, command: Command) -> None:
-        """Reject the commands that were received after this one, and then close the connection."""
+        """Record that `command` failed to change the connection's state. The commands pipelined after it are
+        then rejected, and the connection is closed."""
         self._failed_change = command_name(command.args).replace("|", " ").upper()
 
     def _select_without_engine(self, command: Command) -> bytes:
-        """Answer a permitted SELECT by closing the dedicated lane, so that the next one opens in the new
-        database. This invalidates a WATCH."""
+        """Answer a SELECT that the engine cannot execute now, after its permission was checked. The client's
+        dedicated engine connection is closed, so that the next one opens in the new database. This
+        invalidates a WATCH."""
         assert self._host.table is not None, "the permission was checked"
         self._close_own_lane()
         return self._own_answer(command, self._host.table.lookup(command.args))
@@ -367,9 +373,9 @@ class Session(EngineClient):
             self._ask_host(command, self._host.change_functions, Mark.WRITE)
 
     def _may(self, command: Command, spec: CommandSpec) -> bool:
-        """Check the user's permission for a command that the front executes itself. Returns False if the
-        command has to wait for the engine's answer. Raises NoPermission, or Busy if a script keeps the engine
-        from answering."""
+        """Check the user's permission for a command that the node answers itself. Returns True if it is
+        allowed, and False if the command has to wait until the engine reports the permission. Raises
+        NoPermission if it is denied, or Busy if a script blocks the engine."""
         allowed = self._host.may(self.user, spec)
         if allowed is None:
             self._wait(command)
@@ -419,7 +425,8 @@ class Session(EngineClient):
         self._blocks, self._may_wait_long = command, True
 
     def set_protocol(self, protocol: int) -> None:
-        """Switch the RESP version for HELLO. Later replies come from a lane of that version."""
+        """Switch the client's RESP version, for HELLO. Later commands use an engine connection with that
+        version."""
         if protocol != self.protocol and self._relay is not None and self._own is not None:
             self.protocol = protocol  # keep the lane, or the engine would forget the tracked keys
             self._own.submit_and_discard(encode_command([b"HELLO", b"%d" % protocol]))
@@ -484,8 +491,9 @@ class Session(EngineClient):
         self._reply(QUEUED)
 
     def _for_exec(self, transaction: Transaction, *, here: bool) -> tuple[list[bytes], dict[int, Rewrite]]:
-        """Return the encoded commands of a transaction, and the rewrites of their replies by position. `here`
-        is True for the local engine, and False for the leader, which translates the commands itself."""
+        """Return the encoded commands of a transaction, and the functions that rewrite their replies, by
+        position. `here` is True if the local engine runs the transaction, and False if it is forwarded to the
+        leader."""
         commands, rewritten = [], dict[int, Rewrite]()
         # The leader checks ROLE against the user's own rules. A queued UNWATCH is allowed and has no effect.
         placeholder = _PLACEHOLDER if here else _UNWATCH
@@ -512,8 +520,9 @@ class Session(EngineClient):
         return commands, rewritten
 
     def _own_answer(self, command: Command, spec: CommandSpec, stand_in: bytes = b"") -> bytes:
-        """Return the front's own reply to a command, which may be an error. Inside EXEC it replaces
-        `stand_in`, the engine's reply to the placeholder."""
+        """Compute the reply, or the error, for a command that the node answers without the engine. `stand_in`
+        is ignored: inside a transaction it is the engine's reply to a placeholder command, which the result
+        replaces."""
         try:
             return self._host.answer(self, spec, command.args)
         except ReplyError as error:
@@ -692,8 +701,8 @@ class Session(EngineClient):
         )
 
     def _end_transaction(self, *, unwatch: bool = True) -> None:
-        """End the transaction and its WATCH. With `unwatch`, send UNWATCH, because no EXEC reaches the
-        engine."""
+        """End the transaction and its WATCH. With `unwatch`, also send UNWATCH to the engine, which is needed
+        if no EXEC is sent to it."""
         self._transaction = None
         if unwatch and self._watching and self._own is not None:
             self._own.submit_and_discard(_UNWATCH)

@@ -48,7 +48,8 @@ def for_engine(args: list[bytes]) -> bytes:
 
 
 def is_from_check(entry: Sequence[Any]) -> bool:
-    """Return whether the consistency check sent the command of this SLOWLOG entry."""
+    """Return whether a SLOWLOG entry comes from Azimuth's own check that compares the data of a shard's
+    members."""
     return list(entry[5:6]) == [CHECK_CLIENT_NAME]
 
 
@@ -72,12 +73,14 @@ class SlowClients:
         self._noted: deque[_Noted] = deque(maxlen=NOTED_MAX)
 
     def slow_us(self) -> int:
-        """Return the duration from which a batch counts as slow and is recorded."""
+        """Return the threshold, in microseconds, from which a batch of commands is recorded, so that SLOWLOG
+        entries can be attributed to clients."""
         logged_us = int(self._parameters().get("slowlog-log-slower-than", -1))
         return SLOW_US if logged_us < 0 else min(logged_us, SLOW_US)
 
     def note(self, sent: Sequence[tuple[object, bytes]]) -> None:
-        """Record the clients and commands of a slow batch."""
+        """Record which client sent each command of a slow batch, so that SLOWLOG entries can name the client.
+        `sent` pairs each reply's recipient with the encoded command."""
         for receiver, raw in sent[-NOTED_MAX:]:
             client = client_of(receiver)
             if isinstance(client, Connection) and len(raw) <= NOTED_BYTES:

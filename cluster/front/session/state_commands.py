@@ -39,6 +39,7 @@ def is_transient(reply: bytes) -> bool:
 
 
 def command_name(args: Sequence[bytes]) -> str:
-    """Return the full name of a connection command. Works before the command table is known."""
+    """Return a command's name in lower case, with the subcommand for CLIENT (`client|reply`). This works
+    before the engine's command table is known."""
     words = args[:2] if args[0].lower() == b"client" else args[:1]
     return b"|".join(words).lower().decode("utf-8", "replace")

@@ -35,7 +35,8 @@ class Transaction:
         self.is_invalid = False  # one of the rejections was permanent
 
     def on_probe_reply(self, failed: bool, reply: bytes) -> bytes:
-        """Return the client's reply for a queued command, given the engine's `reply` to a probe.
+        """Return the reply for a command queued after MULTI, given the engine's `reply` to a check for being
+        busy or out of memory.
 
         The result is QUEUED, unless the engine reported BUSY or OOM. In that case the command is rejected and
         EXEC will abort. `failed` is whether the transaction had failed before this command.

@@ -59,8 +59,9 @@ def add_probes(
     commands: list[bytes],
     rewrites: dict[int, Rewrite],
 ) -> None:
-    """Append a transaction's probes (front/commands/determinism.py) to its `commands`, and drop their
-    replies."""
+    """Append a no-op variant of each queued command that the node replaces with a script, so that the engine
+    still checks its permissions and memory. The variants are added to `commands`, and functions that drop
+    their replies to `rewrites`."""
     for command, spec in queued:
         if table is not None and (probe := determinism.probe(command.args, spec, table)):
             rewrites[len(commands)] = lambda reply: b""
@@ -77,8 +78,8 @@ def _last_save(host: SessionHost, reply: bytes) -> bytes:
 
 
 def at_this_port(host: SessionHost, reply: bytes) -> bytes:
-    """Replace the port, TLS and zone fields in the leader's INFO reply with this node's. Used when a node of
-    a plain cluster forwards INFO."""
+    """Replace the port, TLS and availability zone fields in the leader's INFO reply with this node's values.
+    Used when this node has forwarded a client's INFO to the leader."""
     about_port = ("tcp_port", "listener0", "availability_zone", "tls_")
     return info.with_facts(
         {name: fact for name, fact in host.facts().items() if name.startswith(about_port)}, reply

@@ -11,21 +11,23 @@ GROWING_STALL_US_MAX: Final = 1_000_000  # while further replies arrive
 
 
 class SendProgress(NamedTuple):
-    """The output of one connection, in bytes."""
+    """The numbers of bytes that have been sent, and that still wait to be sent, on one client connection."""
 
     sent: int  # since the connection was opened
     unsent: int
 
 
 class UnreadReplies:
-    """The progress of one client, from the moment at which its output buffer filled up."""
+    """A tracker that decides when to disconnect a client whose output buffer is full and that has stopped
+    reading."""
 
     def __init__(self, progress: SendProgress, now_us: int) -> None:
         self._progress = progress
         self._read_us = now_us  # when the client was last seen to read
 
     def update(self, progress: SendProgress, now_us: int) -> bool:
-        """Record the current progress. Returns False if the client has to be disconnected."""
+        """Record how much output has been sent to the client. Returns False if the client must be
+        disconnected, because too much is unsent and it has not read for too long."""
         before, self._progress = self._progress, progress
         if progress.sent > before.sent:
             self._read_us = now_us
