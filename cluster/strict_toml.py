@@ -95,7 +95,8 @@ class _Source:
             return {(): 1}
 
     def line(self, path: Path) -> int:
-        """Return the line of `path`, or of its nearest existing parent."""
+        """Return the line number of the TOML key `path`. If the file lacks that key, return the line of its
+        nearest existing parent."""
         while path not in self._lines:
             path = path[:-1]
         return self._lines[path]
@@ -125,8 +126,8 @@ class Table:
         self._fail_at(path if index is None else (*path, index), where + text)
 
     def blame(self, error: ConfigError) -> NoReturn:
-        """Raise `error` again with the line of the key that its message names, as in `raft: lease_ms must …`
-        or `limits.sessions_max: …`."""
+        """Raise the ConfigError `error` again with a file and line number added. The line is that of the key
+        named in the message, as in `raft: lease_ms must …` or `limits.sessions_max: …`."""
         name, _, rest = str(error).partition(": ")
         keys = name.split(".")
         within = keys if keys[0] in self.values else []
@@ -272,8 +273,8 @@ class _Scanner:
         return path
 
     def _key(self, path: Path) -> Path:
-        """Consume a dotted key and return its full path below `path`. An array of tables along the way stands
-        for its latest element."""
+        """Consume a dotted TOML key and return its full path below `path`. Where a part of the key names an
+        array of tables, the path continues in that array's last element."""
         nested = tomllib.loads(self._tokens[0][0] + "= {}")  # tomllib handles quotes and escapes
         while nested:
             [(key, nested)] = nested.items()

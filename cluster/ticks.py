@@ -28,7 +28,7 @@ class Timer(Protocol):
 
 
 class Ticks:
-    """The timer that calls a node's `on_tick`, less often while the node is quiescent."""
+    """The timer that calls a node's `on_tick` periodically, and less often while the node is idle."""
 
     def __init__(
         self,
@@ -54,13 +54,13 @@ class Ticks:
         self._wait(self._quiesce_us)
 
     def before_message(self) -> None:
-        """Tick now if the node is quiescent. Call this before delivering a message, so that the idle time is
-        counted before the message and not after it."""
+        """Tick now if ticks are being skipped because the node is idle. Call this before delivering a
+        message, so that the idle time is not counted as time after the message."""
         if self._is_quiescent and self._now_us() - self._last_us >= self._tick_us:
             self.tick()
 
     def end_quiescence(self) -> None:
-        """Return to the normal tick interval if the node is quiescent."""
+        """Return to the normal tick interval if ticks are being skipped because the node was idle."""
         if self._is_quiescent:
             self._quiesce_us = min(self._quiesce_us, self._now_us() - self._last_us)
             self._wait(0)

@@ -20,7 +20,8 @@ from azimuth.cluster.types import Az, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The zone and kind of a member to add. `taken` is a matching node that is already joining, if any."""
+    """The zone and kind of a member to add to a shard. `taken` is a node of that zone and kind that is
+    already joining the shard and can be reused, or None."""
 
     az: Az
     journal_only: bool
@@ -75,8 +76,8 @@ def plan_replicas(
 
 
 def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
-    """Return `plan` with every joining node replaced whose host is not among those that `hosts` lists for its
-    zone."""
+    """Return a copy of `plan` that reuses no joining node on an unlisted host. `hosts` lists the allowed
+    hosts of each zone. A joining node on another host is removed, and a new node is added in its place."""
     waiting = [place.taken for place in plan.comes if place.taken is not None]
     misplaced = [node for node in waiting if node.host not in hosts.get(node.az, [node.host])]
     comes = [Place(it.az, it.journal_only) if it.taken in misplaced else it for it in plan.comes]

@@ -54,7 +54,8 @@ class Lane(Protocol):
 
 
 class OpensLanes(Protocol):
-    """A target on which lanes can be opened: an engine, or a proxy for one."""
+    """An object that accepts client connections (lanes) to an engine: the engine itself, or a proxy for
+    it."""
 
     def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         """Open a connection. Writes are buffered until it is established."""
@@ -71,40 +72,43 @@ class EngineEvents(Protocol):
         ...
 
     def on_feed_requested(self, offset: Offset | None) -> None:
-        """Handle a replica engine's request for the effect stream. The engine has exactly `offset` bytes of
-        the stream, or nothing usable if that is None."""
+        """Handle the PSYNC request of an engine that runs as a replica. The engine has the first `offset`
+        bytes of the replication stream. None means that it needs a full sync."""
         ...
 
     def on_feed_drained(self) -> None:
-        """Resume feeding: the feed has space again after `feed_full_up()` returned True."""
+        """Resume sending the replication stream to the engine. Called when the send buffer, which
+        `feed_full_up()` reported as full, has space again."""
         ...
 
     def on_feed_lost(self) -> None:
-        """Handle a broken feed connection. The engine reconnects by itself and calls `on_feed_requested`."""
+        """Handle the loss of the replication connection into the engine (feed). The engine reconnects by
+        itself, and `on_feed_requested` is then called."""
         ...
 
     def on_offset(self, offset: Offset) -> None:
-        """Handle the answer to `ask_offset`: the engine has applied everything before `offset`."""
+        """Handle the engine's answer to `ask_offset`: the engine has applied the replication stream up to
+        `offset`."""
         ...
 
     def on_promoted(self, offset: Offset) -> None:
-        """Handle a completed promotion: the engine is a primary at `offset`, and the tap is open from
-        there."""
+        """Handle the engine having become a primary. Its replication stream arrives through `on_effects` from
+        `offset` on."""
         ...
 
     def on_effects(self, data: bytes) -> None:
-        """Handle the next bytes of the effect stream. They arrive in order without gaps, but may be split
-        anywhere."""
+        """Handle the next bytes of the primary engine's replication stream. The bytes arrive in order without
+        gaps, but may be split in the middle of a command."""
         ...
 
     def on_tap_lost(self) -> None:
-        """Handle a tap that broke and could not be resumed without a gap. This engine can no longer be
-        primary."""
+        """Handle the loss of the replication connection from the engine (tap), when it could not be resumed
+        without missing bytes. This engine can no longer be primary."""
         ...
 
     def on_died(self, reason: str) -> None:
-        """Handle the engine's exit, kill, failed start or hang. All lanes are closed without further
-        events."""
+        """Handle the engine's exit, kill, failed start or hang. All client connections to the engine are
+        closed, and no event is reported for them."""
         ...
 
 
@@ -119,86 +123,93 @@ class Engine(OpensLanes, Protocol):
     run_id: str
 
     def boot(self) -> None:
-        """Start the engine empty, as a replica of this node. It reports `on_booted` and then
-        `on_feed_requested(None)`, or `on_died`."""
+        """Start the engine without data, as a replica of this node. On success the engine reports
+        `on_booted`, and then requests a full sync with `on_feed_requested(None)`. On failure it reports
+        `on_died`."""
         ...
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
-        """Answer `on_feed_requested` with a full sync: discard all data, load `snapshot` (None for an empty
-        data set) and continue at `offset`.
+        """Answer the engine's PSYNC request with a full sync. The engine discards all data, loads the file
+        `snapshot` (None for an empty data set) and continues the replication stream at `offset`.
 
-        Data fed during the load is applied after it. If the snapshot is unreadable or rejected, the engine
-        reports `on_died`. Raises EngineError if the name is invalid (`checked_name`) or there is no snapshot
-        directory.
+        Commands sent with `feed` during the load are applied after it. If the snapshot is unreadable or
+        rejected, the engine reports `on_died`. Raises EngineError if the name is invalid or there is no
+        snapshot directory.
 
-        If the feed is lost before this call or during the load, the old data still counts as discarded: the
-        next request has the offset None.
+        The old data counts as discarded even if the replication connection breaks before or during the load.
+        The engine's next request then has the offset None.
         """
         ...
 
     def feed_continue(self, offset: Offset) -> None:
-        """Answer `on_feed_requested(offset)` with a partial sync: keep the data and continue at `offset`. If
-        the feed is already lost, the call is ignored and the next request repeats the offset."""
+        """Answer the engine's PSYNC request with a partial sync: the engine keeps its data and continues the
+        replication stream at `offset`. If the replication connection has already broken, the call is ignored,
+        and the engine requests the same offset again."""
         ...
 
     def feed(self, data: bytes) -> None:
-        """Send the next committed effects to the engine. Allowed only after `feed_full` or
-        `feed_continue`."""
+        """Send the next committed bytes of the replication stream to the replica engine. Allowed only after
+        its PSYNC request was answered with `feed_full` or `feed_continue`."""
         ...
 
     def feed_full_up(self) -> bool:
-        """Return whether more than a few MB, or a snapshot, are waiting in the feed. If so, stop feeding
-        until `on_feed_drained` or, if the feed is lost, until the next request."""
+        """Return whether the send buffer of the replication connection into the engine is full: it holds a
+        snapshot or more than a few MB. If so, the caller must stop sending until `on_feed_drained` is called,
+        or until the engine reconnects with a new PSYNC request."""
         ...
 
     def ask_offset(self) -> None:
-        """Request the applied offset, which `on_offset` reports once the engine is following the stream.
+        """Ask the replica engine how far it has applied the replication stream. The answer arrives through
+        `on_offset`.
 
-        Poll until the offset is high enough. Several requests may share one answer, for example while the
-        engine loads or the feed is down.
+        Poll until the offset is high enough. The engine does not answer while it loads data or its
+        replication connection is down, so several requests may share one answer.
         """
         ...
 
     def promote(self) -> None:
-        """Make the engine a primary at its current offset and open the tap. It reports `on_promoted` or
-        `on_died`.
+        """Make the engine a primary at its current offset, and start reading its replication stream. The
+        engine reports `on_promoted` or `on_died`.
 
-        Effects that were fed but not yet applied are lost, so wait for `on_offset` first.
+        Commands that were sent with `feed` but not yet applied are lost, so first wait until `on_offset`
+        confirms them.
         """
         ...
 
     def demote(self) -> None:
-        """Make the engine a replica again: close all lanes and stop accepting writes. It reports
-        `on_feed_requested` with its current offset."""
+        """Make the engine a replica again, which closes all client connections to it and stops it from
+        accepting writes. The engine then requests the replication stream from its current offset
+        (`on_feed_requested`)."""
         ...
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Request a 40-digit hex digest of the data set, with the offset at which it was taken. Equal offsets
-        give equal digests.
+        """Request a 40-digit hex digest of the engine's data set. Engines at the same replication offset give
+        the same digest. Expired hash fields are not included.
 
-        `on_digest` is called once the engine is following the stream, and never if it dies first. Expired
-        hash fields are not included.
+        `on_digest(offset, digest)` is called once the engine is replicating, and never if the engine dies
+        first.
         """
         ...
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Request a final digest like `ask_digest`, but including expired data that was not deleted, so that
-        the result does not depend on the time.
+        """Stop replication into the engine and request a digest of its data set, which is passed to
+        `on_digest(offset, digest)`. The digest includes expired data that was not deleted, so it does not
+        depend on the time.
 
-        This ends the feed without an event. Only further calls of this method, `dump` and `kill` may follow.
+        No event reports the end of replication. Afterwards only this method, `dump` and `kill` may be called.
         """
         ...
 
     def dump(self, name: str, on_dumped: Callable[[str], None]) -> None:
-        """Write the whole data set to the snapshot `name`, replacing any existing file.
+        """Write the whole data set to the snapshot file `name`, replacing any existing file.
 
         On success `on_dumped("")` is called, and the file is complete but not synced. On failure
         `on_dumped(reason)` is called, and there is no new file. Neither happens if the engine dies first.
-        Raises EngineError like `feed_full`.
+        Raises EngineError if the name is invalid or there is no snapshot directory.
 
         The engine may block meanwhile, so it must have no clients, and only one dump may run at a time. The
-        dump starts once the engine is following the stream. Effects fed before it completes may or may not be
-        included.
+        dump starts once the engine is replicating. Commands replicated before the dump completes may or may
+        not be included.
         """
         ...
 

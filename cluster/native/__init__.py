@@ -49,6 +49,6 @@ def make_core(command_bytes_max: int = NATIVE_COMMAND_BYTES_MAX) -> ThreadCore:
 
 
 def native_path(host: NativePathHost) -> NativePath:
-    """Create a native path that Python drives without the data thread, for simulated nodes and systems
-    without epoll."""
+    """Create a C core for client commands that Python calls directly, without a background thread. Used for
+    simulated nodes and on systems without epoll."""
     return NativePath(make_core(), host)

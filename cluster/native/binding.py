@@ -39,8 +39,8 @@ PLACE_BITS = 32  # the low bits of a client id are its index in the client table
 
 
 def _take_unread(client: Pointer) -> bytes | None:
-    """Remove and return the unprocessed input of a client that was just handed off to Python. Returns None
-    for any other client."""
+    """Remove and return the unprocessed input of a client that the C core has just passed to Python. Returns
+    None for any other client."""
     if client.holder != lib.HANDED_OFF or client.python_notified:
         return None
     client.python_notified = True
@@ -108,8 +108,8 @@ class Front(HandoffLog):
 
     @locked
     def serve(self, engine: int = -1) -> None:
-        """Start accepting commands. `engine` is a connected socket that the data thread now owns, or -1
-        without a thread."""
+        """Start accepting client commands in the C core. `engine` is a socket connected to the engine, which
+        the core's thread now owns. It is -1 if the core runs without a thread."""
         self._front.serves = True
         self._thread.engine = engine
         lib.thread_wake(self._thread)
@@ -120,8 +120,9 @@ class Front(HandoffLog):
 
     @locked
     def lose(self, in_doubt: bytes, try_again: bytes) -> list[int]:
-        """Close the engine connection and fail all commands in flight: possible writes get `in_doubt`, the
-        others `try_again`. Return the clients that were waiting for a reply."""
+        """Close the engine connection and fail all commands in flight. Commands that may have written get the
+        error reply `in_doubt`, and the others get `try_again`. Returns the ids of the clients that were
+        waiting for a reply."""
         front, thread = self._front, self._thread
         waited = [number for number, client in self._clients.items() if client.inflight]
         if thread.engine >= 0:
@@ -172,8 +173,8 @@ class Front(HandoffLog):
         return take(self._front.slow)
 
     def waiting_bytes(self) -> int:
-        """Return the size of the buffered replies. Takes no lock, because it is called often and may be
-        slightly stale."""
+        """Return the bytes of engine replies that the C core has buffered. The value may be slightly stale,
+        because this frequent call takes no lock."""
         return max(0, size_of(self._front.received))
 
     def counters(self) -> tuple[int, int, int]:
@@ -183,8 +184,8 @@ class Front(HandoffLog):
 
     @locked
     def adopt(self, socket: int = -1, tls: object = None) -> int:
-        """Register a new client, initially handed off to Python, and return its id. The data thread now owns
-        `socket`."""
+        """Register a new client connection with the C core and return its id. The core's thread now owns
+        `socket`, but Python handles the client's commands at first."""
         client = ffi.new(
             "Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "python_notified": True}
         )
@@ -232,7 +233,8 @@ class Front(HandoffLog):
 
     @locked
     def receive(self, number: int, data: bytes) -> None:
-        """Pass `data` from a client to the core, which also takes the client back from Python."""
+        """Pass input from the client with id `number` to the C core. If Python was handling this client's
+        commands, the core handles them from now on."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
             client.holder = lib.HERE
@@ -252,7 +254,8 @@ class Front(HandoffLog):
         append(client.greeting, greeting)
 
     def sweep(self) -> None:
-        """Hand idle clients with an incomplete command off to Python, which enforces the timeout for that."""
+        """Pass every idle client that has sent an incomplete command from the C core to Python, because only
+        Python enforces the timeout for incomplete commands."""
         for client in self._clients.values():
             if client.input.end:  # checked without the lock: there may be thousands of clients
                 self._hand_off_if_idle(client)
@@ -286,8 +289,11 @@ class Front(HandoffLog):
             self._front.broken = True
 
     def turn(self, now_us: int) -> tuple[bytes, list[tuple[int, bytes, bytes | None]]]:
-        """Run one turn. Return the bytes for the engine, and (id, replies, unread input) for each client with
-        events. The unread input is None unless the client was just handed off."""
+        """Run one iteration of the C core when it has no thread of its own.
+
+        Returns the bytes to send to the engine, and (client id, replies, unread input) for each client with
+        events. The unread input is None unless the core has just passed that client to Python.
+        """
         front, for_engine, events = self._front, self._thread.for_engine, []
         lib.front_release(front, now_us)
         while client := lib.front_next_event(front):
@@ -301,8 +307,8 @@ class Front(HandoffLog):
     # -- with the data thread ------------------------------------------------------------------------------
 
     def start(self) -> int:
-        """Start the data and disk threads. Return a descriptor that becomes readable when they have events
-        for Python."""
+        """Start the C core's network thread and disk thread. Return a file descriptor that becomes readable
+        when they have events for Python."""
         if sys.platform != "linux":
             raise OSError(errno.ENOSYS, "this system has no epoll")
         thread, disk, descriptors = self._thread, self._disk, self._descriptors
@@ -356,8 +362,8 @@ class Front(HandoffLog):
         return events
 
     def end_events(self) -> None:
-        """Report that the events from `take_events` were handled, so that commands held back by a disconnect
-        can go to the engine."""
+        """Notify the C core that Python has handled the events from `take_events`. After a blocked client
+        disconnects, the core holds back commands for the engine until this call."""
         if self._thread.hangups_reported != self._hangups:  # no lock needed: only Python writes these
             self._report_hangups()
 

@@ -25,8 +25,8 @@ _faults: list[Pointer] = []  # keeps alive what C points to
 
 
 def _find_openssl() -> bool:
-    """Fill in the function pointers of openssl.h. Returns False if this Python does not export its
-    OpenSSL."""
+    """Look up the OpenSSL functions that Python's `ssl` module uses, and store their addresses for the C
+    core. Returns False if this Python does not export them."""
     try:
         library = ctypes.CDLL(getattr(_ssl, "__file__", None))
         for name, field in ffi.typeof("OpenSsl").fields:
@@ -38,10 +38,10 @@ def _find_openssl() -> bool:
 
 
 class TlsConnection(NamedTuple):
-    """A TLS connection that Python and the core use in turns.
+    """A TLS connection that Python and the C core both use, one at a time.
 
-    Python shuts the connection down and frees it together with `owner`, so whoever gives `pointer` to C
-    must keep this tuple for as long as C uses it.
+    `owner` is the Python object, and `pointer` is its OpenSSL struct, which is freed with it. Python also
+    shuts the connection down. Keep this tuple for as long as C uses `pointer`.
     """
 
     owner: ssl.SSLObject
@@ -49,7 +49,8 @@ class TlsConnection(NamedTuple):
 
 
 def create_tls(wrap_bio: Callable[[], ssl.SSLObject]) -> TlsConnection:
-    """Call `wrap_bio`, and return its result together with the SSL that OpenSSL created for it."""
+    """Create a TLS connection that the C core can also use. `wrap_bio` creates the `ssl.SSLObject`, which is
+    returned together with a pointer to its OpenSSL `SSL` struct."""
     lib.tls_take_created()
     return TlsConnection(wrap_bio(), lib.tls_take_created())
 
@@ -81,7 +82,9 @@ lib.crc_of_byte = [google_crc32c.extend(ALL_BITS, bytes([byte])) ^ ALL_BITS for 
 def inject_faults(
     write_at: Callable[[int, bytes, int, bool], int], count: memoryview, ring: memoryview
 ) -> None:
-    """Install the fault hooks of faults.h for the rest of this process."""
+    """Install test hooks in the C core for the rest of this process. `write_at(file, data, position, syncs)`
+    replaces its disk writes. `ring` and `count` are shared memory with injected clock changes and their
+    number."""
 
     def write(file: int, data: Pointer, size: int, position: int, syncs: bool) -> int:
         try:
@@ -96,7 +99,8 @@ def inject_faults(
 
 
 def as_wire(socket: int, tls: object) -> tuple[int, Pointer]:
-    """Return the fields of a `Wire`. The caller must keep `tls` alive for as long as C uses the wire."""
+    """Return (socket, OpenSSL pointer or NULL) to initialize a `Wire`, the C struct for a connection. The
+    caller must keep `tls` alive for as long as C uses that struct."""
     if tls is None:
         return socket, ffi.NULL
     if not (HAS_TLS and isinstance(tls, TlsConnection) and tls.pointer):
@@ -164,7 +168,8 @@ def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
 
 
 class Guarded:
-    """The owner of a C `DataThread` struct and its lock, whether or not the thread is running."""
+    """A base class that owns the C core's state (a `DataThread` struct) and the lock that protects it. Both
+    exist even if the core's thread is not running."""
 
     def __init__(self) -> None:
         # A second Python thread must wait on this lock. Waiting in C, it would hold the GIL and block the

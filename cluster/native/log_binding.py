@@ -42,8 +42,8 @@ class HandoffLog(Guarded):
         self._thread.tap, self._thread.wanted = -1, NO_OFFSET
 
     def use_key(self, key: bytes, seed: int) -> bool:
-        """Set the WAL encryption key, or an empty one for no encryption. Call this before `hand_off_log`.
-        Returns False if the cipher is unavailable."""
+        """Set the encryption key and checksum seed with which the C core writes the WAL. An empty key
+        disables encryption. Call this before `hand_off_log`. Returns False if the cipher is unavailable."""
         self._disk.seed = seed  # safe: the disk thread is idle
         return begin_encryption(self._disk.encryptor, key)
 
@@ -74,8 +74,9 @@ class HandoffLog(Guarded):
 
     @locked
     def fetch_log(self, is_over: bool, now_us: int) -> tuple[Any, ...]:
-        """Return the log's progress and the records that became durable since the last call. With `is_over`,
-        also return all unfinished state and end the handoff."""
+        """Return the C core's replication progress and the WAL records that became durable since the last
+        call. With `is_over`, the core also stops managing the log, and the result includes its unwritten
+        records and buffered bytes."""
         log, others = self._log, b""
         if is_over:
             lib.log_end(log, now_us)  # first, so that its heartbeat is returned with the unsent bytes
@@ -109,10 +110,10 @@ class HandoffLog(Guarded):
         return report
 
     def log_needs_fetch(self) -> bool:
-        """Return whether Python should call `fetch_log`.
+        """Return whether the C core has log progress that Python should collect now with `fetch_log`.
 
-        Takes no lock, because Python is woken again after a stale False. New commits count immediately and
-        not only after FEED_US, since Python may be awake for a client that reads from this replica.
+        Any new commit counts immediately, because Python may be about to serve a read on this replica. No
+        lock is taken: after a stale False, the core wakes Python again.
         """
         return bool(lib.thread_log_needs_fetch(self._thread, LAST_US))
 
@@ -121,8 +122,8 @@ class HandoffLog(Guarded):
 
     @locked
     def is_clean(self, key: bytes, offset: int) -> bool:
-        """Return whether the effects up to `offset` have arrived and `key` has no uncommitted change (see
-        shard/uncommitted.py)."""
+        """Return whether `key` is known to have no uncommitted change. Returns False until the engine's
+        replication stream has been received up to `offset`."""
         known = self._uncommitted
         return bool(offset <= known.tapped and lib.uncommitted_is_clean(known, lib.key_hash(*as_slice(key))))
 
@@ -133,8 +134,8 @@ class HandoffLog(Guarded):
         lib.thread_wake(self._thread)
 
     def receive_for_log(self, peer: int, data: bytes, now_us: int) -> None:
-        """Pass bytes to the log when there is no data thread: from peer number `peer`, or the engine's
-        effects if that is -1."""
+        """Pass received bytes to the C core's log replication, when the core runs without a thread. `peer` is
+        the number of the Raft peer that sent them, or -1 for the engine's replication stream."""
         log = self._log
         if 0 <= peer < log.peers_count:
             append(log.peers[peer].input, data)
@@ -144,10 +145,11 @@ class HandoffLog(Guarded):
             lib.front_effects(self._front, *as_slice(data))
 
     def turn_log(self, written: bool, now_us: int) -> tuple[int, bytes, list[bytes], int]:
-        """Run one turn of the log without the data thread. `written` reports that the last batch is durable.
+        """Run one iteration of the C core's log replication, when the core runs without a thread. `written`
+        reports that the previous WAL batch is now durable.
 
-        Returns the file position and bytes of the next batch, the bytes for each peer, and when the next turn
-        is due.
+        Returns the file position and bytes of the next batch to write, the bytes to send to each peer, and
+        the time at which to call again.
         """
         log, batch, position = self._log, ffi.new("Slice *"), ffi.new("uint64_t *")
         if written:
@@ -163,20 +165,21 @@ class HandoffLog(Guarded):
         )
 
     def held_bytes(self) -> int:
-        """Return the size of the buffered replies and effects, which may have to be copied at once. Takes no
-        lock."""
+        """Return the bytes of engine replies and replicated commands that the C core has buffered, and may
+        have to copy in one piece. Takes no lock."""
         return size_of(self._front.received) + size_of(self._log.effects)
 
     @locked
     def note_boundary(self, boundary: int) -> None:
-        """Record a command boundary in the effect stream, and ask to be woken when it is committed."""
+        """Record that a complete command ends at offset `boundary` of the replication stream, so that a log
+        entry may end there. The C core wakes Python when that offset is committed."""
         lib.log_boundary(self._log, boundary)
         self._thread.wanted = boundary
         lib.thread_wake(self._thread)
 
     def release_disk(self) -> int:
-        """Wait until the disk thread is idle, and return the offset up to which the segment is zero-filled.
-        Raises OSError if a write failed."""
+        """Wait until the C core's disk thread is idle, and return the offset up to which the WAL segment is
+        zero-filled. Raises OSError if a write failed."""
         if error := _disk_release(self._disk):
             raise OSError(error, os.strerror(error))
         return int(self._disk.zeroed)

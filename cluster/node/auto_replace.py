@@ -19,7 +19,8 @@ class AutoReplace:
         self.lost: NodeId | None = None  # the member that is due for replacement
 
     def poll(self, now_us: int) -> None:
-        """Update `lost` from the nodes' current health. Called twice a second."""
+        """Set `lost` to the member of this shard that has been unreachable long enough to be replaced, or to
+        None. Called twice a second."""
         context, after_us = self._context, self._context.settings.auto_replace_after_us
         if not after_us:
             return

@@ -54,7 +54,8 @@ class ShardBootstrap:
                 self._gossip.send(witness)
 
     def on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
-        """Answer a node that knows no leader of its own shard, and take evidence from the shard map."""
+        """Use received gossip to learn whether this shard has had a leader before, in which case it must not
+        bootstrap again. Also reply with this node's gossip if the sender knows no leader of its own shard."""
         context, history = self._context, self.history
         if history is None:
             return
@@ -76,14 +77,15 @@ class ShardBootstrap:
             self._store.record_formed(as_founder=self._was_founder)
 
     def accept_loss(self) -> None:
-        """Allow the shard to form again, until this process ends. Does nothing if this node has a log."""
+        """Allow this shard to bootstrap again without its data, after all its logs were lost. The permission
+        lasts until this process ends. Does nothing if this node has a log."""
         if self.history is not None and self.phase is not BootstrapPhase.NONE:
             self.history.loss_accepted = True
             self._context.log.warning("data_loss_accepted")
 
     def counters(self) -> dict[str, int]:
-        """Return the status counters with which cluster/control/local/bootstrap.py explains a shard that does
-        not form."""
+        """Return this node's bootstrap progress as status counters. The command line uses them to explain why
+        a new shard has not started."""
         bootstrap, phase = self._context.raft.bootstrap, self.phase
         if bootstrap is None or phase is BootstrapPhase.NONE:
             return {"bootstrap_phase": BootstrapPhase.NONE.value}
@@ -95,7 +97,8 @@ class ShardBootstrap:
 
 
 def _witnesses(context: NodeContext) -> list[NodeId]:
-    """Return the nodes of the shards before and after this node's shard in the topology."""
+    """Return the nodes to ask whether this shard has had a leader before: those of the previous and the next
+    shard in the topology."""
     ids = [shard.id for shard in context.topology.shards]
     own = ids.index(context.shard.id)
     neighbours = {ids[own - 1], ids[(own + 1) % len(ids)]} - {context.shard.id}

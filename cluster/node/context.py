@@ -20,7 +20,8 @@ from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 
 class HandoffManager(Protocol):
-    """The interface of `LogHandoff`, which hands the log to the native path. The shell installs it."""
+    """The interface through which a node lets the C core take over log replication. `LogHandoff` implements
+    it, and the runtime or the simulator installs it."""
 
     def on_quiescent(self) -> bool: ...
     def on_boundary(self, offset: Offset) -> None: ...
@@ -54,7 +55,8 @@ class NodeContext(ABC):
         self._use(topology)
 
     def refresh(self) -> None:
-        """Merge the native path's progress into the node's state, if the log is handed off."""
+        """Bring the node's Raft state up to date with the C core's progress. Does nothing unless the C core
+        currently manages the log."""
         if self.handoff_manager is not None:
             self.handoff_manager.refresh()
 
@@ -69,13 +71,13 @@ class NodeContext(ABC):
 
     @property
     def awaits_file(self) -> bool:
-        """Whether commands should wait because the shard is loading a data file
-        (shard/snapshot/bulk_load.py)."""
+        """Whether client commands should wait because the shard's data is being replaced by an uploaded
+        file."""
         return self.host.now_us() < self.file_due_us
 
     def served_term(self) -> Term | None:
-        """Return the current term if this node is the serving primary, or None if it is not or is handing
-        over."""
+        """Return the current term if this node serves as the primary. Returns None on any other node, and
+        during a planned failover."""
         serves = self.is_primary and self.replica.draining_to is None
         return self.raft.term if serves and self.raft.is_leader else None
 

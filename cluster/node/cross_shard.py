@@ -33,13 +33,14 @@ class CrossShardEffects:
         self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
 
     def forget(self) -> None:
-        """Discard the state of pending commands after the lanes were closed."""
+        """Discard the tracking of forwarded PUBLISH commands and of writes to other shards' keys. Call this
+        after the connections to the engine were closed."""
         self._forwarded.clear()
         self._strays.forget()
 
     def on_committed(self, payload: bytes) -> None:
-        """Check a committed EFFECTS entry of this primary for other shards' keys, and forward its
-        publications."""
+        """Handle the parts of this primary's committed writes that concern other shards. Delete keys that
+        were written to another shard's slots, and forward PUBLISH messages to the other shards' primaries."""
         context = self._context
         if len(context.topology.shards) == 1:
             return
@@ -95,8 +96,8 @@ class CrossShardEffects:
             self._take_forwarded(forwarded)
 
     def _take_forwarded(self, forwarded: tuple[bytes, bytes]) -> bool:
-        """Return whether the publication was forwarded from another node, and if so remove it from the
-        pending ones."""
+        """Return whether this (channel, message) pair was published here on behalf of another node, and so
+        must not be forwarded again. Each forwarded message matches only once."""
         count = self._forwarded.pop(forwarded, 0)
         if count > 1:
             self._forwarded[forwarded] = count - 1
@@ -105,14 +106,15 @@ class CrossShardEffects:
     # -- scripts ---------------------------------------------------------------------------------------
 
     def script_receiver(self, receiver: Receiver) -> Receiver:
-        """Mark a receiver as a script's. The script may write another shard's keys, or too much."""
+        """Wrap `receiver`, which gets a script's reply, so that the script's writes are tracked. A script may
+        write another shard's keys, or more data than a log entry can hold."""
         if len(self._context.topology.shards) == 1:
             return ScriptReply(receiver, lambda script, begin, end: None, apart=False)
         return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:
-        """Return whether `command` may write `key` on this shard: the shard owns the slot, or the command is
-        part of a slot migration (shard/migration/manager.py)."""
+        """Return whether `command` may write `key` on this shard. It may if the shard owns the key's slot and
+        is not giving it away, or if the command is part of a slot migration."""
         moves = self._context.moves
         slot, record, export = key_slot(key), moves.record, moves.export
         if command in DELETING and slot in record.leftovers:

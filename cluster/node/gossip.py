@@ -51,14 +51,16 @@ class Gossiping:
                 self.send(peer)
 
     def announce_founder_id(self, founder_id: int) -> None:
-        """Include `founder_id` in all gossip from now on. Send it to the shard's members if it is new."""
+        """Include `founder_id`, the random number that this node drew when it bootstrapped its shard, in all
+        gossip from now on. If the value changed, send it to the shard's members immediately."""
         if founder_id != self._founder_id:
             self._founder_id = founder_id
             self._send_to_members()
 
     def ask_for_grace(self, grace_us: int) -> None:
-        """Request a grace period: a leader from all members, a follower from its leader. A former leader asks
-        no followers, because they would delay the election."""
+        """Ask the other members to tolerate `grace_us` of silence from this node without treating it as
+        failed. A leader asks all members, and a follower asks only its leader. A former leader asks no
+        followers, because that would delay the election."""
         raft = self._context.raft
         raft.grant_grace(raft.node_id, grace_us, self._context.host.now_us())
         for peer in raft.peers:
@@ -66,7 +68,8 @@ class Gossiping:
                 self.send(peer, grace_us)
 
     def receive(self, sender: NodeId, gossip: Gossip) -> None:
-        """Merge a peer's gossip, and send it the records that are newer here."""
+        """Merge a peer's gossip into this node's state. Reply with the user, slot and membership records of
+        which the peer has older versions."""
         context, shard_map = self._context, self._context.shard_map
         context.gossip_received_us[sender] = context.host.now_us()
         if gossip.grace_us:
@@ -90,8 +93,8 @@ class Gossiping:
             self.send(sender)
 
     def update_health(self, now_us: int) -> None:
-        """Update whether this node is loading and, on a leader, which members are silent. Gossip any change
-        to all peers."""
+        """Recompute whether this node is loading data and, on a leader, which members are unresponsive.
+        Gossip any change to all peers."""
         context, health = self._context, self._context.shard_map.health
         silent: tuple[NodeId, ...] = ()
         if context.raft.is_leader:

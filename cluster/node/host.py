@@ -18,7 +18,8 @@ from azimuth.cluster.types import Index, NodeId
 
 
 class Host(Protocol):
-    """The time, network, disk and timer services that the shell gives a node. No method blocks."""
+    """The time, network, disk and timer services that the runtime or the simulator gives a node. No method
+    blocks."""
 
     def now_us(self) -> int: ...
 
@@ -45,7 +46,8 @@ class Host(Protocol):
 
 
 class SnapshotShell(Protocol):
-    """The additional services that the shell gives a node that keeps snapshots. No method blocks."""
+    """The file, engine and WAL services that a node needs to keep snapshots, supplied by the runtime or the
+    simulator. No method blocks."""
 
     @property
     def files(self) -> SnapshotFiles: ...
@@ -63,7 +65,8 @@ class SnapshotShell(Protocol):
         ...
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Write a snapshot mark to the WAL after all earlier appends, then call `on_durable`."""
+        """Record in the WAL that a snapshot covers the log up to `mark`. The record follows all earlier
+        appends, and `on_durable` is called when it is durable."""
         ...
 
     def compact(self, up_to: Index) -> None: ...
@@ -78,25 +81,28 @@ class SnapshotShell(Protocol):
 
 
 class HistoryStore(Protocol):
-    """Where a node records, outside its log, that its shard has formed."""
+    """Persistent storage, separate from the Raft log, in which a node records that its shard has
+    bootstrapped."""
 
     @property
     def history(self) -> ShardHistory:
-        """The history that was on record when the node started."""
+        """The stored evidence of whether the shard has had a leader before, as read when the node started."""
         ...
 
     @property
     def founder_id(self) -> int:
-        """The random number that this node drew when it formed its shard, once it is on disk; else 0."""
+        """The random number that this node drew when it bootstrapped its shard. It is 0 until such a number
+        is on disk."""
         ...
 
     def record_founder(self, member: NodeId, founder_id: int) -> None:
-        """Record the founder id of another member, to recognise a log of another forming later."""
+        """Store the random number that `member` drew when it bootstrapped the shard. It is used later to
+        detect a log that comes from a different bootstrap of the same shard."""
         ...
 
     def record_formed(self, *, as_founder: bool) -> None:
-        """Record that the shard has a leader. `as_founder` is whether this node has just taken part in
-        forming it."""
+        """Record that the shard has had a leader, so that it does not bootstrap again after its logs are
+        lost. `as_founder` is whether this node has just taken part in the bootstrap."""
         ...
 
 

@@ -36,7 +36,7 @@ _PASSED = struct.Struct("<II")
 
 
 class HandedOffLink(NamedTuple):
-    """The state that the native path needs to continue a gRPC stream to a peer."""
+    """The state that the C core needs to take over an open gRPC stream to a peer."""
 
     socket: int  # still closed by its Python owner
     tls: object  # None if unencrypted
@@ -51,8 +51,12 @@ class HandedOffLink(NamedTuple):
 
 class Link(Protocol):
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        """Hand the connection off and return its state, or None if it has I/O in progress. Until `resume`,
-        outgoing messages are passed to `say`."""
+        """Give this peer connection to the C core and return its state. Returns None if it has I/O in
+        progress.
+
+        Until `resume` is called, outgoing messages are passed to `say` instead of the socket. Calling
+        `reclaim` takes the connection back from the core.
+        """
         ...
 
     def resume(self, handed_off: HandedOffLink, unread: bytes, unsent: bytes) -> None: ...
@@ -63,25 +67,26 @@ class Tap(Protocol):
     def offset(self) -> Offset: ...
 
     def hand_off(self) -> int | None:
-        """Hand the tap off and return the socket on which effects arrive, or None if that is not possible
-        now."""
+        """Give the socket on which the engine sends its replication stream to the C core, and return its
+        descriptor. Returns None if the connection cannot be given away now."""
         ...
 
     def resume(self, offset: Offset) -> None: ...
 
 
 class HandoffLog(Protocol):
-    """The part of `Wal` that takes part in a handoff."""
+    """The WAL methods that let the C core take over writing, and let Python resume writing afterwards."""
 
     reclaim: Callable[[], None] | None
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None: ...
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]: ...
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """Resume writing after a handoff.
+        """Resume writing the WAL from Python after the C core has written it.
 
-        `let_go` waits until the native disk thread is idle and returns the offset up to which the segment is
-        zero-filled. `unfinished` bytes may have been written after the adopted records.
+        `let_go()` waits until the core's disk thread is idle, and returns the offset up to which the segment
+        is zero-filled. The core may have written up to `unfinished` bytes after the last record that it
+        reported as durable.
         """
         ...
 
@@ -90,16 +95,17 @@ class LinksOf(Protocol):
     def link(self, peer: NodeId) -> Link | None: ...
 
     def count(self, sent: int, received: int) -> None:
-        """Add the bytes that the native path sent and received to the traffic counters."""
+        """Add the bytes that the C core sent to and received from peers to the traffic counters."""
         ...
 
     def deliver(self, peer: NodeId, message: bytes) -> None:
-        """Deliver a message that arrived on a handed-off link and does not concern the log."""
+        """Deliver to the node a peer's message that the C core received but does not handle, because it is
+        not part of log replication."""
         ...
 
 
 class _Report(NamedTuple):
-    """The result of `fetch_log` in native/log_binding.py."""
+    """The C core's report on its log replication since the previous report, as returned by `fetch_log`."""
 
     stops: str | None  # why the log must be reclaimed
     committed: int
@@ -130,8 +136,8 @@ class _Handoff(NamedTuple):
 
 
 class LogHandoff:
-    """The manager of one node's handoffs: it decides when to hand the log off, merges progress, and reclaims
-    the log."""
+    """The controller that lets the C core take over a node's log replication while the term is stable. It
+    copies the core's progress into the Python state, and takes the log back when Python needs it."""
 
     def __init__(
         self,
@@ -154,12 +160,13 @@ class LogHandoff:
 
     @property
     def leads(self) -> bool:
-        """Whether the log is handed off on a leader, so that the native path reads the engine's effects."""
+        """Whether this node is the leader and the C core manages its log. The core then also reads the
+        engine's replication stream."""
         return self._handoff is not None and self._handoff.tap is not None
 
     def on_quiescent(self) -> bool:
-        """Try to hand the log off, and return whether that succeeded. Call this when the node may be idle or
-        has only a new entry to propose."""
+        """Try to let the C core take over log replication, and return whether it did. Call this when the node
+        may be idle or has only a new entry to propose."""
         if self._handoff is not None or self._now_us() < self._next_us:
             return False
         with ExitStack() as undo:
@@ -173,12 +180,14 @@ class LogHandoff:
         return True
 
     def on_linked(self, peer: NodeId) -> None:
-        """Reclaim the log when a shard member reconnects, so that the next handoff uses its new link."""
+        """Take the log back from the C core when the shard member `peer` reconnects. The core gets the new
+        connection when it next takes over the log."""
         if self._handoff is not None and peer in self._handoff.links:
             self.reclaim()
 
     def refresh(self) -> None:
-        """Merge the native path's progress into the node's state, if the log is handed off."""
+        """Bring the node's Raft state up to date with the C core's progress. Does nothing unless the C core
+        currently manages the log."""
         if self._handoff is not None:
             self._fetch(self._handoff)
 
@@ -186,15 +195,16 @@ class LogHandoff:
         self._core.note_boundary(offset)
 
     def on_called(self) -> None:
-        """Handle a wakeup from the native path by fetching its progress if it has urgent work."""
+        """Handle a wakeup from the C core: fetch its log progress if that cannot wait for the next tick."""
         if self._handoff is not None and self._core.log_needs_fetch():
             self._fetch(self._handoff)
 
     # -- handing off and reclaiming --------------------------------------------------------------------------
 
     def _hand_off(self, undo: ExitStack) -> _Handoff | None:
-        """Hand off Raft, the WAL, the links and the tap. Returns None if one of them refuses; `undo` then
-        restores the others."""
+        """Give the C core the Raft state, the WAL, the peer connections and, on a leader, the engine's
+        replication stream. Returns None if one of them cannot be given away now. The callbacks added to
+        `undo` then restore the others."""
         raft, reclaim = self._node.raft, self.reclaim
         links = {node.id: self._links.link(node.id) for node in self._node.shard.nodes}
         present = [peer for peer, link in links.items() if link is not None]
@@ -236,7 +246,8 @@ class LogHandoff:
         return _Handoff(self._now_us(), place, handed_off, tap, stream.major_minor)
 
     def reclaim(self) -> None:
-        """End the handoff and return the Raft state, the WAL, the links and the tap to Python."""
+        """Take log replication back from the C core. Python again owns the Raft state, the WAL, the peer
+        connections and the engine's replication stream."""
         handed_off, self._handoff = self._handoff, None
         assert handed_off is not None
         now_us = self._now_us()
@@ -271,7 +282,8 @@ class LogHandoff:
         self._node.touch()
 
     def _merge_progress(self, handed_off: _Handoff, *, is_over: bool) -> _Report:
-        """Fetch the native path's report, apply it to the WAL's index and to Raft, and return it."""
+        """Fetch the C core's progress report, apply it to the WAL's index and to Raft, and return it. With
+        `is_over`, the core also stops managing the log."""
         report = _Report(*self._core.fetch_log(is_over, self._now_us()))
         self._links.count(report.bytes_sent, report.bytes_received)
         peers = {
@@ -308,5 +320,6 @@ class LogHandoff:
 def _for_core(
     handed_off: tuple[Link, HandedOffLink] | None, peer_progress: native_handoff.PeerProgress
 ) -> tuple[object, ...]:
-    """Return a peer's link and progress as the tuple that `hand_off_log` in native/log_binding.py expects."""
+    """Flatten a peer's connection state and replication progress into the tuple that the C core takes for
+    each peer. `handed_off` is None for an unreachable peer."""
     return (*((-1, None, 0, 0, 0, 0, 0, 0) if handed_off is None else handed_off[1][:-1]), *peer_progress)

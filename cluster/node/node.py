@@ -91,9 +91,9 @@ class Node(NodeContext):
         make_native_path: Callable[[NativePathHost], NativePath] | None = None,
         connect: Connect | None = None,
     ) -> None:
-        """Create the node. Without `snapshot_setup` the log is never compacted. Without `make_native_path`
-        Python handles all commands. With `connect` the cluster is a plain one
-        (front/engine/forwarding.py)."""
+        """Create the node. Without `snapshot_setup` the log is never compacted. Without `make_native_path`,
+        which creates the C core, Python handles all commands. Passing `connect` disables Redis cluster mode:
+        the node then uses it to forward client commands to the leader."""
         super().__init__(node_id, topology, settings, host, log)
         self._rng = rng
         self._storage = storage
@@ -134,8 +134,8 @@ class Node(NodeContext):
         self._next_sweep_us = host.now_us() + SWEEP_INTERVAL_US
 
     def _build(self, engine: Engine | None, found: list[Snapshot]) -> None:
-        """Create the Raft core, the replica and the snapshot manager from the log and the newest snapshot in
-        `found`."""
+        """Create the Raft state machine, the shard replica and the snapshot manager. They start from the
+        stored log and from the newest of the snapshots in `found`."""
         host, log = self.host, self.log
         start = found[-1] if found else None
         if start is not None and start.access:
@@ -320,25 +320,28 @@ class Node(NodeContext):
     def install_snapshot(self, snapshot: Snapshot) -> None:
         """Replace the log and data with a received snapshot.
 
-        This is a restart in place: once the snapshot mark is durable, the Raft core and the replica are
-        recreated as at startup. Until then all input is ignored, so that nothing is appended after the mark.
-        Earlier writes remain valid.
+        The snapshot is first recorded in the WAL. When that record is durable, the Raft state machine and the
+        shard replica are recreated as at startup. Until then the node ignores all input, so that nothing is
+        appended after the record. Earlier writes remain valid.
         """
         self._stop_for_install()
         self._mark_installed(snapshot)
 
     def begin_upload(self, manifest: Snapshot, seen: Offset) -> Upload:
-        """Start uploading a file that replaces the shard's data as of offset `seen`
-        (shard/snapshot/bulk_load.py).
+        """Start uploading a data file, described by `manifest`, that replaces all data of the shard. The
+        shard must still be at the replication offset `seen`, so that only data that the caller has seen is
+        replaced.
 
-        Call `touch` after each step of the upload. Raises ValueError if it cannot start.
+        Call `touch` after each step of the upload, so that Raft sends the new entries. Raises ValueError if
+        the upload cannot start.
         """
         if self.snapshots is None or self.moves.busy:
             raise ValueError("snapshots are disabled on this node, or slots are moving")
         return Upload(self.raft, self.replica, self.snapshots.adopt(manifest), seen)
 
     def _load(self, entry: Entry) -> None:
-        """Apply a LOAD entry: assemble its data file from the log and install it like a received snapshot."""
+        """Apply a LOAD entry, which replaces the shard's data. Assemble the data file from the chunks in
+        earlier log entries, and install it as a snapshot."""
         self.log.info("loading_file", index=entry.index)
         self.raft.reclaim_log()
         for to, message in self.raft.final_heartbeats():
@@ -348,7 +351,8 @@ class Node(NodeContext):
         Assembly(entry, self.raft, self._shell.files, self._mark_installed).start()
 
     def _stop_for_install(self) -> None:
-        """Stop the replica, snapshot work and client lanes until a snapshot is installed."""
+        """Stop the replica and all snapshot work, and close the client connections to the engine, in
+        preparation for installing a snapshot."""
         assert self.snapshots is not None
         self.installing = True
         self.snapshots.stop()
@@ -402,14 +406,15 @@ class Node(NodeContext):
         self._touch_if_needed()
 
     def touch(self) -> None:
-        """Schedule `_drive` for the end of this turn of the event loop."""
+        """Schedule the processing of Raft's pending messages, writes and commits for the end of this turn of
+        the event loop."""
         if not self._drive_scheduled:
             self._drive_scheduled = True
             self.host.call_soon(self._drive)
 
     def _touch_if_needed(self) -> None:
-        """Propagate role changes, and schedule `_drive` only if there is work. Most ticks and heartbeat
-        responses leave none."""
+        """Propagate any Raft role change, and schedule the processing of Raft's output only if work is
+        pending. Most ticks and heartbeat responses cause no work."""
         self._notice_role()
         self.clients.update_native_path()
         if self.raft.has_ready() or self.replica.awaits_progress:
@@ -528,15 +533,15 @@ class Node(NodeContext):
                 self.host.send(peer, record)
 
     def on_members_record(self, record: MembersRecord) -> None:
-        """Apply a shard's member record, received from a peer or from the command that adds or removes that
-        shard."""
+        """Update the topology from a record of one shard's members. The record comes from a peer, or from the
+        command that adds or removes that shard."""
         self.roster.hear(record)
         self._relearn_members()
         self._use_topology()
 
     def _relearn_members(self) -> None:
-        """Pass the newest known voters to a recovering Raft core. The configuration and the snapshot may name
-        members that are gone."""
+        """Give Raft the newest known voters while it recovers from disk loss, so that it asks the right
+        members. The configuration file and the snapshot may name members that have been removed."""
         if self.raft.recovering and (known := self.roster.voters()) is not None:
             self.raft.learn_membership(*known)
 
@@ -627,7 +632,7 @@ class Node(NodeContext):
     # -- users (cluster/shard/acl.py) ---------------------------------------------------------------
 
     def _learn_access(self, data: bytes) -> None:
-        """Apply a committed user record, and disconnect the clients that it no longer admits."""
+        """Apply a committed list of ACL users, and disconnect the clients whose user may no longer log in."""
         was_open = self.users.is_open
         if self.users.learn(data):
             self.clients.update_native_path()
@@ -642,8 +647,8 @@ class Node(NodeContext):
         self.clients.retry_waiting()
 
     def _take_over_access(self, message: AccessRecord) -> None:
-        """Propose a newer user record from another shard to this shard's log, once per term, if this node is
-        the leader."""
+        """Propose the ACL users received from another node to this shard's log, if they are newer than the
+        committed ones. Only the leader does this, at most once per version and term."""
         access = decode_access(message.data)
         proposed = (self.raft.term, access.version)
         takes = self.raft.is_leader and self.raft.transferring_to is None  # otherwise gossip repeats it
@@ -651,8 +656,8 @@ class Node(NodeContext):
             self.propose_access(access)
 
     def propose_access(self, access: Access) -> None:
-        """Propose a user record, which takes effect in `users.access` once committed. Raises NotLeader if
-        this node is not the leader or is transferring leadership."""
+        """Propose a new list of ACL users, which takes effect once committed. Raises NotLeader if this node
+        is not the leader or is transferring leadership."""
         self.raft.propose(EntryKind.CONTROL, access.encode())
         self._access_proposed = (self.raft.term, access.version)
         self.touch()
@@ -663,8 +668,8 @@ class Node(NodeContext):
         self.maybe_hand_off()
 
     def maybe_hand_off(self) -> bool:
-        """Hand the log off to the native path unless slots are moving or a snapshot is being installed.
-        Return whether it was handed off."""
+        """Try to let the C core take over log replication, and return whether it did. Never does so while
+        slots are migrating or a snapshot is being installed."""
         moves = self.moves
         is_steady = moves.export is None and moves.record.incoming is None and not self.installing
         return self.handoff_manager is not None and is_steady and self.handoff_manager.on_quiescent()
@@ -684,7 +689,8 @@ class Node(NodeContext):
         self.clients.cross_shard.on_committed(payload)
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """React to a new serving state. Every state other than PRIMARY closes the lanes."""
+        """Update clients and gossip after the replica changed its state, for example from PRIMARY to REPLICA.
+        Entering any state other than PRIMARY closes the client connections to the engine."""
         if serving is Serving.BOOTING:
             self.users.forget_engine()
         elif self.replica.draining_to == self.node_id:  # until the LOAD is committed

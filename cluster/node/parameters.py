@@ -29,8 +29,9 @@ class Parameters:
         return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
 
     def read(self, written: Mapping[str, str], fixed: Mapping[str, str]) -> None:
-        """Apply the configured values, and end the overrides of parameters that changed. `written` is
-        `[engine.parameters]` with all defaults, and `fixed` holds the read-only settings."""
+        """Apply the engine parameters from cluster.toml. A parameter whose configured value changed loses any
+        override from CONFIG SET. `written` is `[engine.parameters]` with defaults filled in, and `fixed`
+        holds the read-only settings."""
         changed = {name for name, value in written.items() if self._written.get(name) != value}
         ended = [one._replace(is_over=True) for one in self.said if one.name in changed]
         self._written, self._fixed = written, fixed
@@ -45,7 +46,7 @@ class Parameters:
         self.on_local_change()
 
     def hear(self, said: Iterable[ParameterChange]) -> None:
-        """Merge overrides received by gossip, and apply them if any is new."""
+        """Merge the CONFIG SET values that another node sent by gossip, and apply them if any is new."""
         before = self.said
         self._merge(one for one in said if one.name in self._written)
         if self.said != before:

@@ -35,7 +35,7 @@ class Update(NamedTuple):
 
 
 def decode_update(data: bytes) -> Update:
-    """Decode an update. Raises ValueError if `data` is malformed."""
+    """Decode a script cache update from another member. Raises ValueError if `data` is malformed."""
     try:
         match msgpack.unpackb(data):
             case [
@@ -70,7 +70,8 @@ class _Peer:
 
 class ScriptReplication:
     def __init__(self, context: NodeContext, send_gossip: Callable[[NodeId], None]) -> None:
-        """Take `send_gossip`, a callback that sends a peer a message containing `update_for(peer)`."""
+        """Set up replication of the script cache. `send_gossip(peer)` must send that peer a gossip message
+        that includes the result of `update_for(peer)`."""
         self._context = context
         self._cache = context.script_cache
         self._cache.on_local_change = self._push_soon
@@ -80,7 +81,8 @@ class ScriptReplication:
         self._push_scheduled = self._retry_scheduled = False
 
     def update_for(self, node: NodeId) -> bytes:
-        """Return the encoded update for a peer, or b"" if the peer is not a member with an engine."""
+        """Return the encoded script cache changes and acknowledgement to send to `node`. Returns b"" unless
+        `node` is a member of this shard and has an engine."""
         if node not in self._members():
             return b""
         peer, cache = self._peers[node], self._cache
@@ -160,7 +162,8 @@ class ScriptReplication:
             self._context.host.call_later(RETRY_US, self._retry)
 
     def _retry(self) -> None:
-        """Forward scripts received from other members, and request overdue acknowledgements."""
+        """Send a script cache update to every member that has not acknowledged the whole local cache. This
+        retries lost updates, and passes on scripts received from other members."""
         self._retry_scheduled = False
         self._send_where(self._is_behind)
 

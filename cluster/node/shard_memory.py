@@ -24,7 +24,8 @@ class ShardMemory:
         self.send_to_members: Callable[[], None] = lambda: None
 
     def report(self, size: int) -> None:
-        """Set this node's value and send it to all members now, since periodic gossip picks random peers."""
+        """Set this node's automatic `maxmemory` to `size` bytes. Send it to all members of the shard now,
+        because periodic gossip reaches only random peers."""
         self.own_bytes = size
         self.send_to_members()
 
@@ -39,7 +40,7 @@ class ShardMemory:
                 self._reported[sender] = size
 
     def smallest_reported(self, members: Iterable[NodeId]) -> tuple[int, NodeId] | None:
-        """Return the smallest value among `members` and the member that reported it, or None if none has
-        reported."""
+        """Return the smallest automatic `maxmemory` that one of `members` has reported, as (bytes, member).
+        Returns None if none has reported one."""
         known = ((self._reported[member], member) for member in members if member in self._reported)
         return min(known, default=None)

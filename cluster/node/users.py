@@ -33,8 +33,8 @@ class Admission:
         self._log = log
 
     def learn(self, data: bytes) -> bool:
-        """Apply a committed user record and return whether it was newer. Raises ValueError, which stops the
-        node, if the record's format is from a newer release."""
+        """Apply a committed list of ACL users, and return whether it was newer than the current list. Raises
+        ValueError, which stops the node, if the list's format is from a newer release."""
         access = decode_access(data)
         if access.version <= self.access.version:
             return False
@@ -47,7 +47,8 @@ class Admission:
 
     @property
     def record(self) -> str:
-        """The user record in hex for a snapshot's manifest, or "" if there is none."""
+        """The encoded list of ACL users in hex, for a snapshot's manifest, or "" if none was ever
+        committed."""
         return self.access.encode().hex() if self.access.version else ""
 
     def first_user(self) -> str:
@@ -80,8 +81,8 @@ class Admission:
         return not name or self.is_open or name in self._admitted
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether `user` may run a command that the front answers itself, or None while the engine is
-        being asked."""
+        """Return whether `user` may run a command that the node answers without the engine. The engine still
+        decides on permissions, so the result is None until it has answered."""
         if self.is_open:
             return True
         return self.engine.may(user, spec) if self.engine is not None and self.lanes_open else None
@@ -90,13 +91,13 @@ class Admission:
 
     @property
     def lanes_open(self) -> bool:
-        """Whether lanes can be opened for users: the engine has the current user record, or no login is
-        needed."""
+        """Whether engine connections can be opened for clients now. That requires the engine to have the
+        current ACL users, unless no login is needed."""
         return self.is_open or (self.engine is not None and self.engine.version == self.access.version)
 
     def engine_user(self, name: str) -> str | None:
-        """Return the engine user with which the lanes of user `name` log in, or None if they need no
-        login."""
+        """Return the name under which the user `name` logs in to the engine, or None if authentication is
+        off."""
         return None if self.is_open else engine_name(name)
 
     def engine_names(self) -> set[str]:
@@ -130,6 +131,7 @@ class Admission:
             self.engine.tell(self.access.version, self._admitted)
 
     def forget_engine(self) -> None:
-        """Forget which users the engine has, because it died or restarted."""
+        """Forget which ACL users were sent to the engine, so that they are sent again. Call this when the
+        engine dies or restarts."""
         if self.engine is not None:
             self.engine.forget()

@@ -36,8 +36,8 @@ _NO_TERM = Term(0)
 
 @dataclass(slots=True)
 class ShardHistory:
-    """Evidence about a group's past that comes from outside its logs. The caller may update it at any
-    time."""
+    """Evidence, from outside the Raft logs, of whether a group has existed before. It keeps a group that lost
+    all its logs from starting empty. The caller may update it at any time."""
 
     formed_before: bool = False  # the group has had a leader
     needs_seed: bool = False  # the group was restored from a snapshot, so it must not start empty
@@ -91,23 +91,25 @@ class Bootstrap:
 
     @property
     def lacks_seed(self) -> bool:
-        """Whether the group is to start from a seed that this member does not have."""
+        """Whether the group must start from a restored snapshot (seed) that this member does not have."""
         history = self._history
         expected = history.needs_seed and not history.loss_accepted
         return not self.seeded and (expected or any(answer.seeded for answer in self._answers.values()))
 
     @property
     def may_be_new(self) -> bool:
-        """Whether neither this member nor a voter that has answered has started."""
+        """Whether the group may still be a new one: neither this member nor any voter that has answered has
+        reached the bootstrap phase STARTED or has log entries."""
         return {self.phase, *map(_phase_of, self._answers.values())} <= NOT_STARTED
 
     def missing(self) -> list[NodeId]:
-        """Return the other voters that have not answered, sorted."""
+        """Return the other voters that have not reported their bootstrap phase yet, sorted."""
         return [voter for voter in self._others() if voter not in self._answers]
 
     def on_answer(self, from_node: NodeId, answer: RecoveryResponse) -> None:
-        """Record a voter's answer and advance the bootstrap. The voter may have joined after this member's
-        configuration was written."""
+        """Record the bootstrap phase that `from_node` reports, and take the next bootstrap step if possible.
+        The sender need not be a known voter, because it may have joined after this member's configuration was
+        written."""
         if answer.incarnation != self._incarnation:
             return
         self._answers[from_node] = answer
@@ -119,12 +121,14 @@ class Bootstrap:
         self._advance()
 
     def on_request_vote(self, request: RequestVote) -> None:
-        """Learn from a candidate that all voters have started, in case one of them has gone down since."""
+        """Treat a vote request as proof that all voters have finished bootstrapping, because a candidate
+        campaigns only then. This member can then campaign too, even if a voter has gone down since."""
         if request.last_index == self._node.log.last_index:
             self._all_started = True
 
     def tick(self) -> None:
-        """Take the next step if possible, and repeat the question as often as a leader sends heartbeats."""
+        """Take the next bootstrap step if possible, and ask the other voters for their bootstrap phase once
+        per heartbeat interval."""
         node = self._node
         if self.may_campaign or (node.recovering and not self.may_be_new):
             return

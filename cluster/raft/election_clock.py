@@ -22,12 +22,15 @@ _MISSED_HEARTBEATS_MAX = (
 
 
 class ElectionClock:
-    """The election and leader stickiness timers, in microseconds. The tick clock (`ticked_us`) is the sum of
-    all capped ticks."""
+    """A member's timers for starting an election and for refusing votes after contact with a leader (leader
+    stickiness), in microseconds.
+
+    `ticked_us` is a second clock that advances by a limited amount per tick, so it excludes process pauses.
+    """
 
     def __init__(self, config: RaftConfig, rng: random.Random, now_us: int, *, is_new: bool) -> None:
-        """Start the timers. `is_new` means that the member has no term and no log, so it starts without
-        leader stickiness."""
+        """Start the timers. A restarted member refuses votes at first, because a leader may still hold a
+        lease. A member with no term and no log (`is_new`) may vote immediately."""
         self._config = config
         self._rng = rng
         self.tick_us = config.tick_ms * 1000
@@ -51,7 +54,9 @@ class ElectionClock:
             self.now_us = now_us
 
     def tick(self, now_us: int, quiesced_us: int) -> int:
-        """Advance the tick clock by the capped time since the last tick, and return that amount."""
+        """Add the time since the last tick to `ticked_us`, and return the microseconds added. At most two
+        tick intervals plus the intended delay `quiesced_us` are added, so that a process pause does not cause
+        an election."""
         self.advance_to(now_us)
         ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + quiesced_us * self._may_quiesce)
         self._last_tick_us, self._may_quiesce = self.now_us, True
@@ -60,7 +65,8 @@ class ElectionClock:
         return ticked_us
 
     def grace_us(self) -> int:
-        """Return the time left in the grace period."""
+        """Return the microseconds left in the grace period, during which a member that announced long work
+        may stay silent."""
         return max(0, self.grace_until_us - self.now_us)
 
     def restart(self, *, is_new: bool = False) -> None:
@@ -84,17 +90,17 @@ class ElectionClock:
         self.timeout_us = self._rng.randint(self.stickiness_us // 2, self.stickiness_us)
 
     def skip_to_now(self) -> None:
-        """Make the next tick count from now, with no allowance for quiescing. Used after a handoff, during
-        which the native path kept the time."""
+        """Make the next tick count only the time from now on, and ignore its intended idle delay. Call this
+        when the C core returns the log, because the core has accounted for the time until now."""
         self._last_tick_us, self._may_quiesce = self.now_us, False
 
     def on_leader_contact(self, leader_contact_us: int, min_elapsed_us: int) -> None:
-        """Reset the election timer and extend leader stickiness for a leader's message received at
-        `leader_contact_us`.
+        """Restart the election timer and the period in which votes are refused, after a message from the
+        leader arrived at `leader_contact_us`.
 
-        If that seems long ago, this process may have been paused or the clock may have jumped. So the
-        election timer is charged at most `_MISSED_HEARTBEATS_MAX` heartbeats, and stickiness on the tick
-        clock at most `min_elapsed_us`, the time that has certainly passed.
+        That time may seem long ago because this process was paused or the clock jumped. So the election timer
+        counts at most a few heartbeat intervals as elapsed. The refusal period, as measured in ticks, counts
+        at most `min_elapsed_us`, the time that has certainly passed.
         """
         ago_us = self.now_us - leader_contact_us
         self.elapsed_us = min(ago_us, _MISSED_HEARTBEATS_MAX * self._config.heartbeat_ms * 1000)

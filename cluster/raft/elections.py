@@ -91,7 +91,8 @@ class Elections:
         self._next_request_ticked_us = node.clock.ticked_us + node.config.heartbeat_ms * 1000
 
     def tick(self) -> None:
-        """Resend the vote request, once per heartbeat interval, to voters that have not responded (3.4)."""
+        """Resend the vote request, once per heartbeat interval, to voters that have not responded (Raft
+        thesis 3.4)."""
         node, request = self._node, self._request
         if request is None or node.clock.ticked_us < self._next_request_ticked_us:
             return
@@ -134,9 +135,9 @@ class Elections:
                 self._yield_once()
 
     def _yield_once(self) -> None:
-        """Abandon this pre-vote in favor of a concurrent one. Otherwise both members would win their
-        pre-votes, vote for themselves and split the term. Yield only once, because the other member may be
-        unable to receive messages."""
+        """Abandon this member's pre-vote in favor of another member's concurrent pre-vote. Otherwise both
+        would become candidates and split the vote. This happens only once until a leader is known, because
+        the other member may be unable to receive messages."""
         node = self._node
         self._has_yielded = True
         self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)

@@ -97,7 +97,7 @@ class RaftLog:
         self.last_term = entry.term
 
     def adopt(self, entries: Sequence[Entry]) -> None:
-        """Append entries that the native path has already made durable."""
+        """Append entries that the C core has already written to disk, and mark them as durable."""
         assert self.stable_index == self.last_index, "earlier entries are not durable yet"
         for entry in entries:
             self.append(entry)
@@ -106,7 +106,7 @@ class RaftLog:
 
     def matches(self, index: Index, term: Term) -> bool:
         """Return whether the log has the leader's entry (index, term). Compacted entries always match,
-        because every later leader has all committed entries (3.6.3)."""
+        because every later leader has all committed entries (Raft thesis 3.6.3)."""
         if index > self.last_index:
             return False
         if index < self.first_index - 1:
@@ -134,8 +134,9 @@ class RaftLog:
         return truncated
 
     def hint(self, prev_index: Index, prev_term: Term) -> tuple[Index, Term]:
-        """Return the last (index, term) at which this log may still match a leader whose entry (prev_index,
-        prev_term) it lacks (3.5, fast log backtracking)."""
+        """Return the hint with which a follower rejects an AppendEntries whose previous entry (prev_index,
+        prev_term) it lacks. The hint is the last (index, term) at which the two logs may still match (fast
+        backtracking, Raft thesis 3.5)."""
         index = self.newest_of_term(min(Index(prev_index - 1), self.last_index), prev_term)
         return index, self.term(index)
 
@@ -152,12 +153,12 @@ class RaftLog:
         return low
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Return whether a log ending at (last_index, last_term) is at least as up to date as this one
-        (3.6.1)."""
+        """Return whether a log ending at (last_index, last_term) is at least as up to date as this one (Raft
+        thesis 3.6.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def hand_out(self) -> Sequence[Entry]:
-        """Return the entries that have not been handed out for writing yet, and mark them as handed out."""
+        """Return the entries that the caller must write to disk next. Each entry is returned only once."""
         if self.handed_index == self.last_index:
             return ()
         new = self._window[self.handed_index - self._offset :]
@@ -226,8 +227,8 @@ class RaftLog:
         self._slice_key = (Index(0), Index(0), Index(0))
 
     def _trim(self) -> None:
-        """Evict the oldest durable entries until the cache is three quarters full, so that the list is rarely
-        shifted."""
+        """Evict the oldest durable entries from memory until the cache is three quarters full. Evicting many
+        at once avoids shifting the list on every append."""
         target = self._cache_bytes_max * 3 // 4
         count = 0
         while self._window_bytes > target and self._offset + count < self.stable_index:

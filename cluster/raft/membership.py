@@ -74,11 +74,12 @@ def left(membership: Membership) -> Membership:
 
 
 class MembershipLog:
-    """The memberships in one log, including the one in effect at its start."""
+    """The history of a group's membership: the one in effect at the start of the log, and every later one
+    with the index of its entry."""
 
     def __init__(self, first: Membership, index: Index) -> None:
-        """Start with the membership `first`. `index` is that of its entry, or of the snapshot that records
-        it."""
+        """Start the history with the membership `first`. `index` is the log index of its entry, or of the
+        snapshot that contains it."""
         self._found: list[tuple[Index, Membership]] = [(index, first)]
 
     @property
@@ -87,7 +88,8 @@ class MembershipLog:
 
     @property
     def newest_index(self) -> Index:
-        """The index of the entry that holds `newest`, or the initial index if the log has no such entry."""
+        """The log index of the newest membership entry. If the log has none, this is the index of the initial
+        membership."""
         return self._found[-1][0]
 
     def at(self, index: Index) -> tuple[Index, Membership]:

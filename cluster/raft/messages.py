@@ -31,7 +31,7 @@ class EntryKind(IntEnum):
 
 
 class BootstrapPhase(IntEnum):
-    """The progress of a voter without log entries in forming its group (bootstrap.py)."""
+    """The step that a voter without log entries has reached in bootstrapping a new Raft group."""
 
     NONE = 0  # the member has entries, is a learner, or runs version 0.2.0
     EMPTY = 1
@@ -52,7 +52,8 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The term and vote, which must be durable before any message that depends on them is sent (3.8)."""
+    """The term and vote, which must be durable before any message that depends on them is sent (Raft thesis
+    3.8)."""
 
     term: Term
     vote: NodeId | None
@@ -60,7 +61,8 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The voters and learners. `outgoing` is non-empty only while a joint configuration is in force (4.3)."""
+    """The voters and learners. `outgoing` is non-empty only while a joint configuration is in force (Raft
+    thesis 4.3)."""
 
     voters: frozenset[NodeId]
     outgoing: frozenset[NodeId] = frozenset()
@@ -74,10 +76,11 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class RequestVote:
-    """A candidate's request for a vote (3.4) or, with `pre_vote`, for a pre-vote (9.6).
+    """A candidate's request for a vote (Raft thesis 3.4) or, with `pre_vote`, for a pre-vote (Raft thesis
+    9.6).
 
     In a pre-vote, `term` is the term in which the candidate *would* run. `transfer` is set when the current
-    leader asked for this election (3.10), and overrides leader stickiness.
+    leader asked for this election (Raft thesis 3.10), and overrides leader stickiness.
     """
 
     term: Term
@@ -96,7 +99,7 @@ class VoteResponse:
 
 class AppendEntries(NamedTuple):
     """The leader's replication message, which also carries the commit index. Without entries it is a
-    heartbeat (3.5)."""
+    heartbeat (Raft thesis 3.5)."""
 
     term: Term
     prev_index: Index
@@ -110,7 +113,8 @@ class AppendResponse(NamedTuple):
     """A follower's response to AppendEntries.
 
     With `success`, its log is durable and matches the leader's up to `match_index`, whose entry has
-    `match_term`. Otherwise `hint_index` and `hint_term` show where the logs may still match (3.5).
+    `match_term`. Otherwise `hint_index` and `hint_term` show where the logs may still match (Raft thesis
+    3.5).
     """
 
     term: Term
@@ -124,18 +128,19 @@ class AppendResponse(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """The leader's request that the target of a leadership transfer campaign immediately (3.10)."""
+    """The leader's request that the target of a leadership transfer campaign immediately (Raft thesis
+    3.10)."""
 
     term: Term
 
 
 @dataclass(frozen=True, slots=True)
 class RecoveryRequest:
-    """A request for the other voters' state, from a member that lost its disk or is bootstrapping
-    (recovery.py).
+    """A request for the other voters' state, from a member that lost its disk or is bootstrapping a new
+    group.
 
-    `incarnation` is a random number chosen at each start. With `has_recovered`, the sender has lost nothing
-    and only asks for the `BootstrapPhase`.
+    `incarnation` is a random number chosen at each process start. With `has_recovered`, the sender has lost
+    nothing and only asks how far the receiver's bootstrap has come.
     """
 
     term: Term
@@ -145,12 +150,12 @@ class RecoveryRequest:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResponse:
-    """A member's response to RecoveryRequest.
+    """A member's report of its state to a member that lost its disk or is bootstrapping.
 
     `leads_to` is the sender's last log index if it is the leader, else None. `recovering` means that the
     sender has lost its disk too, so its term proves nothing. `voters` and `outgoing` are the sender's current
-    membership, `since` is the index of that entry, and `decided` is whether it is committed. For `phase` and
-    `seeded`, see bootstrap.py.
+    membership, `since` is the index of that entry, and `decided` is whether it is committed. `phase` is the
+    sender's bootstrap step, and `seeded` is whether it starts from a restored snapshot.
     """
 
     term: Term

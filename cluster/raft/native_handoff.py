@@ -32,7 +32,7 @@ class PeerProgress(NamedTuple):
 
 
 class Handoff(NamedTuple):
-    """The Raft state that the native path needs to take over the log."""
+    """The Raft state that the C core needs to take over log replication."""
 
     leads: bool
     term: Term
@@ -48,7 +48,8 @@ class Handoff(NamedTuple):
 
 
 class HandoffProgress(NamedTuple):
-    """The native path's progress since its previous report."""
+    """The entries, commit index and acknowledgements that the C core reports to Raft while it manages the
+    log."""
 
     entries: Sequence[Entry]  # new entries that are durable
     others: Sequence[Entry]  # new entries that may not be durable; only if `is_over`
@@ -63,10 +64,11 @@ class HandoffProgress(NamedTuple):
 def hand_off(
     node: RaftNode, present: Sequence[NodeId], reclaim: Callable[[], None], lease_until_us: Callable[[], int]
 ) -> Handoff | None:
-    """Hand the log off and return the state for the native path. Returns None unless the node is quiescent in
-    a stable term.
+    """Let the C core take over log replication from `node`, and return the Raft state that the core needs.
+    Returns None unless the node has no pending work and its term is stable.
 
-    `present` lists the reachable peers. The others keep their match index.
+    `present` lists the reachable peers; the others keep their match index. The node calls `reclaim()` to take
+    the log back, and `lease_until_us()` to read the core's lease expiry.
     """
     log, membership = node.log, node.membership
     is_quiescent = (
@@ -107,7 +109,8 @@ def hand_off(
 
 
 def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerProgress] | None:
-    """Return each follower's progress, or None if the leader has any work pending other than new appends."""
+    """Return each follower's replication progress, for the C core to continue from. Returns None if the
+    leader has work pending that the core cannot do, which is anything other than new appends."""
     log, leadership = node.log, node._leadership
     assert leadership is not None
     if (
@@ -125,7 +128,8 @@ def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerPr
 
 
 def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None:
-    """Apply the native path's progress to `node`. If the report has `is_over`, also end the handoff."""
+    """Update `node` with the entries, acknowledgements and commit index that the C core reports. If
+    `report.is_over`, the node also resumes managing the log itself."""
     log = node.log
     node.clock.advance_to(now_us)
     log.adopt(report.entries)
@@ -152,8 +156,8 @@ def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None
 
 
 def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: HandoffProgress) -> None:
-    """Merge the followers' acknowledgements into the leader's state. When the handoff ends, check that a
-    quorum supports the reported commit index."""
+    """Merge the follower acknowledgements that the C core received into the leader's state. For the core's
+    final report, also assert that a quorum has the reported commit index."""
     log, lease = node.log, leadership.lease
     reached = {node.node_id: int(log.stable_index)}
     for peer, reported in report.peers.items():

@@ -84,10 +84,14 @@ class RaftNode(RaftState):
     ) -> None:
         """Start as a follower with the state in `storage`.
 
-        Entries up to `applied` are in a snapshot and are not delivered again. `membership` applies until the
-        log has a newer one after `applied`; `membership_index` is the index of its entry, if known. For
-        `recovering`, see recovery.py. For `history`, see bootstrap.py; without it, the caller forms the group
-        by starting its members as not recovering. Raises ValueError if `membership` has no voter.
+        Entries up to `applied` are in a snapshot and are not delivered again. `membership` applies unless the
+        log has a newer one after `applied`; `membership_index` is the index of its entry, if known. Raises
+        ValueError if `membership` has no voter.
+
+        `recovering` means that the member may have lost its disk, so it does not vote until that is safe
+        (recovery.py). `history` is evidence of whether the group existed before, and enables automatic
+        bootstrap (bootstrap.py). Without it, the caller creates a group by starting its members as not
+        recovering.
         """
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
@@ -192,12 +196,12 @@ class RaftNode(RaftState):
         return self.log.memory_bytes
 
     def lease_valid(self, now_us: int) -> bool:
-        """Return whether this member may answer reads at `now_us` without contacting a quorum. Check this
-        *after* executing the read.
+        """Return whether this member holds the leader lease at `now_us`, and so may answer reads without
+        contacting a quorum. Check this *after* executing the read.
 
-        Once TimeoutNow has been sent, the result is False for the rest of the term, even if the transfer is
-        aborted (see leader/lease.py). On False, use `read_round`, which works in every term and also renews
-        the lease if possible.
+        Once a leadership transfer has sent TimeoutNow, the result is False for the rest of the term, even if
+        the transfer is aborted. On False, confirm the read with ReadIndex (`read_round`), which always works
+        on a leader and also renews the lease if possible.
         """
         return self.lease_until_us() > now_us
 
@@ -209,18 +213,21 @@ class RaftNode(RaftState):
         return self._leadership.lease_until_us() if self.reclaim is None else self.native_lease_until_us()
 
     def read_round(self) -> int:
-        """Start a ReadIndex check (6.4) and return the round to pass to `read_confirmed`.
+        """Start a ReadIndex check (Raft thesis 6.4), and return the heartbeat sequence number (round) to pass
+        to `read_confirmed`.
 
-        Heartbeats are sent immediately or, if an earlier check is in flight, as soon as that is confirmed, so
-        many reads share one round trip. Raises NotLeader if this member is not the leader.
+        Heartbeats are sent immediately, unless an earlier check is in flight. In that case they are sent when
+        that check completes, so that many reads share one round trip. Raises NotLeader if this member is not
+        the leader.
         """
         leadership = self._require_leadership()
         self.reclaim_log()
         return leadership.read_round()
 
     def read_confirmed(self, round_: int) -> bool:
-        """Return whether a quorum has answered `round_` or a later round, and this term's no-op is committed.
-        Always False for a round from an earlier term."""
+        """Return whether the ReadIndex check for which `read_round` returned `round_` has succeeded. That
+        requires a quorum's answers and a committed entry of this term. Always False for a check from an
+        earlier term."""
         return self._leadership is not None and self._leadership.read_confirmed(round_)
 
     def check_invariants(self) -> None:
@@ -230,8 +237,8 @@ class RaftNode(RaftState):
     # ── inputs and outputs ──────────────────────────────────────────────────────────────────────────────────
 
     def quiesce_us(self) -> int:
-        """Return how long the caller may skip ticks if no message or proposal arrives, or 0 to tick as usual.
-        If a message does arrive, the caller must tick before `step`."""
+        """Return how many microseconds the caller may skip ticks while no message or proposal arrives, or 0
+        to tick as usual. If a message does arrive, the caller must call `tick` before `step`."""
         if self._leadership is not None:
             return self._leadership.quiesce_us()
         if self.role is Role.FOLLOWER and self.leader is not None and self.recovery is None:
@@ -241,8 +248,8 @@ class RaftNode(RaftState):
         return 0
 
     def tick(self, now_us: int, quiesced_us: int = 0) -> None:
-        """Advance the timers. Call this about every `tick_ms`, or after the idle time that `quiesce_us`
-        allowed, passed as `quiesced_us`."""
+        """Advance the election and heartbeat timers. Call this about every `tick_ms`. A caller that skipped
+        ticks, as `quiesce_us` allowed, passes that allowed time as `quiesced_us`."""
         clock = self.clock
         ticked_us = clock.tick(now_us, quiesced_us)
         if self.reclaim is not None:
@@ -264,8 +271,9 @@ class RaftNode(RaftState):
             self._elections.tick()
 
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
-        """Handle a message from `from_node`. `now_us` must not precede its arrival, because leader stickiness
-        is counted from that time."""
+        """Handle a Raft message from `from_node`. `now_us` must not be earlier than the message's arrival,
+        because a follower refuses votes for a fixed time after a leader's message, and leases depend on
+        that."""
         self.reclaim_log()
         self.clock.advance_to(now_us)
         if not self._accepts_messages and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
@@ -319,10 +327,11 @@ class RaftNode(RaftState):
 
     def change_membership(self, wanted: Membership) -> Index:
         """Start changing the membership to `wanted`, which must not be joint, and return the index of the
-        change's first entry.
+        change's first entry. The change is complete when a non-joint membership is committed.
 
-        The change is complete when a non-joint membership is committed. Raises NotLeader like `propose`, and
-        ValueError if the rules in membership.py do not allow the change now.
+        Raises NotLeader if this member is not the leader or is transferring leadership. Raises ValueError if
+        the change is not allowed now, for example because another is in progress or a new voter has not
+        caught up.
         """
         assert not wanted.outgoing, "a change ends with one set of voters"
         if self._leadership is None or self._leadership.transfer is not None:
@@ -338,7 +347,7 @@ class RaftNode(RaftState):
 
     def has_caught_up(self, peer: NodeId) -> bool:
         """Return whether this member is the leader, and `peer` is responsive and has been sent every entry
-        (4.2.1)."""
+        (Raft thesis 4.2.1)."""
         return self._leadership is not None and self._leadership.has_caught_up(peer)
 
     def answering(self) -> list[NodeId]:
@@ -373,17 +382,18 @@ class RaftNode(RaftState):
             self.clock.elapsed_us = 0
 
     def grant_grace(self, member: NodeId, grace_us: int, now_us: int) -> None:
-        """Allow `member`, which may be this one, to be silent for `grace_us`.
+        """Allow `member` to stay silent for `grace_us` without being treated as failed, because it has
+        announced long work. `member` may be this node itself.
 
-        A follower grants a grace period only to its leader. A leader waits that much longer for responses and
-        for its own disk.
+        A follower grants this only to its leader, and delays its election. A leader waits that much longer
+        for responses and for its own disk.
         """
         if member == self.leader or (self.is_leader and member in self.peers):
             self.clock.grace_until_us = max(self.clock.grace_until_us, now_us + min(grace_us, GRACE_US_MAX))
 
     def end_grace(self, member: NodeId) -> None:
-        """End the grace period if `member` is the leader. Call this when it asks for pre-votes or its
-        connection closes, which shows that it is not merely busy."""
+        """Stop tolerating silence from `member`, if it is the leader and had announced long work. Call this
+        when it asks for pre-votes or its connection closes, because it is then not merely busy."""
         if member == self.leader:
             self.clock.grace_until_us = 0
 
@@ -457,14 +467,14 @@ class RaftNode(RaftState):
         return self.messages
 
     def reclaim_log(self) -> None:
-        """Reclaim the log from the native path if it is handed off."""
+        """Take log replication back from the C core, if the core currently manages the log."""
         if self.reclaim is not None:
             self.reclaim()
             assert self.reclaim is None, "the native path did not return the log"
 
     def _on_leader_contact(self, leader: NodeId) -> None:
-        """Handle contact from the current term's leader: reset the election timer, renew leader stickiness
-        and record the leader."""
+        """Handle a message from the current term's leader: reset the election timer, restart the period in
+        which votes are refused, and record the leader."""
         self._elections.on_leader_heard()
         self.clock.on_leader_contact(self.clock.now_us, 0)
         if not self.clock.has_known_leader:
@@ -564,8 +574,8 @@ class RaftNode(RaftState):
         self._reply_to_append(leader, reply)
 
     def _reply_to_append(self, leader: NodeId, reply: AppendResponse) -> None:
-        """Queue `reply` for immediate sending if the term and the log up to its match_index are durable, and
-        otherwise for after the pending writes."""
+        """Queue the AppendEntries response `reply`. It is sent immediately if the current term and the
+        entries that it acknowledges are durable. Otherwise it is sent after the pending writes."""
         durable = reply.match_index <= self.log.stable_index and self.durable_term == self.term
         add_reply(self.messages if durable else self.after_persist, leader, reply)
 
@@ -585,8 +595,8 @@ class RaftNode(RaftState):
     # ── recovery after disk loss ────────────────────────────────────────────────────────────────────────────
 
     def _advance_recovery(self, recovery: DiskLossRecovery) -> None:
-        """Finish recovery if the responses allow voting again. Otherwise resend the recovery request
-        periodically."""
+        """Finish recovery from disk loss if the other voters' responses show that this member may vote again.
+        Otherwise resend the recovery request periodically."""
         held = min(self.log.commit_index, self.log.stable_index)
         if recovery.suffices(self.term, self.leader, held):
             self._stop_recovering(vote=self.leader)  # the lost disk may have held a vote in this term
@@ -597,15 +607,16 @@ class RaftNode(RaftState):
             self.messages.extend((peer, request) for peer in recovery.others())
 
     def _stop_recovering(self, vote: NodeId | None) -> None:
-        """Leave recovery and record `vote` for this term, so that no other vote can be granted in it.
-        `has_recovered` becomes true when that is durable."""
+        """End recovery from disk loss, and record `vote` as this term's vote so that the member cannot vote
+        twice in it. `has_recovered` becomes true when that vote is durable."""
         self.recovery = None
         self.vote = vote
         self._recovery_hard_state = HardState(self.term, vote)
         self.handed_hard_state = HardState(self.handed_hard_state.term, None)  # write it even if unchanged
 
     def _become_founder(self) -> None:
-        """Stop recovering, because the group is new and there is nothing to recover."""
+        """End recovery from disk loss, because the bootstrap has shown that the group is new and this member
+        has lost nothing."""
         self._accepts_messages = True
         self._stop_recovering(vote=self.node_id)
 
@@ -613,8 +624,8 @@ class RaftNode(RaftState):
         self._become_follower(RoleEvent.HIGHER_TERM, term, None)
 
     def _maybe_accept_messages(self, recovery: DiskLossRecovery) -> None:
-        """Start accepting Raft messages once recovery has found a term high enough to reject deposed
-        leaders."""
+        """Stop ignoring Raft messages during recovery from disk loss, once enough voters have reported their
+        terms. Adopt the highest of those terms, so that deposed leaders are rejected."""
         term = recovery.term_known()
         if (
             self._accepts_messages

@@ -66,7 +66,7 @@ class _Write:
 
 
 class PersistQueue:
-    """The writes that were handed out and are not yet known to be durable, oldest first."""
+    """The disk writes that Raft has requested and that are not yet known to be durable, oldest first."""
 
     def __init__(self) -> None:
         self._writes: deque[_Write] = deque()
@@ -90,8 +90,8 @@ class PersistQueue:
                 write.stable_index = Index(index - 1)
 
     def pop(self, token: PersistToken) -> tuple[HardState | None, Index]:
-        """Remove the writes up to `token`, which are now durable. Return their newest hard state (or None)
-        and highest stable index (or 0)."""
+        """Remove the writes up to `token`, which are now durable. Return the newest hard state among them (or
+        None), and the highest log index that they made durable (or 0)."""
         hard_state, stable_index = None, Index(0)
         while self._writes and self._writes[0].sequence <= token.sequence:
             write = self._writes.popleft()
@@ -101,8 +101,8 @@ class PersistQueue:
 
 
 def add_reply(queue: list[tuple[NodeId, Message]], to: NodeId, reply: AppendResponse) -> None:
-    """Queue `reply`, coalescing acknowledgements: it replaces the last queued message if that is a success
-    for the same peer and term that `reply` supersedes."""
+    """Add the AppendEntries response `reply` for peer `to` to `queue`. If the last queued message is an older
+    acknowledgement to the same peer in the same term, `reply` replaces it."""
     if queue:
         last_to, last = queue[-1]
         if (

@@ -51,11 +51,12 @@ VOTERS_MIN = 3  # a member sets a corrupt log aside automatically only in a shar
 
 
 class DiskLossRecovery:
-    """The responses that a recovering member has collected. `incarnation` identifies this run of its
-    process."""
+    """The state of a member that lost its disk and collects the other voters' responses to learn when it may
+    vote again. `incarnation` identifies this run of its process."""
 
     def __init__(self, node_id: NodeId, incarnation: int, membership: Membership) -> None:
-        """Start with `membership`, the one known without a log, which may be long out of date."""
+        """Start recovery with no responses. `membership` is the membership known without a log, and may be
+        long out of date."""
         self.incarnation = incarnation
         self._node_id = node_id
         self._membership = membership
@@ -65,19 +66,21 @@ class DiskLossRecovery:
         self._never_voted = False
 
     def on_response(self, from_node: NodeId, answer: RecoveryResponse) -> None:
-        """Record a voter's latest response. Ignore responses to another incarnation and from members that are
-        recovering."""
+        """Record a voter's latest response to this member's recovery request. Ignore responses meant for an
+        earlier run of this process, and responses from members that have also lost their disks."""
         if answer.incarnation == self.incarnation and not answer.recovering:
             self._answers[from_node] = answer
             self._never_voted |= self._joins and any(map(self._proves_learner, self._answers.values()))
 
     def may_vote_for(self, candidate: NodeId) -> bool:
-        """Return whether `candidate` is the only other voter, and has kept its log."""
+        """Return whether this member may vote for `candidate` although it is still recovering from disk loss.
+        It may only if `candidate` is the only other voter and has kept its log."""
         return self.others() == [candidate] and candidate in self._answers
 
     def learn(self, membership: Membership, since: Index) -> None:
-        """Adopt a non-joint membership that a peer reports as committed at index `since`, if it is newer. The
-        members known so far may all have been replaced."""
+        """Switch to `membership` for choosing which voters to ask, if it is newer than the known one. A peer
+        has reported it as committed at index `since`, and it must not be joint. This is needed because all
+        members known so far may have been replaced."""
         assert not membership.outgoing, "joint"
         if since > self._since:
             self._membership, self._since = membership, since
@@ -91,8 +94,8 @@ class DiskLossRecovery:
         return [node for node in self.others() if node not in self._answers]
 
     def term_known(self) -> Term | None:
-        """Return an upper bound on the terms in which this member can have acknowledged entries, or None
-        until enough voters have responded."""
+        """Return an upper bound on the terms in which this member may have acknowledged entries before it
+        lost its disk. Returns None until enough voters have reported their terms."""
         if self._never_voted:
             return max(answer.term for answer in self._answers.values())
         if self._joins and not any(map(self._lists_as_voter, self._answers.values())):
@@ -123,8 +126,9 @@ class DiskLossRecovery:
         return self._node_id in answer.voters | answer.outgoing
 
     def _proves_learner(self, answer: RecoveryResponse) -> bool:
-        """Return whether `answer` comes from a leader, confirmed by a majority, whose committed membership
-        does not list this member as a voter."""
+        """Return whether `answer` proves that this member has never been a voter. It does if it comes from a
+        leader whose term a majority confirms, and whose committed membership does not list this member as a
+        voter."""
         if answer.leads_to is None or answer.outgoing or not answer.decided or self._lists_as_voter(answer):
             return False
         confirming = [

@@ -64,8 +64,8 @@ class RaftState:
 
     @property
     def is_learner(self) -> bool:
-        """Whether this member replicates without campaigning or counting towards a quorum (4.2.1). Also true
-        for a node outside the membership."""
+        """Whether this member replicates without campaigning or counting towards a quorum (Raft thesis
+        4.2.1). Also true for a node outside the membership."""
         return self.node_id not in self.quorum.voters
 
     @property
@@ -89,8 +89,8 @@ class RaftState:
         return self.recovery is None or self.recovery.may_vote_for(candidate)
 
     def is_leader_sticky(self) -> bool:
-        """Return whether leader stickiness makes this member refuse votes now. A leader refuses them until
-        check-quorum deposes it."""
+        """Return whether this member refuses votes now because it believes that a leader is alive (leader
+        stickiness). A leader itself refuses votes until it steps down."""
         return self.role is Role.LEADER or self.clock.is_leader_sticky()
 
     def move(self, event: RoleEvent) -> None:

@@ -127,8 +127,8 @@ class MemoryStorage:
             self._entries.append(entry)
 
     def mark_snapshot(self, mark: SnapshotMark) -> None:
-        """Record that a snapshot up to `mark` is durable. If the log neither contains that entry nor starts
-        after it, the snapshot was installed: drop all entries and restart the log after `mark`."""
+        """Record that a snapshot up to the entry `mark` is durable. If the log ends before that entry or
+        conflicts with it, drop all entries and restart the log after `mark`."""
         if self._snapshot is not None and mark.index <= self._snapshot.index:
             return
         self._snapshot = mark

@@ -65,7 +65,8 @@ class Cipher:
 
 
 class FileKeys:
-    """A key that wraps and unwraps the keys of one owner's files."""
+    """The key of one node or one user snapshot, which wraps and unwraps the encryption keys of its individual
+    files."""
 
     def __init__(self, key: bytes, chance: Callable[[int], bytes]) -> None:
         assert len(key) == KEY_BYTES

@@ -185,10 +185,9 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
 
 
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
-    """Decode all records in `data`, which must be valid and start at file offset `position`.
+    """Decode all WAL records in `data`, which must be valid and start at file offset `position`.
 
-    With `has_room`, strip the space that the native path reserves in each payload for the encryption salt and
-    tag.
+    With `has_room`, strip the space that the C core reserves in each payload for the encryption salt and tag.
     """
     at = 0
     while at < len(data):
@@ -270,8 +269,8 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
 
 
 def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> RecordCodec:
-    """Return the codec for a segment's records. Raises ConfigError if the segment and `keys` disagree about
-    encryption, and WalCorrupt if the key is wrong."""
+    """Return the codec for a segment's records. Raises ConfigError if the segment is encrypted and `keys` is
+    None, or the reverse. Raises WalCorrupt if the key is wrong."""
     name = segment_name(header.number)
     if header.version == ENCRYPTED_VERSION and keys is None:
         raise ConfigError(f"{name} is encrypted, and no key was given ([encryption] in cluster.toml)")

@@ -9,10 +9,11 @@ from azimuth.cluster.wal.format import RECORD_HEADER_BYTES
 
 
 class LogOutline:
-    """The log's range of indexes, with the term and segment of each entry.
+    """An in-memory index of the log: its range of indexes, and the term and WAL segment of each entry.
 
-    Both are stored once per run of indexes, so memory grows only with the number of segments and terms.
-    Segment numbers never decrease along the log, because replacing an entry removes all later ones.
+    Consecutive entries with the same term or segment share one item, so memory grows only with the number of
+    terms and segments. Segment numbers never decrease along the log, because replacing an entry removes all
+    later ones.
     """
 
     def __init__(self, first_index: int = 1, base_term: int | None = 0) -> None:
@@ -75,7 +76,8 @@ class LogOutline:
             starts[0] = up_to + 1
 
     def holds(self, mark: SnapshotMark) -> bool:
-        """Return whether the log contains the entry `mark`, or starts after it."""
+        """Return whether the log is consistent with a snapshot that ends at the entry `mark`: the log
+        contains that entry, or starts after it."""
         if mark.index >= self.first_index:
             return mark.index <= self.last_index and self.term(mark.index) == mark.term
         return mark.index < self.first_index - 1 or self._base_term in (None, mark.term)
@@ -95,8 +97,8 @@ class LogOutline:
         return self._base_term is not None
 
     def learn_base(self, mark: SnapshotMark) -> None:
-        """Take the term of the entry before the log from the snapshot `mark`, if it is unknown and the
-        snapshot ends there."""
+        """Fill in the term of the entry just before the log's first entry, if that term is unknown and the
+        snapshot `mark` ends at that entry."""
         if self._base_term is None and mark.index == self.first_index - 1:
             self._base_term = mark.term
 

@@ -32,8 +32,8 @@ class WalReader:
         self._files: dict[int, tuple[File, RecordCodec]] = {}  # by segment; closed in the order of opening
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """Read entries `low` to `high` from disk, limited as in `LogStorage.entries`. Raises WalCorrupt if a
-        record is unreadable or damaged."""
+        """Read entries `low` to `high` from disk, limited to `bytes_max` payload bytes but at least one
+        entry. Raises WalCorrupt if a record is unreadable or damaged."""
         found: list[Entry] = []
         size = 0
         index = low

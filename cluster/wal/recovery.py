@@ -56,7 +56,8 @@ from azimuth.cluster.wal.index import LogPositions
 
 @dataclass(slots=True)
 class Recovered:
-    """The result of `Recovery`. If `cut_bytes` > 0, a torn batch follows `end` and is discarded."""
+    """The log state that was read from the WAL at startup. If `cut_bytes` > 0, that many bytes of a torn
+    write follow the offset `end` and are discarded."""
 
     hard_state: HardState
     snapshot: SnapshotMark | None
@@ -124,8 +125,8 @@ class Recovery:
             positions.compact(positions.first_index)
 
     def _load(self, number: int) -> tuple[bytes, int, RecordCodec]:
-        """Read a segment and check its header. Return its data without the trailing hole, its file size, and
-        its codec."""
+        """Read a segment and check its header. Return its data without the never-written space at the end,
+        its file size, and the codec for its records."""
         name = segment_name(number)
         file = self._directory.open(name)
         actual = file.size()

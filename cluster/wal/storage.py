@@ -61,8 +61,8 @@ class DurableLog:
         return self._positions.term(index)
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return entries `low` to `high` from the cache or the disk, limited as in `LogStorage.entries`.
-        Raises WalCorrupt if a record is damaged."""
+        """Return entries `low` to `high` from the cache or the disk, limited to `bytes_max` payload bytes but
+        at least one entry. Raises WalCorrupt if a record is damaged."""
         found = self._recent.entries(low, high, bytes_max)
         return self.reader.entries(low, high, bytes_max) if found is None else found
 

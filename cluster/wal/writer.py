@@ -61,8 +61,8 @@ _ZERO_AHEAD_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Written:
-    """A batch that has become durable, with the locations needed to update the index. A snapshot mark is a
-    batch of its own."""
+    """The result of one durable WAL write: what was written, and where, so that the in-memory index can be
+    updated. A snapshot record is always written on its own."""
 
     segment: int
     hard_state: HardState | None  # the last one of the batch
@@ -82,7 +82,7 @@ class Written:
 
 
 class Place(NamedTuple):
-    """The position and parameters with which the native path continues writing the WAL."""
+    """The position and parameters with which the C core continues writing the WAL."""
 
     seed: int  # of each record's crc
     position: int
@@ -92,8 +92,8 @@ class Place(NamedTuple):
     key: bytes = b""  # for an encrypted log; the native path encrypts like encryption.py
 
     def decode(self, records: bytes, position: int) -> Iterator[Record]:
-        """Decode records that the native path built for `position`. It returns them unencrypted, whether or
-        not they were written."""
+        """Decode the WAL records that the C core built for the file offset `position`. `records` is
+        unencrypted, whether or not the core has written it to disk."""
         return decode_records(self.seed, records, position, has_room=bool(self.key))
 
 
@@ -166,8 +166,8 @@ class WalWriter:
         return writer
 
     def _settle(self, found: Recovered) -> None:
-        """Zero any torn tail, then rewrite and sync the last batch, so that the disk holds exactly what
-        recovery read."""
+        """Make the disk hold exactly what recovery read. Overwrite any torn write at the end with zeros. Then
+        rewrite and sync the last batch, because it may exist only in the page cache."""
         # A torn batch, or zeros that may exist only in the page cache
         behind = self._file.data_end() - found.end
         if behind > 0:
@@ -190,7 +190,8 @@ class WalWriter:
 
     @property
     def ends_with_sync_marker(self) -> bool:
-        """Whether the log ends with a sync marker."""
+        """Whether the log ends with a sync marker, the record that proves all earlier records to be
+        durable."""
         return self._ends_with_sync_marker
 
     def write(self, appends: Iterable[tuple[HardState | None, Sequence[Entry]]]) -> Written:
@@ -218,8 +219,12 @@ class WalWriter:
         return written
 
     def hand_off(self) -> Place | None:
-        """Return the position at which the native path continues writing, or None if the active segment has
-        no BASE record yet. The caller must not use this writer's write methods until its last `adopt`."""
+        """Return the position and parameters with which the C core continues writing the WAL. Returns None if
+        the active segment holds only its header.
+
+        The caller must not write through this object again until it has passed all of the core's records to
+        `adopt`.
+        """
         if self._fresh():
             return None
         cipher = self._codec.cipher
@@ -229,8 +234,8 @@ class WalWriter:
         return Place(self._codec.seed, self._position, zeroed, self._size, key=key)
 
     def adopt(self, records: bytes) -> Written:
-        """Account for `records` that the native path has durably appended to the active segment. They are
-        passed unencrypted, even for an encrypted log."""
+        """Advance this writer past `records`, which the C core has durably appended to the active segment,
+        and return their entries and locations. `records` is unencrypted, even for an encrypted log."""
         written = Written(self._segment, None, [], [], len(records))
         self._ends_with_sync_marker = self._ends_with_sync_marker and not records
         has_room = self._codec.cipher is not None
@@ -245,8 +250,9 @@ class WalWriter:
         return written
 
     def encrypted_batch(self, position: int, records: bytes) -> bytes:
-        """Return the native path's `records` as they must be stored at `position`: encrypted if the log is.
-        For callers that write without the C disk thread."""
+        """Return the bytes to store at `position` for `records` that the C core built: encrypted for an
+        encrypted log, and otherwise unchanged. Used when Python writes the records in place of the core's
+        disk thread."""
         if self._codec.cipher is None:
             return records
         found = decode_records(self._codec.seed, records, position, has_room=True)
@@ -259,11 +265,12 @@ class WalWriter:
         )
 
     def resume(self, zeroed: int, unfinished: int) -> None:
-        """Resume writing after a handoff, in which the segment was zero-filled up to `zeroed`.
+        """Resume writing after the C core has written the WAL and zero-filled the segment up to the offset
+        `zeroed`.
 
-        Up to `unfinished` bytes may have been written after the adopted records. They are zeroed first,
-        because recovery could mistake them for the end of the next batch, or for a batch that the next
-        segment's BASE does not include.
+        The core may have written up to `unfinished` bytes after its last durable record. Those bytes are
+        overwritten with zeros. Otherwise recovery could mistake them for part of the next batch, or find that
+        the segment ends later than the next segment states.
         """
         self._zeroed = max(self._zeroed, zeroed)
         if unfinished:
@@ -314,8 +321,9 @@ class WalWriter:
         return True
 
     def _rewrite_state(self) -> None:
-        """Rewrite the hard state and snapshot mark into the active segment, after recovery truncated its
-        first batch."""
+        """Write the hard state and the latest snapshot record to the active segment again, so that older
+        segments can be deleted. This is needed if recovery discarded the segment's first batch, which held
+        them."""
         pieces: list[bytes] = []
         batch, at = self._begin_batch(
             pieces, self._batch_bytes([(self._hard_state, [])]) + self._codec.record_bytes
@@ -449,7 +457,7 @@ class WalWriter:
         return at + RECORD_HEADER_BYTES + len(record[1]) + len(record[2])
 
     def _batch_bytes(self, appends: Sequence[tuple[HardState | None, Sequence[Entry]]]) -> int:
-        """Estimate the size of a batch from above, to decide whether it needs a new segment."""
+        """Return an upper bound on the bytes of a batch, to decide whether it needs a new segment."""
         size, record_bytes = 0, self._codec.record_bytes + 8
         for hard_state, entries in appends:
             if hard_state is not None:

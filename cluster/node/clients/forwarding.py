@@ -44,7 +44,7 @@ class Passing:
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a leader to which commands can be forwarded now."""
+        """Whether another node is the leader and client commands can be forwarded to it now."""
         leader = self._context.topology.find(self._context.raft.leader)
         return (
             leader is not None

@@ -17,7 +17,8 @@ from azimuth.cluster.node.context import NodeContext
 
 @dataclass(slots=True)
 class Totals:
-    """Client counters since the node started. Open sessions keep their own counts."""
+    """Client counters since the node started. A session's commands and bytes are added only when the session
+    closes."""
 
     sessions_opened: int = 0
     sessions_refused: int = 0
@@ -103,8 +104,8 @@ class Facts:
         }
 
     def now(self) -> dict[str, object]:
-        """Return the current INFO fields that replace the engine's, so that they describe the node and its
-        clients."""
+        """Return the current INFO fields about this node and its clients. They replace the engine's own
+        values, because the engine does not see the real clients."""
         totals, context, spec = self.totals, self._context, self._context.spec
         sessions, now_us = self._sessions.values(), context.host.now_us()
         special = [one.flags for one in sessions if not one.is_ordinary]

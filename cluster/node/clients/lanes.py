@@ -33,8 +33,8 @@ class Lanes:
         on_lost: Callable[[], None],
         slow_clients: SlowClients,
     ) -> None:
-        """Set up the lanes. `on_lost` is called when the engine closes a shared lane, which means that it is
-        dying or misbehaving."""
+        """Create the pool of connections to the engine (lanes). `on_lost` is called when the engine closes a
+        connection that clients share, which means that the engine is dying or misbehaving."""
         self._context = context
         self._sessions = sessions
         self._turns = turns
@@ -46,8 +46,9 @@ class Lanes:
         self._engine_links = 0  # an upper bound on the sessions' own engine connections
 
     def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
-        """Return the shared lane for these parameters, opening it if needed. `user` is the engine's user
-        name, or None for the node itself and for clients without authentication."""
+        """Return the engine connection that all clients with these parameters share, opening it if needed.
+        `user` is the engine's user name, or None for the node itself and for clients without
+        authentication."""
         lane = self._shared.get((route, protocol, user, database))
         if lane is None:
             on_lost = partial(self.on_shared_lost, protocol)
@@ -56,12 +57,14 @@ class Lanes:
         return lane
 
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
-        """Run a command on the primary's engine with full permissions. `on_reply` is called once the result
-        is committed, and never if the lane is lost."""
+        """Run a command on the primary's engine with full permissions. `on_reply` gets the reply once the
+        result is committed. It is never called if the engine connection is lost first."""
         self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
 
     def execute_in(self, database: int, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
-        """Run an encoded command in that database, like `execute`."""
+        """Run the RESP-encoded command `raw` in `database` on the primary's engine, with full permissions.
+        `on_reply` gets the reply once the result is committed. It is never called if the engine connection is
+        lost first."""
         self.shared(Route.PRIMARY, 2, None, database).submit(ReplyTo(on_reply), raw)
 
     def open_own(
@@ -75,7 +78,8 @@ class Lanes:
         )
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
-        """Open a lane that receives redirected tracking invalidations."""
+        """Open an engine connection that receives the invalidation messages of CLIENT TRACKING with REDIRECT,
+        and passes them to `relay`."""
         self._check_engine_links()
         return self._open(route, 3, None, on_lost, relay, self._context.replica.engine)
 
@@ -91,7 +95,8 @@ class Lanes:
         return engine, self._context.users.engine_user(session.user)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """Return `engine_of(session)` for a new dedicated connection. Raises Err if there are too many."""
+        """Return where a new dedicated connection for `session` should go (the local engine or the leader),
+        and the user to log in as. Raises Err if there are too many dedicated connections."""
         self._check_engine_links()
         return self.engine_of(session)
 
@@ -105,8 +110,8 @@ class Lanes:
         engine: OpensLanes | None = None,
         database: int = 0,
     ) -> ClientLane:
-        """Open a lane. A dedicated lane passes its target as `engine`; a shared lane uses the node's
-        engine."""
+        """Open a connection for client commands (lane). For a connection dedicated to one client, `engine` is
+        its target. For a shared connection, `engine` is None and the node's own engine is used."""
         replica = self._context.replica
         serves = engine or replica.engine
         assert serves is not None and route is not Route.WAIT
@@ -136,8 +141,9 @@ class Lanes:
         self._context.touch()  # the batch's replies may need a ReadIndex round
 
     def _check_engine_links(self) -> None:
-        """Count one more dedicated engine connection, or raise Err at the limit. Each takes a descriptor here
-        and in the engine."""
+        """Count one more engine connection dedicated to a single client, or raise Err if the limit is
+        reached. The limit exists because each connection takes a file descriptor in this process and in the
+        engine."""
         links_max = self._context.settings.sessions_max
         if self._engine_links >= links_max:
             self._engine_links = sum(session.engine_links for session in self._sessions.values())
@@ -159,8 +165,9 @@ class Lanes:
             lane.refuse_gathered(busy_reply)
 
     def ask_boundaries(self) -> None:
-        """Send ROLE to learn where effects without a client command (such as an expiry) end, so that they can
-        become an entry. Also retry refused ROLE commands."""
+        """Send ROLE to the engine if a replicated command that no client caused, such as an expiry, waits to
+        be logged. The offset in the reply shows where a log entry may end. Also resend ROLE on the
+        connections where the engine refused it."""
         if self._context.replica.batcher.wants_boundary:
             lane = self.shared(Route.PRIMARY, 2, None)
             if not lane.asking:
@@ -171,8 +178,8 @@ class Lanes:
                 lane.ask_role()
 
     def keep_only(self, users: set[str]) -> None:
-        """Close the shared lanes of users not in `users`. The node's own lanes stay, because a slot migration
-        may wait on them."""
+        """Close the shared engine connections of all users that are not in `users`. The node's own
+        connections stay open, because a slot migration may be waiting for a reply on them."""
         for key in [key for key in self._shared if key[2] is not None and key[2] not in users]:
             self._shared.pop(key).close()
 

@@ -54,12 +54,12 @@ INFO_BYTES_PER_SESSION = 512
 
 
 class Clients:
-    """The owner of a node's client sessions. It implements `SessionHost`, and `NodeView` for commands that
-    the front answers."""
+    """The manager of a node's client sessions, which routes their commands. It also supplies node state to
+    the sessions (`SessionHost`) and to commands that are answered without the engine (`NodeView`)."""
 
     def __init__(self, context: NodeContext, connect: Connect | None = None) -> None:
-        """Set up client handling. `connect` opens connections to other nodes' client ports, and is given only
-        in a plain cluster."""
+        """Set up client handling. `connect` opens a connection to another node's client port, to forward
+        commands to the leader. It is given only if Redis cluster mode is disabled."""
         self._context = context
         self.node_id = context.node_id
         self.shard_map = context.shard_map
@@ -201,7 +201,7 @@ class Clients:
             self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
     def disconnect_unauthorized(self, *, all_clients: bool) -> None:
-        """Disconnect clients whose user is no longer admitted.
+        """Disconnect the clients whose user may no longer log in.
 
         With `all_clients`, disconnect every client. That is needed when authentication is turned on or off,
         because existing engine connections keep their old permissions.
@@ -220,7 +220,8 @@ class Clients:
                 session.disconnect()
 
     def dismiss_all(self) -> None:
-        """Dismiss all current clients, and every client that connects from now on."""
+        """Close each client's connection after its next reply, because this node is about to stop serving.
+        This also applies to clients that connect later."""
         self._dismisses = True
         for session in self.sessions.values():
             session.dismiss()
@@ -235,8 +236,8 @@ class Clients:
         self.update_native_path()
 
     def _follow_scripts(self) -> None:
-        """Point MONITOR at the engine that executes scripts: the local one on a primary, or the leader's when
-        forwarding."""
+        """Select the engine from which MONITOR clients get the commands that scripts run. That is the local
+        engine on a primary, and the leader's engine on a node that forwards commands."""
         listener = self.monitors.first
         if self.is_primary:
             self.monitors.follow(self._context.replica.engine)
@@ -246,8 +247,9 @@ class Clients:
             self.monitors.follow(None)
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Give `session` the identity of the client that another node forwards through it. Returns False if
-        the forwarding token is wrong or the cluster is not plain."""
+        """Handle the greeting with which another node starts to forward a client over `session`: copy that
+        client's id, address and names to the session. Returns False if the greeting's token is wrong, or if
+        cluster mode is enabled, where nodes do not forward."""
         token, number, address, name, library, version = words
         if self.passing is None or not hmac.compare_digest(token, self.passing.token):
             return False
@@ -344,11 +346,11 @@ class Clients:
     # -- routing ---------------------------------------------------------------------------------------------
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """Decide where a command for `slot` runs: PRIMARY, REPLICA (committed data, no gate), LEADER
-        (forwarded) or WAIT.
+        """Decide where a command for `slot` runs.
 
-        Commands without a key run on this node's own engine, as in Redis Cluster. Raises Moved, ReadOnly,
-        Loading or ClusterDown.
+        Returns PRIMARY (the local engine; the reply waits for the commit), REPLICA (the local engine, which
+        has only committed data), LEADER (forward it) or WAIT (retry later). Commands without a key run on
+        this node's own engine, as in Redis Cluster. Raises Moved, ReadOnly, Loading or ClusterDown.
         """
         context = self._context
         if self.passing is not None and not self.is_primary:
@@ -398,8 +400,8 @@ class Clients:
         return self._unblock_queue.is_busy or bool(self.lane_queue)
 
     def _is_unblocking(self) -> bool:
-        """Return whether a planned failover is still unblocking many clients. During that time only blocking
-        commands wait."""
+        """Return whether a planned failover is still interrupting the blocking commands of many clients.
+        Until that is done, new blocking commands wait, but other commands still run."""
         return self._unblock_queue.is_busy and self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
@@ -414,13 +416,13 @@ class Clients:
 
     @property
     def waiting_bytes(self) -> int:
-        """The size of the replies and effects that wait for a commit."""
+        """The bytes of client replies and replicated commands that wait for a Raft commit."""
         on_native_path = 0 if self.native_path is None else self.native_path.core.waiting_bytes()
         return self._context.replica.waiting_bytes + on_native_path
 
     def _conditions(self) -> object:
-        """Return the state that determines whether `route` makes a command wait, so that changes can be
-        detected."""
+        """Return a comparable snapshot of all state that can make a client command wait. Waiting commands are
+        retried when this value changes."""
         context, replica = self._context, self._context.replica
         held = self._holds_back(write=True), self._holds_back(write=False)
         moving = context.moves.held, context.moves.holds_whole
@@ -484,7 +486,8 @@ class Clients:
 
     @property
     def awaits_tick(self) -> bool:
-        """Whether any client waits for a condition that is checked on ticks."""
+        """Whether the node must keep ticking at the normal interval, because a client waits for something
+        that only a tick checks."""
         passing = self.passing is not None and self.passing.awaits_tick
         return passing or bool(self._waiting or self.lane_queue or self._replicas.are_awaited)
 
@@ -503,8 +506,8 @@ class Clients:
     # -- lanes -----------------------------------------------------------------------------------------
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
-        """Return the lane shared by this user's stateless sessions in `database`. Without authentication, all
-        users share it."""
+        """Return the engine connection that this user's sessions in `database` share for commands that need
+        no connection state. Without authentication, all users share one connection."""
         return self.lanes.shared(route, protocol, self.engine_user(user), database)
 
     def renew_subscriptions(self, session: Client) -> None:
@@ -529,7 +532,8 @@ class Clients:
             session.renew_tracking()
 
     def lose_lanes(self) -> None:
-        """Close all lanes to the engine, and fail or discard everything that was in flight on them."""
+        """Close all client connections to the local engine (lanes), and fail or discard the commands that
+        were in flight on them."""
         context = self._context
         self.lanes.close()
         self._unblock_queue.forget()
@@ -553,8 +557,9 @@ class Clients:
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
     def unblock_for_failover(self, slots: frozenset[Slot] | None = None) -> None:
-        """Unblock blocked clients before a planned failover, or those blocked on `slots` before a migration,
-        so that their commands are not left in doubt."""
+        """Interrupt blocking commands such as BLPOP, so that their outcome is not left unknown. Without
+        `slots` this applies to all clients, before a planned failover. With `slots` it applies to the clients
+        blocked on those slots, before a migration."""
         self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if slots is None:
             self._unblock_queue.start(lambda session: self._context.replica.draining_to is not None)
@@ -562,7 +567,8 @@ class Clients:
             self._unblock_queue.start(lambda session: session.blocks_in(slots))
 
     def _on_unblocked(self) -> None:
-        """Postpone the timeouts of the failover and of waiting commands while unblocking makes progress."""
+        """Extend the timeouts of the planned failover and of waiting commands, because another batch of
+        blocked clients was just unblocked."""
         self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
         self._context.replica.extend_drain()
 
@@ -591,8 +597,9 @@ class Clients:
         self.lanes.on_shared_lost(2)
 
     def update_native_path(self) -> None:
-        """Pass the current slots, holds, commit offset and lease to the native path. Call this before sending
-        any Raft message, because the message may end the lease."""
+        """Update the C core with the slots that it serves, whether it must hold commands back, the commit
+        offset and the leader lease. Call this before sending any Raft message, because the message may end
+        the lease."""
         native_path, context = self.native_path, self._context
         if native_path is None or not self.is_primary:
             return
@@ -616,7 +623,7 @@ class Clients:
         native_path.advance(replica.gate.committed, context.raft)
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:
-        """Return the keys that `effect` changes, or None if it may change any key."""
+        """Return the keys that the replicated command `effect` changes, or None if it may change any key."""
         assert self.table is not None, "an engine that serves has told its commands"
         try:
             spec = self.table.lookup(effect)

@@ -29,8 +29,8 @@ class Replicas:
         return bool(self._awaiting)
 
     def replication(self) -> Replication:
-        """Return the replication state for INFO: the primary on a replica, and the live replicas on a
-        primary."""
+        """Return the replication state for INFO. A replica reports its primary's address, and a primary
+        reports its live replicas."""
         context = self._context
         context.refresh()
         raft, stream = context.raft, context.replica.stream
@@ -63,8 +63,9 @@ class Replicas:
         return sum(node != self._context.node_id and match >= raft.commit_index for node, match in matched)
 
     def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Start a WAIT. Every write acknowledged to the client is already on a majority, so waiting is needed
-        only for further replicas."""
+        """Start a WAIT command, and pass its reply to `on_done` when enough replicas have the committed log
+        or the timeout expires. Acknowledged writes are already on a majority, so WAIT blocks only if it asks
+        for more replicas than that."""
         how_many = wanted(words)
         until_us = self._context.host.now_us() + how_many.timeout_ms * 1000 if how_many.timeout_ms else None
         asked = session.asked

@@ -24,8 +24,9 @@ def unblock(
     words: list[bytes],
     on_done: Callable[[bytes], None],
 ) -> None:
-    """Run the CLIENT UNBLOCK command `words` and pass its reply to `on_done`. `replicas` returns how many
-    replicas have all committed entries, for an interrupted WAIT."""
+    """Run the CLIENT UNBLOCK command `words` on the engine connection `lane`, and pass its reply to
+    `on_done`. If the target client is blocked in WAIT, that WAIT is answered with `replicas()`, the number of
+    replicas that have all committed entries."""
     number = strict_integer(words[2])
     target = sessions.get(number or 0)
     blocked_by, attempts = None if target is None else target.blocked_by, 0

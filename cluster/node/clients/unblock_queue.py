@@ -19,8 +19,8 @@ class UnblockQueue:
     def __init__(
         self, sessions: Mapping[int, Session], lane: Callable[[], ClientLane], on_progress: Callable[[], None]
     ) -> None:
-        """Set up the queue. `lane` returns a lane with the node's own permissions, and `on_progress` is
-        called between batches."""
+        """Create the queue of clients to unblock in batches. `lane()` returns the engine connection on which
+        to send CLIENT UNBLOCK. `on_progress` is called between batches."""
         self._sessions = sessions
         self._lane = lane
         self._on_progress = on_progress
@@ -42,7 +42,8 @@ class UnblockQueue:
             self._send_batch()
 
     def forget(self) -> None:
-        """Drop the queued clients after the lanes were closed."""
+        """Discard the clients that are queued for unblocking. Call this after the connections to the engine
+        were closed."""
         self._queue.clear()
 
     def _send_batch(self) -> None:

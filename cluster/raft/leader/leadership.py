@@ -30,7 +30,7 @@ _STALLS_MAX = 3  # election timeouts that a leader waits for its own disk when c
 
 @dataclass(slots=True)
 class _Transfer:
-    """A leadership transfer in progress (3.10)."""
+    """A leadership transfer in progress (Raft thesis 3.10)."""
 
     to: NodeId
     give_up_ticked_us: int
@@ -64,7 +64,8 @@ class Leadership:
     # ── time ────────────────────────────────────────────────────────────────────────────────────────────────
 
     def quiesce_us(self) -> int:
-        """Return how long ticks may be skipped: until the next heartbeat is due, or 0 if work is pending."""
+        """Return how many microseconds the leader may skip ticks: the time until the next heartbeat is due,
+        or 0 if work is pending."""
         if self.transfer is not None or self._log.commit_index < self._log.last_index:
             return 0
         sent_us = self._clock.now_us
@@ -106,7 +107,8 @@ class Leadership:
         return True
 
     def _has_lost_quorum(self) -> bool:
-        """Return whether no quorum has responded within the maximum election timeout (check-quorum, 6.2)."""
+        """Return whether no quorum has responded within the maximum election timeout (check-quorum, Raft
+        thesis 6.2)."""
         cutoff_us = self._clock.ticked_us - self._clock.timeout_max_us - self._clock.grace_us()
         for progress in self.progress.values():
             if progress.responded_ticked_us < cutoff_us:
@@ -118,12 +120,12 @@ class Leadership:
         return self._node.quorum.value(responded) < cutoff_us
 
     def _is_stalled_by_disk(self) -> bool:
-        """Return whether commits have stalled for several election timeouts while the local disk has written
-        none of the pending entries.
+        """Return whether the leader should step down because its own disk blocks commits. That is so if
+        nothing was committed for several election timeouts, and no pending entry is durable locally.
 
-        The reachable members then form no durable quorum. Another member might reach one, but cannot be
-        elected while this leader sends heartbeats. If enough followers acknowledge, the leader commits
-        without its own disk.
+        A leader commits without its own disk if enough followers acknowledge, so it must be reaching too few
+        of them. Another member might reach a quorum, but cannot be elected while this leader sends
+        heartbeats.
         """
         log, ticked_us = self._log, self._clock.ticked_us
         if log.commit_index == log.last_index or log.commit_index > self._commit_seen or not self.progress:
@@ -142,14 +144,15 @@ class Leadership:
         return max(0, self.lease.until_us)
 
     def read_round(self) -> int:
-        """Request heartbeats for a ReadIndex check, and return the round that a quorum must answer."""
+        """Request heartbeats for a ReadIndex check, and return the heartbeat sequence number (round) that a
+        quorum must answer."""
         self.read_wanted = True
         self.send_wanted = True
         return self.lease.round + 1
 
     def read_confirmed(self, round_: int) -> bool:
-        """Return whether this term's no-op is committed and a quorum has answered `round_` or a later
-        round."""
+        """Return whether a ReadIndex check has succeeded: a quorum has answered heartbeat number `round_` or
+        a later one, and this term's no-op entry is committed."""
         return self._log.commit_index >= self.noop_index and self.lease.confirms(round_)
 
     # ── entries and members ─────────────────────────────────────────────────────────────────────────────────
@@ -187,8 +190,8 @@ class Leadership:
         return index
 
     def _maybe_leave_joint(self) -> None:
-        """Append the final membership once the joint one is committed, unless leadership is being or must be
-        transferred."""
+        """Finish a joint consensus change by appending the final membership, once the joint membership is
+        committed. Does nothing during a leadership transfer, or if this leader is itself being removed."""
         node, commit_index = self._node, self._log.commit_index
         if (
             node.membership.outgoing
@@ -223,8 +226,8 @@ class Leadership:
             self.send_wanted = True
 
     def _ignore_foreign_ack(self, from_node: NodeId, message: AppendResponse) -> bool:
-        """Log a warning and return True if an acknowledgement names an (index, term) that is not in the
-        leader's log (regression 12)."""
+        """Return True, and log a warning, if an acknowledgement must be ignored because its (index, term) is
+        not in the leader's log."""
         log = self._log
         if not message.success or log.first_index - 1 > message.match_index:
             return False
@@ -234,8 +237,8 @@ class Leadership:
         return True
 
     def _back_up(self, peer: NodeId, progress: Progress, message: AppendResponse) -> None:
-        """Handle a rejected append: probe from where the logs may match (3.5), or mark the peer as needing a
-        snapshot."""
+        """Handle a rejected append: probe from where the logs may match (Raft thesis 3.5), or mark the peer
+        as needing a snapshot."""
         compacted = Index(self._log.first_index - 1)
         if message.hint_index < compacted and progress.match_index < compacted:  # else it is stale
             self._needs_snapshot(peer, progress)
@@ -254,7 +257,9 @@ class Leadership:
             progress.probe_sent = True
 
     def on_recovery_request(self, from_node: NodeId, incarnation: int) -> None:
-        """Reset the progress of a peer that lost its disk, once for each `incarnation`."""
+        """Reset the replication progress of a peer that reports having lost its disk. `incarnation`
+        identifies one run of the peer's process, so repeated requests from that run reset the progress only
+        once."""
         progress = self.progress.get(from_node)
         if progress is not None and progress.incarnation != incarnation:
             self._events.warning("peer_lost_its_memory", peer=from_node, match_index=progress.match_index)
@@ -262,7 +267,7 @@ class Leadership:
 
     def maybe_commit(self) -> None:
         """Advance the commit index to the highest index that is durable on a quorum, if that entry is of the
-        current term (3.6.2)."""
+        current term (Raft thesis 3.6.2)."""
         node, now_us = self._node, self._clock.now_us
         matched = {peer: int(progress.match_index) for peer, progress in self.progress.items()}
         matched[node.node_id] = self._log.stable_index
@@ -282,8 +287,8 @@ class Leadership:
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def send_appends(self) -> None:
-        """Send entries until each peer's in-flight window is full, and due heartbeats to the peers that got
-        no entries."""
+        """Send each peer new entries until its limit of unacknowledged messages is reached. Send a heartbeat
+        to each peer that is due for one and got no entries."""
         self.send_wanted = False
         node = self._node
         if self.read_wanted and (
@@ -343,8 +348,8 @@ class Leadership:
     def is_responsive(self, peer: NodeId) -> bool:
         """Return whether `peer` answered within the minimum election timeout.
 
-        Answers that the native path received while ticks were suspended carry an old tick time, so also check
-        when the last answered round was sent.
+        Both the tick time of the answer and the send time of the answered message are checked. The tick time
+        alone can be too old, because the C core receives answers while Python skips ticks.
         """
         progress, clock = self.progress.get(peer), self._clock
         if progress is None:
@@ -353,7 +358,7 @@ class Leadership:
         return is_recent or progress.responded_ticked_us + clock.stickiness_us >= clock.ticked_before_us
 
     def has_caught_up(self, peer: NodeId) -> bool:
-        """Return whether `peer` is responsive and has been sent every entry (4.2.1)."""
+        """Return whether `peer` is responsive and has been sent every entry (Raft thesis 4.2.1)."""
         return self.replicates(peer) and self.is_responsive(peer)
 
     def replicates(self, peer: NodeId) -> bool:
@@ -377,7 +382,9 @@ class Leadership:
         return sorted(live, key=lambda peer: -self.progress[peer].match_index)
 
     def hand_over(self, to: NodeId | None, avoid: Collection[NodeId]) -> NodeId:
-        """Start a leadership transfer and return its target; see `RaftNode.transfer`."""
+        """Start transferring leadership to `to`, or by default to the most caught-up voter, and return the
+        target. A member in `avoid` is chosen only if there is no other. Raises ValueError if the transfer
+        cannot start."""
         if self.transfer is not None:
             raise ValueError(f"{self._node.node_id} is already handing over to {self.transfer.to}")
         target = self._transfer_target(to, avoid)

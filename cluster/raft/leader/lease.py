@@ -27,7 +27,8 @@ _UNANSWERED_MAX = 1024  # per peer; older rounds are dropped, which can only sho
 
 
 class LeaderLease:
-    """The rounds that a leader sent and its peers answered in one term. `round` is the latest round."""
+    """A leader's record of which AppendEntries its peers have answered in one term, used for the leader lease
+    and for ReadIndex. Each message has a sequence number (round), and `round` is the latest one."""
 
     __slots__ = ("_first_round", "_lease_us", "_quorum", "_round_of", "_sent", "_sent_at_of", "quorum_round",
                  "quorum_sent_at_us", "round", "void")  # fmt: skip
@@ -60,13 +61,15 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def draw(self, peer: NodeId, now_us: int) -> int:
-        """Allocate and return the round for a message to `peer` that is sent at `now_us` or later."""
+        """Allocate and return the sequence number (round) for the next AppendEntries to `peer`. `now_us` is
+        recorded as its send time for the lease, so the message must not be sent earlier."""
         self.round += 1
         self._sent[peer].append((self.round, now_us))
         return self.round
 
     def answered(self, peer: NodeId, round_: int) -> None:
-        """Record that `peer` answered `round_` in this term, which may extend the lease."""
+        """Record that `peer` answered the AppendEntries with sequence number `round_` in this term, which may
+        extend the lease."""
         if round_ <= self._round_of[peer] or round_ > self.round:
             return
         self._round_of[peer] = round_
@@ -77,12 +80,14 @@ class LeaderLease:
         self.quorum_sent_at_us = self._quorum.value(self._sent_at_of)
 
     def last_answer(self, peer: NodeId) -> tuple[int, int]:
-        """Return the newest round that `peer` has answered, and the time at which that round was sent."""
+        """Return the sequence number (round) and send time of the newest AppendEntries that `peer` has
+        answered."""
         return self._round_of[peer], self._sent_at_of[peer]
 
     def adopt(self, round_: int, answers: Mapping[NodeId, tuple[int, int, int]]) -> None:
-        """Merge the native path's state: its latest round, and each peer's (match index, answered round, send
-        time)."""
+        """Update the lease with the answers that the C core received. `round_` is the sequence number of the
+        core's latest AppendEntries. `answers` holds each peer's match index, and the number and send time of
+        the last message that it answered."""
         self.round = max(self.round, round_)
         for peer, (_, answered, sent_at_us) in answers.items():
             if answered > self._round_of[peer]:
@@ -92,7 +97,8 @@ class LeaderLease:
         self.quorum_sent_at_us = self._quorum.value(self._sent_at_of)
 
     def confirms(self, round_: int) -> bool:
-        """Return whether `round_` belongs to this term and a quorum has answered it or a later round."""
+        """Return whether the AppendEntries with sequence number `round_` was sent in this term, and a quorum
+        has answered it or a later one."""
         return self._first_round <= round_ <= self.quorum_round
 
     @property

@@ -96,8 +96,8 @@ class Progress:
         return rose
 
     def ignore_rejection(self, round_: int) -> bool:
-        """Return whether a rejection of `round_` is stale, because the peer's progress was reset after that
-        round was sent."""
+        """Return whether the peer's rejection of the AppendEntries with sequence number `round_` is stale. It
+        is stale if the peer's progress was reset after that message was sent."""
         return round_ <= self.reset_round
 
     def become_replicate(self) -> None:
@@ -106,7 +106,8 @@ class Progress:
         self.inflight.clear()
 
     def become_probe(self, next_index: Index, round_: int) -> None:
-        """Restart probing at `next_index`. Responses to rounds up to `round_` are stale from now on."""
+        """Restart the search for the last matching entry at `next_index`, sending one message at a time.
+        Responses to messages with sequence numbers up to `round_` are stale from now on."""
         self.state = ProgressState.PROBE
         self.next_index = Index(max(next_index, self.match_index + 1))
         self.probe_sent = False
@@ -114,8 +115,8 @@ class Progress:
         self.reset_round = round_
 
     def forget(self, incarnation: int, next_index: Index, round_: int) -> None:
-        """Reset the progress of a peer that lost its disk, and ignore its acknowledgements of rounds up to
-        `round_`."""
+        """Reset the progress of a peer that lost its disk. Its acknowledgements of messages with sequence
+        numbers up to `round_` are ignored from now on, because they may refer to the lost disk."""
         self.incarnation, self.incarnation_round = incarnation, round_
         self.match_index = Index(0)
         self.become_probe(next_index, round_)
