@@ -47,8 +47,11 @@ Drawn = tuple[Action, Target, Options, int | None]
 
 
 def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
-    """Generate a scenario with `duration_ms` of random faults for 3 AZs and 3 shards (one shard if the
-    cluster is plain). The same arguments give the same scenario."""
+    """Generate a scenario with `duration_ms` of random faults. The same arguments give the same scenario.
+
+    The cluster has 3 AZs and 3 shards. For some seeds it has one shard and looks like a single Redis server.
+    With `netns`, only faults that work with network namespaces are used.
+    """
     chance = random.Random(f"chaos {seed}")
     setup = SETUPS[seed % len(SETUPS)]
     cluster = ClusterPart(shards=1 if setup.plain else len(SHARDS))

@@ -69,8 +69,8 @@ class DemoFailed(AzimuthError):
 
 @dataclass(slots=True)
 class DemoView:
-    """The state shown by the live display. Another thread may read it at any time, so values are replaced and
-    never mutated."""
+    """The demo's progress, as shown in the terminal while it runs. Another thread may read it at any time, so
+    fields must be replaced and never mutated in place."""
 
     phase: str = "starting the cluster"
     azs: dict[str, str] = field(default_factory=dict)  # az → up, killed, catching up
@@ -123,15 +123,21 @@ class DemoResult:
 
 
 class Demo:
-    """One run of the demo. `view` is updated during `run`, which cleans up before it returns or raises."""
+    """One run of the durability demo, which kills AZs while clients write and then checks that no
+    acknowledged write was lost.
+
+    `run` keeps the progress in `view` up to date, and cleans up before it returns or raises.
+    """
 
     def __init__(
         self,
         directory: Path | None = None,
         on_event: Callable[[float, str], None] | None = None,
     ) -> None:
-        """Prepare a run. `on_event` is called with the seconds since the start and the text of each new
-        event."""
+        """Prepare the demo for the cluster in `directory`, or for a temporary cluster if `directory` is None.
+
+        `on_event(seconds, text)` is called for each progress message, with the seconds since the demo began.
+        """
         self.view = DemoView()
         self._begin = time.monotonic()
         self._given_directory = directory
@@ -225,7 +231,8 @@ class Demo:
         return answers
 
     def _next_az(self, killed: Sequence[str]) -> Az:
-        """Return the AZ with the most primaries among those not yet killed. Ties go to the first by name."""
+        """Choose the AZ to kill next: the one with the most primaries among those not in `killed`. Ties go to
+        the first by name."""
         counts = Counter(answer.az for answer in self._statuses().values() if answer.serving == "primary")
         candidates = [az for az in sorted(self._launcher.topology.azs) if az not in killed]
         return max(candidates, key=lambda az: counts[az])
@@ -250,8 +257,8 @@ class Demo:
         return took_ms
 
     def _wait_caught_up(self, nodes: Sequence[NodeId]) -> None:
-        """Wait until each of `nodes` has applied everything that its shard had committed at the first
-        poll."""
+        """Wait until each of `nodes` has applied its shard's log up to the commit offset that the primary
+        first reports during this call. Raises DemoFailed on timeout."""
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S * slowness()
         goals: dict[str, int] = {}
         self._set_phase("waiting until the zone has caught up")
@@ -378,8 +385,8 @@ def has_caught_up(answer: "admin_pb2.StatusReply | None", goals: dict[str, int])
 def wait_equal_offsets(
     admin: AdminClient, shard: ShardId, nodes: Sequence[NodeId]
 ) -> "dict[NodeId, admin_pb2.DigestReply]":
-    """Poll `nodes` until all report a digest at the same offset, and return those digests. Raises DemoFailed
-    on timeout."""
+    """Poll the replicas `nodes` until all report a digest of their data at the same replication offset, and
+    return those replies by node. Raises DemoFailed on timeout."""
     deadline = time.monotonic() + DIGEST_TIMEOUT_S * slowness()
     while True:
         found = admin.digests(nodes)
@@ -403,8 +410,8 @@ READERS: dict[Kind, Callable[[Any, str], Any]] = {
 
 
 def read_back(addresses: Sequence[tuple[str, int]], places: Iterable[tuple[Kind, str]]) -> Final:
-    """Read the final value of every key through the cluster client, retrying after errors. Raises DemoFailed
-    on timeout."""
+    """Read the keys `places`, given as (data type, key), from the cluster and return their values. Reads are
+    retried after errors. Raises DemoFailed on timeout."""
     todo = sorted(places)
     final: dict[tuple[Kind, str], Any] = {}
     deadline = time.monotonic() + READ_TIMEOUT_S * slowness()
@@ -433,7 +440,8 @@ def read_batch(client: Any, batch: Sequence[tuple[Kind, str]]) -> dict[tuple[Kin
 
 
 def as_found(kind: Kind, answer: Any) -> Any:
-    """Convert a client's reply to the representation that `demo_check.Final` uses for this kind of key."""
+    """Convert redis-py's reply for a key of type `kind` to the form that the demo's check expects. Sorted
+    sets and geo sets become {member: score as a string}, and counters become integers."""
     match kind:
         case "zset" | "geo":
             return {member: str(int(score)) for member, score in answer}

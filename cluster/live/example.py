@@ -51,7 +51,8 @@ class Users(Protocol):
 
 @dataclass(slots=True)
 class UserStats:
-    """The requests, errors and longest wait of all simulated users."""
+    """The statistics of an example application's simulated users: served and unserved requests, errors by
+    type, and the longest wait."""
 
     done: list[tuple[int, int]] = field(default_factory=list)
     unserved: list[tuple[int, int]] = field(default_factory=list)
@@ -75,7 +76,7 @@ class ExampleResult:
 
 
 def names() -> dict[str, str]:
-    """Return the title of every example, keyed by its name."""
+    """Return the title of every bundled example application, keyed by the example's name."""
     root = resources.files("azimuth.examples")
     pages = {each.name: each / "README.md" for each in root.iterdir() if (each / "users.py").is_file()}
     return {
@@ -85,8 +86,8 @@ def names() -> dict[str, str]:
 
 
 def constants(name: str) -> dict[str, Any]:
-    """Return the constants in an example's `users.py`. The file is parsed, because importing it would
-    connect."""
+    """Return the top-level constants in the `users.py` of the example application `name`. The file is parsed
+    and not imported, because importing it would connect to the database."""
     text = (resources.files("azimuth.examples") / name / "users.py").read_text(encoding="utf-8")
     found: dict[str, Any] = {}
     for each in ast.parse(text).body:
@@ -111,8 +112,8 @@ def check_packages(name: str) -> None:
 
 @contextmanager
 def opened(name: str) -> Iterator[Users]:
-    """Import an example and yield its `Users`, which connects to the address in REDIS_URL. Close it on
-    exit."""
+    """Import the example application `name`, and yield its `Users` object, which simulates user requests. The
+    application connects to the address in REDIS_URL. The object is closed on exit."""
     users: Users = importlib.import_module(f"azimuth.examples.{name}.users").Users()
     try:
         yield users
@@ -121,10 +122,12 @@ def opened(name: str) -> Iterator[Users]:
 
 
 def run_example(name: str, kill: str | None, on_progress: Callable[[str], None]) -> ExampleResult:
-    """Run an example on a temporary cluster, kill a zone meanwhile, and check the example's guarantee.
+    """Run the example application `name` on a temporary cluster while an AZ is killed and restarted. Then
+    check that the application's own guarantee still holds.
 
-    `kill` is a zone name, "" for the zone that serves the example's KEY, or None to kill nothing. Raises
-    AzimuthError if the example cannot run.
+    `kill` names the AZ. An empty string selects the AZ that serves the example's most important key (its KEY
+    constant), and None kills nothing. `on_progress` receives progress messages. Raises AzimuthError if the
+    example cannot run.
     """
     if name not in names():
         raise ConfigError(f"no example {name!r}; there are {', '.join(names())}")
@@ -166,8 +169,8 @@ def break_zone(cluster: AzimuthCluster, zone: str | None, on_progress: Callable[
 
 
 def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -> UserStats:
-    """Run the simulated users while `meanwhile` executes, and return their requests, errors and longest
-    wait."""
+    """Call `meanwhile` while background threads send simulated user requests to an example application.
+    Return statistics about those requests. Each user pauses for `pause_s` between requests."""
     stats, over = UserStats(), threading.Event()
     threads = [
         threading.Thread(target=_simulate_user, args=(user, users, pause_s, stats, over), daemon=True)

@@ -204,15 +204,15 @@ class AzimuthCluster:
                 self._admin = self._launcher.admin()
 
     def repair(self) -> None:
-        """Start every stopped node, and wait until all nodes have caught up."""
+        """Start every stopped node, and wait until all nodes have caught up with their primaries."""
         self._launcher.start(self._launcher.node_ids())
         self.wait_healthy()
 
     def wait_healthy(self, timeout_s: float = HEAL_TIMEOUT_S) -> None:
-        """Wait until every shard has a primary, every node runs, and every replica has applied all writes
-        that were committed before this call.
+        """Wait until every node runs, every shard has a primary, and the replicas have caught up.
 
-        Clients may keep writing meanwhile. Raises LaunchError on timeout.
+        A replica only has to apply the writes that were committed before this call, so clients may keep
+        writing. Raises LaunchError on timeout.
         """
         targets: dict[str, int] = {}  # by shard: the offset that its replicas must reach
         wait_until(lambda: has_caught_up(self._overview(), targets), "all nodes have caught up", timeout_s)
@@ -246,7 +246,8 @@ def wait_for_client(addresses: list[tuple[str, int]], **options: Any) -> Any:
 
 
 def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:
-    """Return a copy of `topology` in which the nodes of each AZ in `hosts` use that AZ's host."""
+    """Return a copy of `topology` with the nodes' hosts replaced according to `hosts`, which maps AZ names to
+    addresses. Nodes in other AZs are unchanged."""
     shards = tuple(
         replace(shard, nodes=tuple(replace(node, host=hosts.get(node.az, node.host)) for node in shard.nodes))
         for shard in topology.shards
@@ -268,7 +269,8 @@ def knows_all_slots(host: str, port: int) -> bool:
 
 
 def wait_until(true: Callable[[], bool], what: str, timeout_s: float = HEAL_TIMEOUT_S) -> None:
-    """Poll a condition until it is true. Raises LaunchError on timeout."""
+    """Poll the function `true` until it returns True. Raises LaunchError on timeout; `what` describes the
+    condition in the error message."""
     timeout_s *= slowness()
     deadline = time.monotonic() + timeout_s
     while not true():

@@ -62,7 +62,8 @@ LATE_US_MAX = 60_000_000  # how long the run waits for late steps on a busy mach
 
 @dataclass(slots=True)
 class View:
-    """The state that the live display shows. Another thread may read it at any moment."""
+    """The progress of a scenario run, as shown in the terminal while it runs. Another thread may read it at
+    any moment."""
 
     phase: str = "starting the cluster"
     fraction: float = 0.0  # of duration_ms
@@ -93,8 +94,8 @@ class StatusWatch(threading.Thread):
 
 
 class LiveScene:
-    """The `Scene` (cluster/sim/scenario/steps.py) that runs a scenario's steps on real processes in real
-    time."""
+    """The adapter through which a scenario's steps act on a cluster of real processes, in real time. It
+    implements the simulator's `Scene` interface (cluster/sim/scenario/steps.py)."""
 
     def __init__(
         self, cluster: LiveCluster, watch: StatusWatch, chance: random.Random, record: Record
@@ -139,9 +140,11 @@ class LiveScene:
         return all(self.primaries_of(shard.id) for shard in self.topology.shards)
 
     def caught_up(self) -> bool:
-        """Return whether all running nodes have applied what was committed at the previous call.
+        """Return whether all running, unpaused nodes have reached the commit offsets that the previous call
+        of this method saw.
 
-        The earlier commit offsets are the target because replicas always lag while clients write.
+        The current commit offsets cannot be the target, because replicas always lag while clients write.
+        Returns False if there was no recent previous call.
         """
         answers = self._cluster.statuses()  # poll now: cached replies may predate the fault
         goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
@@ -203,8 +206,8 @@ class LiveScene:
         return start
 
     def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int) -> Undo:
-        """Stop and resume the engines of `nodes` repeatedly, until the returned function is called or the run
-        ends."""
+        """Make the Valkey (engine) processes of `nodes` slow, by pausing them repeatedly for random times
+        below `stall_us_max`. This continues until the returned function is called or the run ends."""
         chance = random.Random(self.chance.random())  # the number of stalls must not change other draws
         is_slow = True
 
@@ -228,7 +231,8 @@ class LiveScene:
         return self._cluster.transfer(primary)
 
     def _ending(self, undo: Undo) -> Undo:
-        """Wrap `undo` so that calling it also records the end time of the most recent step."""
+        """Return a function that calls `undo` and then records, for the report, the time at which the fault
+        ended. The fault is the scenario step that began last before this call."""
         done = self._record.steps[-1]
 
         def end() -> None:
@@ -238,8 +242,12 @@ class LiveScene:
         return end
 
     def _end_others(self, actions: Sequence[str], nodes: Sequence[NodeId] | None) -> None:
-        """Record that the open steps with one of `actions` have ended now: those on `nodes`, or all if it is
-        None."""
+        """Set the end time of ongoing faults to now, for the report, because a step such as `heal` or `start`
+        has ended them.
+
+        A fault is affected if its action is in `actions` and all its nodes are in `nodes`. If `nodes` is
+        None, only the action matters.
+        """
         for done in self._record.steps:
             named = nodes is None or set(done.nodes) <= set(nodes)
             if done.step.action in actions and done.until_us is None and named:
@@ -255,14 +263,16 @@ ENDS: dict[str, tuple[str, ...]] = {
 
 
 class LiveRun:
-    """One run of one scenario on real processes. `view` is updated during `run`."""
+    """One run of a fault scenario on a temporary cluster of real processes. `run` keeps the progress in
+    `view` up to date."""
 
     def __init__(
         self, scenario: Scenario, *, seed: int, durability: Durability = "journal", netns: bool = False,
         keep: Path | None = None, ports: Sequence[int] = BASE_PORTS,
     ) -> None:  # fmt: skip
-        """Prepare a run. If `keep` is given, node logs and operation logs are copied to that directory at the
-        end. `ports` are the candidates for the first client port."""
+        """Prepare a run of `scenario`. If `keep` is given, the nodes' logs and the clients' operation logs
+        are copied to that directory at the end. `ports` are the candidates for the cluster's first client
+        port."""
         self.scenario = scenario
         self.seed = seed
         self.durability = durability
@@ -275,7 +285,8 @@ class LiveRun:
         self._restarted: dict[NodeId, float] = {}
 
     def run(self) -> Record:
-        """Run the scenario, clean up, and return the record. Raises AzimuthError if the run cannot finish."""
+        """Run the scenario, clean up, and return the recorded faults, operations and violations. Raises
+        AzimuthError if the run cannot finish."""
         temporary = TemporaryClusters()
         work = temporary.directory
         cluster = LiveCluster(
@@ -360,8 +371,8 @@ class LiveRun:
         record.versions = versions(watch.answers)
 
     def _tick(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:
-        """Update the live display and restart nodes that have exited, then reschedule this call while the
-        steps run."""
+        """Update the progress display and restart nodes that have exited on their own. The call reschedules
+        itself until the scenario's steps are over."""
         self._count(workers)
         self.view.fraction = min(1.0, 1 - (end_us - now_us()) / 1e3 / self.scenario.duration_ms)
         self.on_change(self.view)
@@ -370,8 +381,12 @@ class LiveRun:
             scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
 
     def _poll_recovery(self, scene: LiveScene, steps: StepRunner, record: Record) -> None:
-        """Poll until the cluster has recovered from the last fault, and record the recovery time. This runs
-        beside the clients, which may continue long after that fault."""
+        """Record the recovery time if all faults have ended, every shard serves, and all nodes have caught
+        up. Otherwise schedule another check.
+
+        The check runs while the clients are still working, because they may continue long after the last
+        fault.
+        """
         over = record.last_fault_us()
         healed = over is not None and not steps.missing() and not record.fault_lasts()
         if over is not None and healed and scene.serving() and scene.caught_up():

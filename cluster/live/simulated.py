@@ -22,7 +22,8 @@ from azimuth.cluster.types import NodeId
 
 @dataclass(slots=True)
 class Listener:
-    """A `Sink` that records the simulator's events and forwards them to `then`."""
+    """A callback that stores the simulator's events for the report. It also passes each event to the callback
+    `then`, if one is given."""
 
     then: Sink | None = None
     events: list[tuple[int, str, str]] = field(default_factory=list)
@@ -36,7 +37,8 @@ class Listener:
 def result_of(
     outcome: Outcome, listener: Listener, config: SimConfig, scenario: Scenario | None, command: str
 ) -> dict[str, Any]:
-    """Convert a simulated run's outcome to the JSON result that `write_report` takes."""
+    """Convert the outcome of a simulated run to the JSON format of a run on real processes, so that the same
+    HTML report can show it."""
     assert outcome.topology is not None
     topology = outcome.topology
     named = scenario or Scenario(
@@ -70,8 +72,12 @@ def result_of(
 
 
 def _step(record: Record, config: SimConfig, after_us: int, text: str) -> StepDone:
-    """Parse a fault from the trace, such as `isolate 0001-001` or `kill 0001-001 0002-003 (line 61)`, into a
-    StepDone."""
+    """Parse a fault from the simulator's trace into a step for the report, with its start, its end and the
+    affected nodes.
+
+    `text` looks like `isolate 0001-001` or `kill 0001-001 0002-003 (line 61)`. `after_us` is the fault's time
+    since the workloads began.
+    """
     words, _, line = text.partition(" (line ")
     known = {node.id for node in record.topology.nodes}
     nodes = tuple(NodeId(word) for word in words.split() if word in known)

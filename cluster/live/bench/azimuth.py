@@ -54,8 +54,11 @@ class OurCluster:
         wait_until(caught_up, "a node did not catch up")
 
     def side(self) -> Side:
-        """Return the cluster's port and current processes as a `Side`. Snapshot engines are left out, because
-        they may exit at any time."""
+        """Return what the load generator needs to drive this cluster: a client port, the CA certificate, and
+        the pids whose CPU time is measured.
+
+        The temporary engines that write snapshots are left out, because they may exit at any time.
+        """
         nodes = [ref.pid for ref in self.launcher.running().values()]
         answers = self.admin.statuses(self.launcher.node_ids())
         engines = [answer.engine_pid for answer in answers.values() if answer.engine_pid]
@@ -64,10 +67,10 @@ class OurCluster:
         return Side(self.name, port, {"nodes": nodes, "engines": engines}, tls=tls)
 
     def run(self, load: Load) -> Figures:
-        """Run one round of `load` and return its figures.
+        """Run the load generator once against the cluster, and return the measurements.
 
-        A failed round, typically after a change of primary, is retried and counted in `failed_before`. Raises
-        BenchError after ROUND_TRIES failures.
+        A run that fails, typically because the primary changed, is retried. The result's `failed_before`
+        counts the failed runs. Raises BenchError after ROUND_TRIES failures.
         """
         for failed in range(ROUND_TRIES):
             self.wait_caught_up()
@@ -82,8 +85,8 @@ class OurCluster:
 
 
 class PausedCluster:
-    """A cluster that is paused (SIGSTOP) while it is not measured, so that its idle nodes take no CPU time
-    from a peer."""
+    """An Azimuth cluster that is paused (SIGSTOP) between its measurements, so that its idle nodes take no
+    CPU time from the system that it is compared with."""
 
     def __init__(self, ours: OurCluster) -> None:
         self.name = ours.name
@@ -102,8 +105,8 @@ class PausedCluster:
         self._ours.fill(load)
 
     def _wake(self) -> None:
-        """Resume the paused nodes, and wait for the elections that they start after missing each other's
-        heartbeats."""
+        """Resume the paused nodes. Then sleep briefly, because the nodes have missed each other's heartbeats
+        and will hold elections."""
         if self._ours.launcher.resume(self._ours.launcher.node_ids()):
             time.sleep(WAKE_S)
 

@@ -142,15 +142,16 @@ def _answers(port: int) -> bool:
 
 
 def _follows(port: int, primary_id: str) -> bool:
-    """Try to make the server at `port` a replica of `primary_id`, and return whether that worked. It fails
-    until gossip has announced the primary."""
+    """Try to make the server at `port` a replica of `primary_id`, and return whether that worked. The server
+    refuses until it has learned of the primary through cluster gossip."""
     with suppress(redis.ResponseError), client(port) as one:
         return bool(one.execute_command("CLUSTER", "REPLICATE", primary_id))
     return False
 
 
 def _is_confirmed(port: int, confirm: str) -> bool:
-    """Write a key, and return whether the command `confirm` (WAIT or WAITAOF) reports it on both replicas."""
+    """Write a test key to the primary at `port`, and return whether both replicas confirm the write.
+    `confirm` is the WAIT or WAITAOF command to ask with."""
     with suppress(redis.ResponseError), client(port) as primary:
         primary.set("warm", "up")
         answer = primary.execute_command(*confirm.split())

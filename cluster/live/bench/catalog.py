@@ -61,8 +61,12 @@ class Measure:
 
 
 def _rounds(sides: int, *, curve: bool = False) -> Callable[[BenchSettings], float]:
-    """Return a function that estimates the duration of a comparison of `sides` systems. Each side has about 2
-    s of overhead per round."""
+    """Return a function that estimates, from the benchmark settings, how many seconds it takes to compare
+    `sides` systems.
+
+    The estimate allows 2 s of overhead per system and round. `curve` is true if the comparison may also
+    measure latency at several connection counts.
+    """
 
     def seconds(settings: BenchSettings) -> float:
         steps = len(CURVE_CONNECTIONS) * sides * 3 if curve and settings.curves else 0
@@ -91,9 +95,11 @@ DEFAULT_MEASURES = ("P1", "P3", "P6", "P9")
 def run_bench(
     settings: BenchSettings, only: Sequence[str] | None, say: Say
 ) -> tuple[list[Result], list[Comparison]]:
-    """Run the measurements named in `only`, or the default ones, and return their results and comparisons.
+    """Run the benchmarks named in `only` (such as "P1"), or the default ones if `only` is None.
 
-    Raises ConfigError for an unknown name, and BenchError if a measurement fails.
+    Returns the rows of the results table, and the detailed measurements of each comparison between systems.
+    `say` is called with progress messages. Raises ConfigError for an unknown name, and BenchError if a
+    benchmark fails.
     """
     names = list(DEFAULT_MEASURES) if only is None else list(only)
     unknown = [name for name in names if name not in MEASURES]

@@ -60,7 +60,8 @@ def ctl(address: str, *arguments: str, given: str = "") -> "subprocess.Completed
 
 
 def write_source(address: str, count: int) -> None:
-    """Write the `count` keys that `put_ms` copies, in one transaction."""
+    """Write `count` keys with the prefix `from/` to etcd, in one transaction. The etcd benchmark later times
+    how fast these keys are copied."""
     puts = "".join(f"put from/{number:06d} {VALUE.decode()}\n" for number in range(count))
     done = ctl(address, "txn", given=f"\n{puts}\n\n")
     if done.returncode:
@@ -68,8 +69,11 @@ def write_source(address: str, count: int) -> None:
 
 
 def put_ms(address: str, count: int, to: str) -> float:
-    """Return the mean latency in ms of `count` sequential puts, which copy the source keys to the prefix
-    `to`."""
+    """Return the mean latency of a put in etcd, in ms.
+
+    To measure it, `etcdctl make-mirror` copies the `count` keys under `from/` to the prefix `to`, one put at
+    a time.
+    """
     command = ["etcdctl", "--endpoints", address]
     copy = [*command, "make-mirror", "--prefix", "from/", "--dest-prefix", f"{to}/", address]
     processes: list[subprocess.Popen[bytes]] = []
@@ -102,8 +106,8 @@ def _has_output(watch: "subprocess.Popen[bytes]", timeout_s: float = 0.5) -> boo
 
 
 def _copied_at(watch: "subprocess.Popen[bytes]") -> float:
-    """Wait until `watch` prints a copied value, and return the monotonic time. Raises BenchError on
-    timeout."""
+    """Wait until the `etcdctl watch` process `watch` reports that its key has been copied, and return the
+    monotonic time in seconds. Raises BenchError on timeout."""
     output = b""
     while VALUE not in output:
         if not _has_output(watch, PUT_TIMEOUT_S):

@@ -27,8 +27,8 @@ _MOVED = re.compile(rb"-MOVED \d+ ([^:\s]*):(\d+)")
 
 
 class GapProbe:
-    """A client that writes continuously in its own thread, between `start` and `stop`, and records the time
-    of each acknowledgement."""
+    """A client that measures how long writes are unavailable during a failover. It writes continuously in its
+    own thread and records the time of each acknowledgement."""
 
     def __init__(self, nodes: Sequence[NodeSpec], first: NodeSpec) -> None:
         self._addresses = [(node.host, node.port) for node in nodes]
@@ -55,8 +55,8 @@ class GapProbe:
             time.sleep(0.005)
 
     def longest_gap_ms(self, since_ns: int) -> float:
-        """Return the longest time between two acknowledgements, in ms, among the gaps that ended after
-        `since_ns`."""
+        """Return the longest time between two consecutive acknowledged writes, in ms. Only intervals that
+        ended after `since_ns` count."""
         times = self.acked_ns
         later = [i for i in range(1, len(times)) if times[i] > since_ns]
         if not later:
@@ -114,8 +114,8 @@ class GapProbe:
 
 
 def p6_failover(run: Run) -> list[Result]:
-    """Measure a client's write gap when the primary's AZ is killed, and then during as many planned
-    failovers."""
+    """Measure how long a client gets no write acknowledged during a failover. The primary's AZ is killed
+    several times, and then the same number of planned failovers is made."""
     killed, planned = [], []
     kills = run.settings.kills
     with our_cluster(shards=1) as ours:
@@ -158,9 +158,11 @@ def p6_failover(run: Run) -> list[Result]:
 
 
 def gap_of(ours: OurCluster, fault: Callable[[NodeId], Callable[[], None]]) -> float:
-    """Apply `fault` to the primary and return the longest write gap around it, in ms.
+    """Force a failover while a client writes, and return the longest time between two acknowledged writes, in
+    ms.
 
-    `fault` returns an undo function, which is called after the measurement.
+    `fault` is called with the primary's id and must cause the failover. It returns an undo function, which is
+    called after the measurement.
     """
     ours.wait_caught_up()
     primary = ours.primary()

@@ -58,7 +58,8 @@ class BenchError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """The parameters of one load generator run. Its `key_count` keys are named like redis-benchmark's."""
+    """The parameters of one run of the load generator: the server, the mix of commands, the number of
+    connections and the duration. Keys are named as in redis-benchmark."""
 
     port: int
     work: str = "set"
@@ -77,8 +78,11 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Figures:
-    """The measurements of one run: throughput in operations (not replies), batch latencies in µs, and CPU
-    use."""
+    """The measurements of one run of the load generator: throughput, latency and CPU use.
+
+    A SET and the WAIT or WAITAOF after it count as one operation. Latencies are in µs and cover a whole
+    pipelined batch.
+    """
 
     ops: int
     seconds: float
@@ -126,8 +130,8 @@ def make_batches(
 
 
 def is_good(reply: object) -> bool:
-    """Return whether `reply` indicates success: it is not an error, WAITAOF returned at least [1, 1], and
-    WAIT at least 1."""
+    """Return whether `reply` indicates success. An error is a failure, and so is a WAIT or WAITAOF reply in
+    which a count is 0."""
     if isinstance(reply, list):
         return len(reply) == 2 and reply[0] >= 1 and reply[1] >= 1
     if isinstance(reply, int):
@@ -160,8 +164,8 @@ class Connection:
         self._socket.sendall(batch)
 
     def receive(self) -> int:
-        """Read available replies, and return the batch's latency in ns if it is complete, otherwise 0. Raises
-        BenchError on a bad reply."""
+        """Read the replies that have arrived. Return the current batch's latency in ns once all its replies
+        are in, and 0 until then. Raises BenchError if a reply indicates failure."""
         reader = self._reader
         reader.feed(self._socket.recv(RECEIVE_BYTES) or _closed())
         while (reply := reader.gets()) is not False:
@@ -296,9 +300,11 @@ def polled(connections: Sequence[Connection]) -> Callable[[], list[tuple[int, in
 def answer_until(
     end_ns: int, poll: Callable[[], list[tuple[int, int]]], connections: Sequence[Connection]
 ) -> "array[int]":
-    """Keep one batch in flight on each connection until `end_ns`, and return the latencies in ns.
+    """Generate load until `end_ns`, and return the latency of every completed batch of requests, in ns.
 
-    If no batch has completed by then, wait up to FIRST_REPLY_TIMEOUT_S longer for the first.
+    Each connection sends its next batch as soon as the previous one is answered. `poll` returns (descriptor,
+    events) for the readable connections. If no batch has completed by `end_ns`, the load continues for up to
+    FIRST_REPLY_TIMEOUT_S until one does.
     """
     by_number = {connection.fileno(): connection for connection in connections}
     latencies = array("q")
@@ -321,8 +327,8 @@ def processes_of(watch: str) -> dict[str, list[psutil.Process]]:
 
 
 def processor_times(watched: Mapping[str, Sequence[psutil.Process]]) -> dict[str, float]:
-    """Return the CPU seconds used so far by each role's processes, including exited children, which write
-    snapshots."""
+    """Return the CPU seconds used so far by each group of processes in `watched`, such as "nodes" or
+    "engines". Exited child processes are included, because children write the snapshots."""
     try:
         return {role: sum(sum(each.cpu_times()[:4]) for each in group) for role, group in watched.items()}
     except psutil.NoSuchProcess:
@@ -344,8 +350,8 @@ def run_generator(load: Load) -> Figures:
 
 
 def start_process(load: Load) -> "subprocess.Popen[str]":
-    """Start a generator process for `load`. Like every server, it gets its own session, because Linux divides
-    CPU time among sessions."""
+    """Start a load generator process for `load`. The process gets its own session, as each server does,
+    because Linux divides CPU time among sessions."""
     argv = [sys.executable, "-P", "-m", "azimuth.cluster.live.bench.generator"]
     for name, value in asdict(load).items():
         argv += [f"--{name.replace('_', '-')}", str(value)]

@@ -47,9 +47,11 @@ def key_count(megabytes: int) -> int:
 
 
 def write(ours: OurCluster, count: int, seed: int) -> None:
-    """Write the load generator's first `count` keys, resending after a failover. This is not timed.
+    """Fill the cluster with `count` keys, named as the load generator names them, with random values derived
+    from `seed`.
 
-    Raises BenchError if there is no primary for WRITE_TIMEOUT_S.
+    Unacknowledged writes are resent after a failover. Raises BenchError if there is no primary for
+    WRITE_TIMEOUT_S.
     """
     written, begin = 0, time.monotonic()
     while written < count:
@@ -95,7 +97,8 @@ def _lost() -> bytes:
 
 
 class _Made(Exception):
-    """Raised to stop the snapshot stream once the manifest has arrived, because the data is not needed."""
+    """The exception that aborts the download of a snapshot once its manifest has arrived. The benchmark does
+    not need the snapshot's data."""
 
 
 def take_snapshot(admin: AdminClient, node: NodeId) -> Snapshot:
@@ -118,8 +121,8 @@ def take_snapshot(admin: AdminClient, node: NodeId) -> Snapshot:
 
 
 def keep_file(ours: OurCluster, node: NodeId, snapshot: Snapshot) -> Path:
-    """Create a hard link to a node's snapshot file, so that the file outlives the node's cleanup. Return its
-    path."""
+    """Create a hard link to a node's snapshot file and return the link's path, so that the file remains
+    available after the node deletes old snapshots."""
     path = ours.launcher.directory / "p10.rdb"
     os.link(ours.launcher.node_directory(node) / "snapshots" / (snapshot.name + DATA_SUFFIX), path)
     return path
@@ -133,8 +136,8 @@ def engine_load_s(rdb: Path) -> float:
 
 
 def restart_s(ours: OurCluster, node: NodeId) -> float:
-    """Kill and restart `node`, and return the seconds from its start until it serves, as `azimuth status`
-    reports them."""
+    """Kill and restart `node`, and return how many seconds it needed from its start until it served clients.
+    The node measures this time itself."""
     ours.launcher.kill([node])
     ours.launcher.start([node])
     return wait_counter(ours, node, "serving_after_ms") / 1000
@@ -169,8 +172,8 @@ def committed(ours: OurCluster) -> Offset:
 
 
 def catch_up_mb_s(ours: OurCluster, node: NodeId, count: int, seed: int) -> float:
-    """Pause `node` while `count` keys are written, and return the rate in MB/s at which it then catches
-    up."""
+    """Measure how fast a lagging replica catches up, in MB/s. `node` is paused while `count` keys are
+    written, and is then resumed."""
     before = committed(ours)
     ours.launcher.pause([node])
     try:

@@ -99,7 +99,8 @@ def results_table(results: Sequence[Row]) -> Html:
 
 
 def wrapping(text: str) -> Child:
-    """Allow a long cell of a number column to wrap, so that it does not squeeze the text columns."""
+    """Return `text` as the content of a numeric table cell. Long text is allowed to wrap, so that it does not
+    squeeze the other columns."""
     return text if len(text) <= NUMBER_CHARS_MAX else tag("span", text, class_="long")
 
 
@@ -136,7 +137,8 @@ def costs(spent: Mapping[str, float]) -> str:
 
 
 def curves(comparison: Row) -> go.Figure:
-    """Plot p99 latency over throughput, with one line per side and one marker per connection count."""
+    """Plot p99 latency against throughput, with one line for each compared system and one marker for each
+    connection count."""
     drawn = go.Figure(layout=base_layout(HEIGHT_PX))
     for (name, side), (color, symbol) in zip(comparison["sides"].items(), MARKS, strict=False):
         curve = side["curve"]

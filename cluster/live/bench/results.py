@@ -14,10 +14,11 @@ BUSY_CORES = 0.95
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One row of the results table.
+    """One row of the benchmark's results table: Azimuth's value (`ours`), optionally a baseline system's
+    value (`peer`), and the goal (`reach`).
 
-    `reach` is the goal for the ratio to the peer or, without a peer, for `ours`. It is a minimum if
-    `at_least` is true, and otherwise a maximum.
+    The goal applies to the ratio `ours / peer`, or to `ours` itself if there is no baseline. The goal is a
+    minimum if `at_least` is true, and otherwise a maximum.
     """
 
     id: str
@@ -61,7 +62,12 @@ def compared(
     id: str, work: str, unit: str, reach: float, at_least: bool, peer_name: str,
     pairs: Sequence[tuple[float, ...]], note: str = "",
 ) -> Result:  # fmt: skip
-    """Build a Result from the medians of both sides. `pairs` holds (ours, peer) for each round."""
+    """Build a row of the results table that compares Azimuth's median with the median of the baseline system
+    `peer_name`.
+
+    `pairs` holds (Azimuth's value, the baseline's value) for each round. `reach` is the goal for the ratio of
+    the medians: a minimum if `at_least` is true, and otherwise a maximum.
+    """
     rounds = tuple((round(ours, 3), round(peer, 3)) for ours, peer in pairs)
     ours, peer = (median(side) for side in zip(*rounds, strict=True))
     return Result(id, work, ours, unit, reach, at_least, peer, peer_name, note, rounds)
@@ -69,7 +75,8 @@ def compared(
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """The rounds of one load on several sides, with Azimuth first."""
+    """The measurements from running the same load on several systems, for several rounds each. The first
+    system is Azimuth."""
 
     id: str
     work: str
@@ -87,8 +94,13 @@ class Comparison:
         id: str = "",
         of: str = "",
     ) -> Result:
-        """Build the table row that compares Azimuth with the first peer by `figure`. Other peers go into the
-        note."""
+        """Build a row of the results table that compares Azimuth with the first of the other systems. Ratios
+        to further systems go into the row's note.
+
+        `figure` extracts the value to compare from one round's measurements. `reach` is the goal for the
+        ratio: a minimum if `at_least` is true, and otherwise a maximum. `of` is appended to the row's
+        description.
+        """
         found = {name: [figure(each) for each in rounds] for name, rounds in self.rounds.items()}
         (_, ours), (peer_name, peer), *others = found.items()
         notes = [f"{median(ours) / median(each):.2f} × {name}" for name, each in others]
@@ -105,8 +117,8 @@ class Comparison:
         )
 
     def _processor_text(self) -> str:
-        """Describe each side's CPU time per operation, without the generator's. It depends little on other
-        load."""
+        """Return a note with each compared system's CPU time per operation, excluding the load generator.
+        This metric depends little on what else runs on the machine."""
         spent = {name: self._processor_us(name) for name in self.rounds}
         each = ", ".join(f"{sum(us.values()) - us[GENERATOR]:.0f} {name}" for name, us in spent.items())
         return f"µs of processor time an operation, without the load generator's: {each}"

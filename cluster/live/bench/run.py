@@ -34,8 +34,12 @@ class Run:
     def compare(
         self, id: str, work: str, load: Load, sides: Sequence[Contender], *, curve: bool = False
     ) -> Comparison:
-        """Run the same load on all `sides` in alternating rounds, and record and return the comparison.
-        Azimuth must be the first side."""
+        """Run the same load on each of the systems `sides`, taking turns for several rounds. Return the
+        measurements, and keep them for the report.
+
+        Azimuth must be the first system. With `curve`, latency is also measured at several connection counts,
+        if the settings ask for that.
+        """
         load = replace(load, seconds=self.settings.seconds)
         if load.work != "set":
             for side in sides:
@@ -61,8 +65,8 @@ class Run:
                 comparison.curves.setdefault(side.name, []).append((connections, side.run(step)))
 
     def alternate(self, name: str, sides: Sequence[Callable[[], Figure]]) -> list[tuple[Figure, ...]]:
-        """Call every side once per round, rotating which goes first. Return each round's results in the order
-        of `sides`."""
+        """Call each measurement function in `sides` once per round, rotating which goes first. Return one
+        tuple of results per round, in the order of `sides`."""
         rounds = []
         for number in range(self.settings.rounds):
             self.say(f"{name}: round {number + 1} of {self.settings.rounds}")
@@ -90,8 +94,8 @@ class Estimate:
         self._pace = (self._running_since - self._began) / self._done_s
 
     def left_s(self) -> float:
-        """Return the estimated seconds left. At least a tenth of the current measurement is assumed to
-        remain, even if it overruns."""
+        """Return the estimated number of seconds until all benchmarks are done. The running benchmark is
+        assumed to need at least another tenth of its expected duration, even if it is overdue."""
         if not self._left:
             return 0.0
         running = self._left[0] * self._pace

@@ -19,7 +19,8 @@ SETTLE_S = 3.0  # time for elections and first snapshots
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """The measurements of a cluster with `shards` shards. Per-node values exclude the engine."""
+    """The CPU use, memory use and throughput measured on a cluster with `shards` shards. The per-node values
+    exclude the node's Valkey process."""
 
     shards: int
     idle_percent: float  # percent of a core, per node

@@ -39,7 +39,8 @@ class Side:
 
 
 def wait_until(true: Callable[[], bool], failure: str) -> None:
-    """Poll a condition until it is true. Raises BenchError with the message `failure` after a minute."""
+    """Poll the function `true` until it returns True. Raises BenchError with the message `failure` after a
+    minute."""
     deadline = time.monotonic() + WAIT_TIMEOUT_S
     while not true():
         if time.monotonic() > deadline:

@@ -60,8 +60,11 @@ def p12_set_with_tls(run: Run) -> list[Result]:
 
 
 def p2_one_connection(run: Run) -> list[Result]:
-    """Measure the latency of a durable SET on one connection. The goal is absolute; the peers appear in the
-    note."""
+    """Measure the latency of a durable SET on one connection.
+
+    The goal is a fixed latency, so the latencies of Valkey and Redis Cluster appear only in the result's
+    note. A second result compares with etcd, if that is installed.
+    """
     work = "SET 100 B, 1 connection, fsynced on a majority"
     load = Load(port=0, connections=1)
     engine = find_engine(None)
@@ -78,7 +81,8 @@ def p2_one_connection(run: Run) -> list[Result]:
 
 
 def against_etcd(run: Run, load: Load, ours: PausedCluster) -> list[Result]:
-    """Compare sequential writes on Azimuth and on etcd. Return no rows if etcd is not installed."""
+    """Compare the throughput of sequential writes on Azimuth and on etcd. Return one result, or an empty list
+    if etcd is not installed."""
     if not etcd.is_installed():
         return []
     count = min(etcd.KEYS_MAX, max(10, int(load.seconds * ETCD_PUTS_PER_S)))
@@ -102,7 +106,8 @@ def p3_get(run: Run) -> list[Result]:
 
 
 def p4_pipelined_set(run: Run) -> list[Result]:
-    """Measure SET in pipelines of 16. The peer fsyncs, but replies without waiting for its replicas."""
+    """Compare the throughput of SET in pipelines of 16 with a replicated Valkey. That Valkey fsyncs every
+    write, but replies without waiting for its replicas."""
     work = "SET 100 B, 50 connections, pipeline 16"
     with our_cluster(1) as ours, durable_valkey(find_engine(None)) as valkey:
         peer = replace(valkey, name=NOT_AWAITED, confirm="")
@@ -111,7 +116,8 @@ def p4_pipelined_set(run: Run) -> list[Result]:
 
 
 def p5_mixed(run: Run) -> list[Result]:
-    """Measure 80 % GET and 20 % SET on 50 connections. The peers' writes wait for a replica, as in P1."""
+    """Compare the throughput of 80 % GET and 20 % SET on 50 connections with Valkey and Redis Cluster. On
+    those two systems, each SET is followed by a wait for one replica."""
     work = "80 % GET, 20 % SET, 50 connections, fsynced on a majority"
     engine = find_engine(None)
     with our_cluster(1) as ours, durable_valkey(engine) as valkey, redis_cluster(engine) as cluster:

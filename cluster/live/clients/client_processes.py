@@ -24,8 +24,8 @@ class WorkerFailed(AzimuthError):
 
 
 class ClientProcesses:
-    """A group of client processes. Each reads its job from standard input, writes its operations to a log,
-    and prints totals as JSON."""
+    """A group of child processes that send requests to a cluster. Each process reads its JSON configuration
+    from standard input, logs its operations to a file, and regularly prints its operation counts as JSON."""
 
     ok_exit_codes: tuple[int, ...] = (0,)  # exit codes that are not errors
 
@@ -61,8 +61,8 @@ class ClientProcesses:
                     continue
 
     def totals(self) -> Counter[str]:
-        """Return the sum of the latest totals of all processes. Raises WorkerFailed if a process exited with
-        an error."""
+        """Return the operation counts by outcome (such as "acked" or "in_doubt"), summed over the latest
+        report of each process. Raises WorkerFailed if a process exited with an error."""
         for index, process in enumerate(self._processes):
             if process.poll() not in (None, *self.ok_exit_codes):
                 lines = tail(self._outputs[index], 1)
@@ -81,8 +81,8 @@ class ClientProcesses:
             time.sleep(POLL_S)
 
     def stop(self) -> None:
-        """Ask the processes to exit, and wait until they have finished and logged their operations in
-        flight."""
+        """Ask the client processes to exit, and wait until they have. Each process first finishes and logs
+        its operations in flight."""
         for process in self._processes:
             assert process.stdin is not None
             process.stdin.close()

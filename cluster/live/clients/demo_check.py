@@ -46,7 +46,8 @@ class Outcome(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """One write, or one read of a register, as its client saw it."""
+    """One operation of the demo, as its client saw it: a write, or a GET of a key that is overwritten
+    repeatedly (a register)."""
 
     kind: Kind
     key: str
@@ -64,8 +65,8 @@ Final = Mapping[tuple[Kind, str], "str | int | list[str] | dict[str, str] | None
 
 @dataclass(slots=True)
 class Verdict:
-    """The result of the demo's check: counts, and up to EXAMPLES_MAX findings as text. `ok` is true if it
-    passed."""
+    """The result of checking the demo's data for lost, duplicated and unexplained writes. It holds complete
+    counts, and descriptions of the first EXAMPLES_MAX problems."""
 
     acked: int = 0  # acknowledged writes
     in_doubt: int = 0  # writes with an unknown outcome
@@ -98,10 +99,11 @@ class Verdict:
 
 
 def check(ops: Iterable[Op], final: Final) -> Verdict:
-    """Check a run's operations against the final data. Each client's `ops` on a key must be in execution
-    order.
+    """Compare the clients' operations with the data read at the end of the run (`final`), and report lost,
+    duplicated and unexplained writes.
 
-    Raises KeyError if a written key is missing from `final`, because the check would be incomplete.
+    Each client's operations on a key must be in execution order. Raises KeyError if a written key is missing
+    from `final`, because the check would be incomplete.
     """
     verdict = Verdict()
     by_key: dict[tuple[Kind, str], list[Op]] = {}
@@ -143,8 +145,12 @@ def check_key(
 
 
 def check_register(verdict: Verdict, key: str, ops: list[Op], found: str | None) -> None:
-    """Check that every GET of a register, and its final value `found`, is the last acknowledged SET or a SET
-    in doubt. Add violations to `verdict`."""
+    """Check the values read from a key that one client overwrites repeatedly, and add violations to
+    `verdict`.
+
+    Each GET must return the value of the last acknowledged SET, or of any preceding SET whose outcome is
+    unknown. The same applies to the key's final value, `found`.
+    """
     doubtful: set[str] = set()
     current = ""  # the last acked value; "" = none yet
     for op in [*ops, Op("register", key, found or "", "", Outcome.OK, read=True)]:

@@ -41,7 +41,8 @@ def slot_of(key: str) -> int:
 
 
 def keys_of_shard(stem: str, ranges: Sequence[Sequence[int]]) -> Iterator[str]:
-    """Yield, without end, those of the keys `stem:0`, `stem:1`, … whose slot is in `ranges`."""
+    """Yield an endless sequence of keys that belong to one shard. The keys have the form `stem:N`, and
+    `ranges` holds the shard's (first, last) slot ranges."""
     number = 0
     while True:
         key = f"{stem}:{number}"
@@ -56,7 +57,8 @@ class Records(Protocol):
 
 
 class Recorder:
-    """A thread-safe writer of the history file that also keeps running totals."""
+    """A thread-safe writer that appends each finished operation to a history file. It also counts the writes
+    by outcome."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -73,14 +75,16 @@ class Recorder:
 
 
 def read_history(path: Path) -> Iterator[tuple[str, Op, int, int]]:
-    """Yield (shard, operation, start_us, end_us) for each record of a history file, in file order."""
+    """Yield (shard, operation, start_us, end_us) for each operation that a demo client has logged in the file
+    `path`, in file order."""
     with open(path, "rb") as file:
         for shard, kind, key, member, value, outcome, reply, read, start_us, end_us in msgpack.Unpacker(file):
             yield shard, Op(kind, key, member, value, Outcome(outcome), reply, read), start_us, end_us
 
 
 class ShardWriter(threading.Thread):
-    """A thread that sends every kind of write to one shard, one at a time, until `stop` is set."""
+    """A client thread of the demo that writes every data type to one shard, one operation at a time, until it
+    is stopped."""
 
     def __init__(self, job: dict[str, Any], shard: str, recorder: Records, stop: threading.Event) -> None:
         super().__init__(name=f"shard {shard}", daemon=True)
@@ -113,7 +117,8 @@ class ShardWriter(threading.Thread):
             client.close()
 
     def step(self, client: Any, turn: int) -> bool:
-        """Perform one operation, whose kind depends on `turn`. Return whether it was acknowledged."""
+        """Send one operation, and return whether it was acknowledged. Consecutive values of `turn` cycle
+        through the commands (SET, RPUSH, HSET and so on)."""
         steps = (self._string, self._set_register, self._push, self._hset, self._zadd, self._geoadd,
                  self._incr, self._get_register)  # fmt: skip
         return steps[turn % len(steps)](client, turn // len(steps))
@@ -134,7 +139,8 @@ class ShardWriter(threading.Thread):
     def _do(
         self, kind: Kind, key: str, member: str, value: str, call: Callable[[], object], read: bool = False
     ) -> bool:
-        """Perform the operation `call` and record its outcome. Return whether it was acknowledged."""
+        """Send one command by calling `call`, append its outcome to the history, and return whether it was
+        acknowledged. The other arguments describe the command for the history."""
         start = time.monotonic_ns() // 1000
         reply = 0
         answer: object = None

@@ -73,7 +73,8 @@ def _unpack_tuple(code: int, data: bytes) -> object:
 
 
 class OpLog:
-    """The thread-safe writer of one process's operation log."""
+    """A thread-safe writer of the file in which a client process logs the start and the result of each
+    operation, for the consistency check after the run."""
 
     def __init__(self, path: Path) -> None:
         """Create the log file. Raises FileExistsError if `path` already exists."""
@@ -84,8 +85,11 @@ class OpLog:
         self._failed = False
 
     def begin(self, client: int, workload: str, request: Request, *, final: bool) -> int:
-        """Log the start of an operation and return its id. Raises LogFailed, and the operation must then not
-        be sent."""
+        """Log the start of an operation and return its id. `final` marks the reads made after the workload
+        has ended.
+
+        Raises LogFailed if writing fails. The caller must then not send the operation.
+        """
         began_us = now_us()
         with self._lock:
             number = self._begun
@@ -125,11 +129,12 @@ class OpLog:
 
 
 def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
-    """Merge operation logs into one history, sorted by start time and numbered from 0. Return the history and
-    the shard of each operation number.
+    """Merge the operation logs of several client processes into one history, sorted by start time and
+    renumbered from 0.
 
-    The logs may still be growing. Clients of different logs are distinguished only by their numbers. Raises
-    LogDamaged if a log is invalid, and FileNotFoundError if a log is missing.
+    Returns the history, and a mapping from each operation's number to its shard. The logs may still be
+    growing. Operations with the same client number count as one client's, even if they are in different logs.
+    Raises LogDamaged if a log is invalid, and FileNotFoundError if a log is missing.
     """
     found: list[tuple[int, int, int, Op, ShardId]] = []
     for place, path in enumerate(paths):
@@ -146,7 +151,11 @@ def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
 
 
 def answered_by(paths: Sequence[Path]) -> dict[int, str]:
-    """Return the "host:port" that answered each operation, where known, keyed by its number in `read_log`."""
+    """Return the "host:port" of the node that answered each operation in the logs `paths`. Operations for
+    which the node is unknown are left out.
+
+    The keys are the operations' positions in the merged history, which is sorted by start time.
+    """
     found: list[tuple[int, int, int, str]] = []
     for place, path in enumerate(paths):
         answers = {record[1]: record[5] for record in _records(path) if record[0] == END and record[5]}
@@ -185,8 +194,11 @@ def _result(path: Path, word: str) -> Result:
 
 
 def _finish(op: Op, result: Result, reply: object, ended_us: int) -> None:
-    """Store a result in `op`. As in the simulator, an operation in doubt gets no end time, and a pipeline
-    keeps its replies whatever its result."""
+    """Store an operation's result, end time and reply in `op`, following the simulator's conventions.
+
+    An operation whose outcome is unknown gets no end time. The reply is stored only if the operation
+    succeeded or is a pipeline.
+    """
     op.result = result
     if result is not Result.DOUBT:
         op.ended_us = ended_us

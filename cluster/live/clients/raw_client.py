@@ -70,7 +70,8 @@ OPEN = Security()
 
 
 class Answer(NamedTuple):
-    """The result of one operation, as far as the client can know it."""
+    """The outcome of one operation as its client saw it (succeeded, certainly failed, or unknown), with the
+    reply."""
 
     result: Result
     reply: object = None  # a RESP2 reply as hiredis parses it: bytes, int, list or None
@@ -193,8 +194,11 @@ class Redirect:
 
 
 def understand(replies: Sequence[object]) -> Answer | Redirect:
-    """Classify the replies of one operation as an Answer or a Redirect. `replies` has one entry per
-    command."""
+    """Classify the replies to one command or transaction. `replies` has one entry per command.
+
+    Returns a Redirect for MOVED or ASK. Otherwise returns an Answer that says whether the operation
+    succeeded, certainly failed, or has an unknown outcome.
+    """
     *before, last = replies
     refusals = [reply for reply in before if isinstance(reply, hiredis.ReplyError)]
     granted = [reply for reply in before if not isinstance(reply, hiredis.ReplyError)]
@@ -285,8 +289,8 @@ class RawClient:
         return Answer(Result.FAIL)  # every node tried has redirected the operation or was unreachable
 
     def _pipeline(self, request: Request) -> Answer:
-        """Send a pipeline once, without retries. The answer holds all replies that arrived, whatever its
-        result."""
+        """Send a pipeline once, without retries. The returned Answer holds every reply that arrived, even if
+        the pipeline failed partway."""
         address = self._presumed_primary(request.shard)
         connection = self._connect(address, self._timeout_s / CONNECT_SHARE)
         if connection is None:
@@ -312,8 +316,8 @@ class RawClient:
         return Answer(result, list(replies), by=f"{address[0]}:{address[1]}")
 
     def _listen(self, request: Request) -> Answer:
-        """Subscribe on a new connection to any node of the shard, and return the messages received within
-        LISTEN_S."""
+        """Subscribe to a pub/sub channel on a new connection, and return an Answer with the messages received
+        within LISTEN_S. Any node of the shard may serve the subscription."""
         for _ in range(REDIRECTS_MAX):
             address = self._presumed_primary(request.shard)
             try:

@@ -98,18 +98,20 @@ def classify(error: Exception) -> Outcome:
 
 
 def refused_before_sending(error: BaseException) -> bool:
-    """Return whether the command was never sent because its connection was refused.
+    """Return whether the redis-py exception `error` proves that the command was never sent, because
+    connecting was refused.
 
-    redis-py refreshes its slot map while it handles an error, so a refused connection may hide an earlier
-    error. It is therefore trusted only if nothing but redirects came before it.
+    The refusal may come from a slot map refresh that redis-py began after an earlier error. The result is
+    therefore True only if every earlier exception in the chain, such as a redirect, also shows that the
+    command was not executed.
     """
     cause = error.__context__
     return isinstance(cause, ConnectionRefusedError) and only_redirects(cause.__context__)
 
 
 def only_redirects(error: BaseException | None) -> bool:
-    """Return whether `error` and every exception in its `__context__` chain leave the command certainly
-    unexecuted."""
+    """Return whether `error` and all earlier exceptions in its `__context__` chain show that the command was
+    not executed. Examples are MOVED, ASK and a refused connection."""
     harmless = (redis.exceptions.MovedError, redis.exceptions.AskError, ConnectionRefusedError, LookupError)
     while error is not None:
         if not (isinstance(error, harmless) or found_closed(error)):
@@ -119,7 +121,7 @@ def only_redirects(error: BaseException | None) -> bool:
 
 
 def found_closed(error: BaseException) -> bool:
-    """Return whether `error` was raised by a pool's check of an idle connection, which happens before
-    sending."""
+    """Return whether redis-py's connection pool raised `error` while checking an idle connection. In that
+    case the command has not been sent yet."""
     trace = error.__traceback__
     return trace is not None and trace.tb_frame.f_code.co_name in ("ensure_connection", "get_connection")

@@ -67,7 +67,7 @@ class BareCluster(_Cluster):  # type: ignore[misc]
 
 
 class StockClient:
-    """A `Caller` that performs operations through redis-py's RedisCluster."""
+    """A test client that performs one operation at a time through redis-py's RedisCluster."""
 
     def __init__(
         self, addresses: Sequence[tuple[str, int]], timeout_s: float, security: Security = OPEN
@@ -81,8 +81,8 @@ class StockClient:
         self._db = connect(addresses, timeout_s, make=BareCluster, **options)
 
     def call(self, request: Request) -> Answer:
-        """Perform one operation and return its result. It is resent only if a node replied that it was not
-        executed."""
+        """Perform one operation and return its result. The request is resent only after a node has replied
+        that it did not execute the request."""
         commands = request.commands
         try:
             if request.command == LISTEN:

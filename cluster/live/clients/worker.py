@@ -70,12 +70,14 @@ MODES = ("work", "final")
 
 
 class BadJob(AzimuthError):
-    """The job is invalid. The message is a single line for the user."""
+    """The JSON configuration (job) given to a client process is invalid. The message is a single line for the
+    user."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """The workload, rate and keys of one client in a job."""
+    """The settings of one client thread: its kind of workload, its rate of operations, and its number of
+    keys."""
 
     client: int
     kind: str
@@ -87,7 +89,8 @@ class ClientSpec:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """The parsed and validated job of a worker process."""
+    """The validated configuration of a client process: the cluster's addresses, the clients to run, and the
+    file in which to log operations."""
 
     worker: int
     via: str
@@ -104,7 +107,8 @@ class Job:
 
     @classmethod
     def parse(cls, line: bytes) -> "Job":
-        """Parse a job from a line of JSON. Raises BadJob if a field is missing or invalid."""
+        """Parse a client process's configuration from a line of JSON. Raises BadJob if a field is missing or
+        invalid."""
         try:
             raw = json.loads(line)
             job = cls(
@@ -158,8 +162,8 @@ class Job:
 
 
 class Scene:
-    """The workloads' `Stage` in a live run. It provides hash tags for each shard and values unique to this
-    process."""
+    """The information that workloads need to build requests for a real cluster: hash tags that map to each
+    shard, and a source of unique values. It implements the simulator's `Stage` interface."""
 
     def __init__(
         self, worker: int, slots: Mapping[ShardId, Sequence[tuple[int, int]]], setup: Setup | None = None
@@ -181,8 +185,8 @@ class Scene:
         return f"{self._stem}-{next(self._count)}"
 
     def part(self, shards: Sequence[ShardId]) -> "Scene":
-        """Return a copy of this scene that is restricted to `shards`, or the scene itself if `shards` is
-        empty."""
+        """Return a copy of this object that makes a workload use only `shards`. If `shards` is empty, return
+        this object unchanged."""
         if not shards:
             return self
         part = copy.copy(self)
@@ -273,7 +277,7 @@ class Client(threading.Thread):
 
 
 class WorkloadClient(Client):
-    """A client that performs random operations of a workload, one at a time, at a given mean rate."""
+    """A client thread that sends random operations of one workload, one at a time, at a given mean rate."""
 
     def __init__(self, shared: Shared, spec: ClientSpec, workload: Workload) -> None:
         super().__init__(shared, spec.client, workload)
@@ -294,7 +298,8 @@ class WorkloadClient(Client):
 
 
 class Reading(Client):
-    """A client that performs a workload's final reads, retrying each until it succeeds."""
+    """A client thread that reads back a workload's keys at the end of a run. It retries each read until the
+    read succeeds or a deadline passes."""
 
     def __init__(self, shared: Shared, number: int, workload: Workload, deadline: float) -> None:
         super().__init__(shared, number, workload)
@@ -331,8 +336,11 @@ def make_clients(shared: Shared) -> Sequence[Client]:
 
 
 def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
-    """Create one final reader per workload kind. It takes the number of that kind's first client and reads
-    the keys of all its clients."""
+    """Create the client threads that read all keys back at the end of a run, one thread per kind of workload.
+
+    Each thread reads the keys of all clients of its kind, and logs its reads under the first such client's
+    number.
+    """
     deadline = time.monotonic() + shared.job.final_timeout_s
     readers: list[Reading] = []
     for kind in sorted({spec.kind for spec in shared.job.clients}):
@@ -343,7 +351,8 @@ def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
 
 
 class Supervisor:
-    """The worker's main loop, which starts the clients, prints totals and decides when to stop."""
+    """The main loop of a client process. It starts the client threads, prints operation counts and decides
+    when to stop."""
 
     def __init__(self, shared: Shared, clients: Sequence[Client]) -> None:
         self._shared = shared
@@ -367,8 +376,11 @@ class Supervisor:
         return EXIT_UNREAD if self._final and self._unread() else 0
 
     def _wait_for_stop(self) -> bool:
-        """Wait up to REPORT_S, then return whether to stop: stdin is closed, the parent is gone, or the work
-        has ended."""
+        """Wait up to REPORT_S, then return whether the process should stop.
+
+        It should stop if its parent has closed stdin or exited, if a thread has requested a stop, or if the
+        reads at the end of a run have finished.
+        """
         if self._final:
             for client in self._clients:
                 client.join(REPORT_S / len(self._clients))

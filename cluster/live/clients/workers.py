@@ -51,8 +51,8 @@ class Workers(ClientProcesses):
                 self._begin(number, clients, "work")
 
     def read_back(self) -> int:
-        """Run one process that performs all final reads, and return the number of keys that it could not
-        read."""
+        """Read back the keys of all workloads in a new client process, at the end of a run. Return the number
+        of reads that did not succeed in time."""
         keys = {PROBE_KIND: PROBE_KEYS}
         for work in self._cluster.scenario.workloads:
             keys[work.kind] = max(keys.get(work.kind, 0), keys_per_shard(work.keys, self._shards))
@@ -95,8 +95,12 @@ def keys_per_shard(keys: int, shards: Mapping[ShardId, object]) -> int:
 
 
 def share_out(scenario: Scenario, shards: Mapping[ShardId, object]) -> list[list[dict[str, Any]]]:
-    """Return the list of clients for each process, assigned round-robin so that each gets a mix of
-    workloads."""
+    """Distribute the scenario's clients over the client processes, and return one list of client settings per
+    process.
+
+    Clients are assigned round-robin, so that each process gets a mix of workloads. Each shard also gets one
+    extra writer and one extra reader, which measure how long it is unavailable.
+    """
     shared: list[list[dict[str, Any]]] = [[] for _ in range(WORKERS)]
     number = 0
     for work in scenario.workloads:

@@ -55,7 +55,11 @@ class LinksError(AzimuthError):
 
 
 class Links(Protocol):
-    """The interface for injecting faults into links between nodes. The module docstring lists its rules."""
+    """The interface for cutting, delaying or dropping the network traffic between nodes.
+
+    Links are directed (sender, receiver) pairs. A fault is in effect when its method returns, and the
+    returned function undoes only that fault.
+    """
 
     def start(self) -> None: ...
     def close(self) -> None: ...
@@ -66,7 +70,8 @@ class Links(Protocol):
 
 
 class ProxyProcess:
-    """A thread-safe handle on the proxy's child process, which answers each JSON line with one JSON line."""
+    """A thread-safe handle on the child process that runs the fault-injecting TCP proxy. Commands and replies
+    are single lines of JSON."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -157,10 +162,11 @@ class ProxyProcess:
 
 
 class ProxyLinks:
-    """An implementation of `Links` that routes all peer traffic through one TCP proxy process.
+    """A network fault injector that routes all traffic between nodes through one TCP proxy process.
 
-    By default there is a listener for each directed pair of the topology's nodes. Pass `listeners` if nodes
-    find each other in another way; node names then come from those listeners, and `configs` is unavailable.
+    By default the proxy has one listener for each ordered pair of nodes, and `configs` points the nodes at
+    these listeners. Pass `listeners` if the nodes get each other's addresses in another way. The node names
+    are then taken from those listeners, and `configs` cannot be used.
     """
 
     def __init__(
@@ -200,8 +206,8 @@ class ProxyLinks:
     # -- node configurations -------------------------------------------------------------------------------
 
     def configs(self, config: ClusterConfig) -> dict[NodeId, ClusterConfig]:
-        """Return a configuration for each node that routes its peer connections through the proxy. Call
-        `start` first."""
+        """Return a copy of `config` for each node, changed so that the node connects to the other nodes
+        through the proxy. Call `start` first."""
         assert self._pairs, "custom listeners have no node configurations"
         assert self.listening, "the ports are known after the start"
         ports = {pair: address[1] for pair, address in zip(self._pairs, self.listening, strict=True)}
@@ -211,8 +217,11 @@ class ProxyLinks:
         }
 
     def write_configs(self, config: ClusterConfig, directory: Path) -> dict[NodeId, Path]:
-        """Write each node's configuration from `configs` to `directory`, creating it if needed, and return
-        the paths. Raises ConfigError on failure."""
+        """Write one configuration file per node, which makes that node connect to the other nodes through the
+        proxy. Return the paths by node.
+
+        `directory` is created if needed. Raises ConfigError on failure.
+        """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         paths = {}
         for node, seen in self.configs(config).items():
@@ -231,8 +240,9 @@ class ProxyLinks:
         return self._apply("slow", pairs, delay_ms=delay_ms)
 
     def lossy(self, pairs: Collection[Pair], drop_percent: float) -> Undo:
-        """Simulate packet loss on the links `pairs` as TCP shows it: lost data, and all data behind it,
-        arrives late."""
+        """Simulate the loss of `drop_percent` of the packets on the links `pairs`, and return the undo
+        function. As with real TCP, no data is lost: the affected data and everything behind it arrives
+        late."""
         return self._apply("lossy", pairs, drop_percent=drop_percent)
 
     def heal(self, nodes: Collection[NodeId] | None = None) -> None:
@@ -257,8 +267,8 @@ class ProxyLinks:
 
 
 def _seen_by(node: NodeId, topology: Topology, ports: Mapping[Pair, int]) -> Topology:
-    """Return a copy of `topology` in which every other node's peer port is the proxy port that `node` must
-    dial."""
+    """Return the topology to give to `node`, so that it reaches the other nodes through the proxy. Each other
+    node's peer port is replaced with the proxy port `ports[node, other]`."""
     shards = tuple(
         replace(
             shard,

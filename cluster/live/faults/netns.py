@@ -124,11 +124,12 @@ class _Place:
 
 
 class NetnsNetwork:
-    """The network namespaces and bridge of one run. Cuts may be injected and healed from several threads."""
+    """The virtual network of one test run: a Linux network namespace for each AZ and one for the clients,
+    joined by a bridge. Links may be cut and healed from several threads."""
 
     def __init__(self, azs: Sequence[Az]) -> None:
-        """Check that namespaces for `azs` are possible, without creating any. Raises ConfigError if they are
-        not."""
+        """Check that this machine can create network namespaces for `azs`, and raise ConfigError if it
+        cannot. Nothing is created yet."""
         check_possible()
         if len(azs) > AZS_MAX:
             raise ConfigError(f"--netns: at most {AZS_MAX} availability zones, not {len(azs)}")
@@ -159,7 +160,8 @@ class NetnsNetwork:
             raise
 
     def _create_bridge(self) -> int:
-        """Create the bridge with an unused name and subnet, and return the subnet's number."""
+        """Create the bridge that joins the namespaces, with an unused name and an unused subnet
+        10.211.n.0/24. Return `n`."""
         chance = random.SystemRandom()
         for _ in range(100):
             subnet = chance.choice(sorted(set(range(256)) - set(_subnets_in_use())))
@@ -231,7 +233,8 @@ class NetnsNetwork:
     # -- addresses --- --------------------------------------------------------------------------------------
 
     def address(self, az: Az) -> str:
-        """Return the IPv4 address of all processes in the zone `az`, which may also be CLIENTS."""
+        """Return the IPv4 address of the network namespace of the zone `az`. Pass CLIENTS for the clients'
+        namespace."""
         return self._places[az].address
 
     def place(self, topology: Topology) -> Topology:
@@ -243,7 +246,8 @@ class NetnsNetwork:
         return replace(topology, shards=shards)
 
     def argv(self, az: Az, argv: Sequence[str]) -> list[str]:
-        """Return the command line that runs `argv` in the namespace of `az`, which may also be CLIENTS.
+        """Return the command line that runs `argv` in the network namespace of the zone `az`. Pass CLIENTS
+        for the clients' namespace.
 
         `ip` execs the command, so pid, parent, session and open files are preserved, and the process list
         shows only `argv`.
@@ -277,7 +281,8 @@ class NetnsNetwork:
         return self.cut([pair for az in azs for pair in ((CLIENTS, az), (az, CLIENTS))])
 
     def heal(self, azs: Collection[Az] | None = None) -> None:
-        """End every cut from or to `azs` (all zones if None), including cuts of the clients."""
+        """Restore all traffic from and to the zones `azs` (all zones if None), including their traffic with
+        the clients."""
         with self._lock:
             left = {
                 fault: frozenset(pair for pair in pairs if azs is not None and not {*pair} & {*azs})
@@ -287,7 +292,8 @@ class NetnsNetwork:
             self._apply()
 
     def _apply(self) -> None:
-        """Update the neighbour tables to match the union of all active faults."""
+        """Update each namespace's neighbour (ARP) table so that exactly the links named by active faults are
+        cut. A link is cut by mapping the receiver's IP address to an unused MAC address."""
         wanted = frozenset(pair for pairs in self._faults.values() for pair in pairs)
         for az, place in self._places.items():
             changed = sorted(pair for pair in wanted ^ self._cut if pair[0] == az)
@@ -313,7 +319,8 @@ def _subnets_in_use() -> list[int]:
 
 
 def leftovers() -> list[str]:
-    """Return the names of all namespaces and links created by this module, including those of active runs."""
+    """Return the names of all network namespaces and interfaces on this machine that any Azimuth test run has
+    created, including runs that are still active."""
     found: list[str] = []
     for directory in ("/run/netns", "/sys/class/net"):
         if os.path.isdir(directory):
@@ -322,8 +329,8 @@ def leftovers() -> list[str]:
 
 
 def remove_leftovers() -> list[str]:
-    """Remove the namespaces and links whose creator is gone, and return their names. Raises LinksError on
-    failure."""
+    """Remove the network namespaces and interfaces left behind by test runs whose process has exited, and
+    return their names. Raises LinksError on failure."""
     names = [name for name in leftovers() if not psutil.pid_exists(int(_part(name, "pid")))]
     _remove(names)
     return names
@@ -349,11 +356,11 @@ def _remove(names: Sequence[str]) -> None:
 
 
 class NetnsLinks:
-    """An implementation of `Links` on network namespaces. It supports only cuts, and only between whole
-    zones.
+    """A network fault injector that uses Linux network namespaces. It can only cut links, and only between
+    whole zones.
 
-    `close` removes the network. `start` creates it unless the caller already has, to get the addresses for
-    the nodes' topology.
+    `start` creates the network if it does not exist yet; a caller may create it earlier to learn the nodes'
+    addresses. `close` removes the network.
     """
 
     def __init__(self, network: NetnsNetwork, topology: Topology) -> None:
@@ -368,8 +375,11 @@ class NetnsLinks:
         self.network.close()
 
     def cut(self, pairs: Collection[Pair]) -> Undo:
-        """Cut the links `pairs`. Raises ConfigError unless they are all the links from some zones to other
-        zones."""
+        """Cut the (sender, receiver) links `pairs`, and return the undo function.
+
+        Only whole zones can be cut from each other. Raises ConfigError if a link is within one zone, or if
+        `pairs` has only some of the links from one zone to another.
+        """
         return self.network.cut(self._between_zones(pairs))
 
     def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo:
@@ -382,8 +392,8 @@ class NetnsLinks:
         return self.network.cut_clients(azs)
 
     def heal(self, nodes: Collection[NodeId] | None = None) -> None:
-        """End the cuts of the zones of `nodes` (all zones if None). Raises ConfigError if `nodes` covers only
-        part of a zone."""
+        """Restore all traffic from and to the zones that contain `nodes` (all zones if None). Raises
+        ConfigError if `nodes` covers only part of a zone."""
         if nodes is None:
             self.network.heal()
             return

@@ -50,7 +50,8 @@ _link, _pwrite = os.link, os.pwrite  # the shim replaces the names in `os`
 
 
 class Kind(IntEnum):
-    """The type tag at the start of each undo log record."""
+    """The record types of the undo log, the file that lists a node's unsynced changes so that a simulated
+    power cut can revert them."""
 
     FILE = 0
     CHANGE = 1
@@ -82,8 +83,8 @@ class Change:
 
     @property
     def is_cut(self) -> bool:
-        """Whether this change truncated the file, so that it covers the bytes that were removed from the
-        end."""
+        """Whether this change is a truncation. If so, `position` and `length` describe the bytes that were
+        removed from the end of the file."""
         before = self.size_before
         return before is not None and self.length > 0 and self.position + self.length == before
 
@@ -108,8 +109,8 @@ class NameChange:
 
 
 class Unsynced:
-    """The unsynced changes that the undo log describes. The shim maintains them, and `read_record` rebuilds
-    them."""
+    """The file and directory changes that a node has made but not yet synced, and that a simulated power cut
+    may therefore revert. This state is built by applying the records of the undo log."""
 
     def __init__(self) -> None:
         self.inodes: dict[int, int] = {}  # file number -> inode
@@ -124,7 +125,8 @@ class Unsynced:
         return not self.changes and not self.names
 
     def apply(self, record: Sequence[object]) -> list[NameChange]:
-        """Apply one undo log record, and return the directory changes that it made durable."""
+        """Update the set of unsynced changes with one record of the undo log. If the record is a directory
+        sync, return the directory changes that are now durable; otherwise return an empty list."""
         match record:
             case (Kind.FILE, int() as number, int() as inode):
                 self.inodes[number], self.numbers[inode] = inode, number
@@ -168,7 +170,8 @@ class Unsynced:
 
 
 def read_record(data: bytes) -> Unsynced:
-    """Parse the bytes of an undo log into its unsynced changes. A truncated last record is ignored."""
+    """Parse the log of a node's file changes and syncs (the undo log), and return the changes that are still
+    unsynced. A truncated last record is ignored."""
     found, at = Unsynced(), 0
     while at + _LENGTH.size <= len(data):
         (size,) = _LENGTH.unpack_from(data, at)
@@ -181,15 +184,19 @@ def read_record(data: bytes) -> Unsynced:
 
 
 class Recorder:
-    """The shim's writer of the undo log. Thread-safe, provided that each data file has one writer at a time.
+    """The writer of the undo log, which saves the old state of each file change so that a simulated power cut
+    can revert unsynced changes.
 
-    Call a `before_…` method, then make the change. If that method raises OSError, the change must not be
-    made. After a sync that began when `serial` was s, call `synced(…, upto=s)`.
+    Call `before_change` or `before_name_change` first, and then make the change. If the call raises OSError,
+    do not make the change. To record a sync, read `serial` before the sync, and afterwards pass that value to
+    `synced` as `upto`.
+
+    The class is thread-safe, provided that each data file has one writer at a time.
     """
 
     def __init__(self, data: Path) -> None:
-        """Open and lock the undo log in `data`, continuing that of the node's previous run. Raises
-        ConfigError if another process holds the lock."""
+        """Open and lock the log of unsynced changes (the undo log) in the node's directory `data`. Records
+        from the node's previous run are kept. Raises ConfigError if another process holds the lock."""
         self._side = data / SIDE_NAME
         self._kept = self._side / "kept"
         self._kept.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -221,8 +228,9 @@ class Recorder:
         return self._state.serial
 
     def file_number(self, inode: int, *, fresh: bool = False) -> int:
-        """Return the undo log's number for the file with this inode. With `fresh`, assign a new number
-        because the inode was reused for a new file."""
+        """Return the number that identifies the file with this inode in the undo log, assigning one if
+        needed. Pass `fresh` for a newly created file: it gets a new number, because its inode may have
+        belonged to a deleted file."""
         with self._lock:
             number = self._state.numbers.get(inode)
             if number is None or fresh:
@@ -233,10 +241,11 @@ class Recorder:
     def before_change(
         self, number: int, position: int, length: int, old: bytes, size_before: int | None
     ) -> None:
-        """Record that `length` bytes at `position` of a file are about to change.
+        """Save the `length` bytes at `position` of the file `number` before they change, so that a simulated
+        power cut can restore them.
 
-        `old` is their current content; missing bytes count as zeros. `size_before` is the file's length if
-        the change alters it, otherwise None.
+        `old` is their current content; missing bytes count as zeros. `size_before` is the file's current
+        length if the change alters the length, otherwise None.
         """
         with self._lock:
             if number not in self._announced:
@@ -258,8 +267,12 @@ class Recorder:
     def before_name_change(
         self, directory: str, kind: str, name: str, to: str = "", inode: int = 0, keep: Path | None = None
     ) -> None:
-        """Record that an entry of `directory` is about to change. `keep` is a file that the change will
-        remove or replace; a hard link to it is kept."""
+        """Record that the entry `name` of `directory` is about to be created, renamed or removed, so that a
+        simulated power cut can revert the change.
+
+        `keep` is a file that the change will remove or replace. A hard link to it is made, so that it can be
+        restored.
+        """
         with self._lock:
             kept = ""
             if keep is not None:
@@ -299,8 +312,8 @@ class Recorder:
 
 
 def _take(descriptor: int, data: Path, wait_s: float) -> None:
-    """Take the undo log's lock, which a running node holds. Raises ConfigError if it is still held after
-    `wait_s`."""
+    """Lock the undo log file open at `descriptor`, waiting up to `wait_s`. A running node holds this lock, so
+    a timeout raises ConfigError saying that a node still runs in `data`."""
     deadline = time.monotonic() + wait_s
     while True:
         try:
@@ -346,11 +359,12 @@ class Lost:
 
 
 def lose_unsynced(data: Path, rng: random.Random, wait_s: float = 10.0) -> Lost:
-    """Revert a random part of the unsynced changes in a dead node's directory, as a power cut would, and
-    return what was lost.
+    """Simulate a power cut by reverting a random part of the unsynced changes in a killed node's directory.
+    Return what was lost.
 
-    A killed process exits only after its writes in progress finish, so this waits up to `wait_s` for it.
-    Raises ConfigError if the process is still running. A directory that the shim never managed loses nothing.
+    A killed process exits only after its writes in progress finish, so this waits up to `wait_s` for the
+    exit. Raises ConfigError if the process is still running. Nothing is lost if the node ran without fault
+    injection, because its changes were not recorded.
     """
     lost = Lost()
     side = data / SIDE_NAME
@@ -388,8 +402,11 @@ def _dead(log: Path, data: Path, wait_s: float) -> Iterator[int]:
 
 
 def _undo(directory: Path, change: NameChange, kept: Path) -> bool:
-    """Undo one directory change. Return False if the process died after recording the change but before
-    making it."""
+    """Revert the creation, rename or removal of one entry of `directory`, and return True. Removed files are
+    restored from their hard links in `kept`.
+
+    Returns False if the change was recorded but never made, because the node died in between.
+    """
     path = directory / change.name
     match change.kind:
         case "create":
@@ -464,13 +481,14 @@ def _lose_in_file(path: Path, changes: Sequence[Change], rng: random.Random) -> 
 
 
 def _kept_of(count: int, odds: float, rng: random.Random) -> int:
-    """Choose how many of `count` consecutive changes survive: none if `odds` is 0, all if it is 1, otherwise
-    a random number."""
+    """Choose how many of `count` consecutive unsynced changes survive a simulated power cut. None survive if
+    `odds` is 0, and all if it is 1. Any other value gives a uniformly random number."""
     return 0 if odds == 0.0 else count if odds == 1.0 else rng.randint(0, count)
 
 
 def _by_sector(changes: Sequence[Change]) -> dict[int, list[Change]]:
-    """Group `changes` by the sectors in which they have unsynced bytes, oldest first."""
+    """Return, for each disk sector number, the `changes` that have unsynced bytes in that sector, oldest
+    first."""
     found: dict[int, list[Change]] = {}
     for change in changes:
         touched = {

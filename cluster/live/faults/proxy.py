@@ -56,8 +56,8 @@ class BadCommand(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """A listening address of the proxy, with its destination and the nodes at both ends of its
-    connections."""
+    """The configuration of one proxy listener: its address, the address that it forwards to, and the names of
+    the connecting and the receiving node."""
 
     listen: Address  # with port 0, the system chooses the port
     to: Address
@@ -66,7 +66,8 @@ class Listener:
     from_by_source: Mapping[str, str] = field(default_factory=dict)  # source address, or "*", to name
 
     def dialer(self, source: str) -> str | None:
-        """Return the name of the peer that dials from the address `source`, or None if it is unknown."""
+        """Return the name of the node that connects to this listener from the IP address `source`, or None if
+        it is unknown."""
         if self.from_node is not None:
             return self.from_node
         return self.from_by_source.get(source, self.from_by_source.get(ANY_SOURCE))
@@ -86,7 +87,7 @@ class Listener:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """An active fault on a set of links, created by one command."""
+    """An active network fault (cut, delay or packet loss) on a set of links between nodes."""
 
     kind: str
     pairs: frozenset[Pair]
@@ -94,7 +95,8 @@ class Fault:
 
 
 class Proxy:
-    """The listeners, links and active faults of the proxy process. Connections are established in `tasks`."""
+    """A TCP proxy that forwards the traffic between nodes and can cut it, delay it or simulate packet loss.
+    New connections are set up by tasks in the task group `tasks`."""
 
     def __init__(self, listeners: Iterable[Listener], rng: random.Random, tasks: asyncio.TaskGroup) -> None:
         self.listeners = tuple(listeners)
@@ -113,8 +115,8 @@ class Proxy:
     # -- connections ---------------------------------------------------------------------------------------
 
     async def listen(self, avoid: set[int]) -> list[Address]:
-        """Bind all listeners and return their addresses. Ports that the system chooses are never in `avoid`.
-        Raises OSError if binding fails."""
+        """Bind all listeners and return their addresses. A listener configured with port 0 gets a free port
+        that is not in `avoid`. Raises OSError if binding fails."""
         return [await self._listen(listener, avoid) for listener in self.listeners]
 
     async def _listen(self, listener: Listener, avoid: set[int]) -> Address:
@@ -163,8 +165,12 @@ class Proxy:
         back.open()
 
     async def _shake_hands(self, forth: Flow, back: Flow) -> None:
-        """Wait until a simulated SYN and its reply have crossed both links. If the dialer disconnects first,
-        the current task is cancelled."""
+        """Delay a new connection as its TCP handshake would be delayed by the faults in both directions,
+        `forth` and `back`.
+
+        The wait continues while either direction is cut. If the connecting node disconnects meanwhile, the
+        current task is cancelled.
+        """
         task = asyncio.current_task()
         assert task is not None
         dialer = forth.source
@@ -189,7 +195,8 @@ class Proxy:
     # -- commands ------------------------------------------------------------------------------------------
 
     def do(self, command: dict[str, Any]) -> dict[str, Any]:
-        """Execute one command and return its reply. Raises BadCommand if the command is invalid."""
+        """Execute one control command, such as "cut" or "heal", and return its JSON reply. Raises BadCommand
+        if the command is invalid."""
         handler = self._commands.get(str(command.get("do")))
         if handler is None:
             raise BadCommand(f"do: there are {', '.join(self._commands)}, not {command.get('do')!r}")
@@ -230,8 +237,8 @@ class Proxy:
         return {"links": rows}
 
     def _apply(self, pairs: Iterable[Pair]) -> None:
-        """Recompute the links `pairs` from all active faults, then forward queued data. All links are updated
-        before any data passes."""
+        """Recompute the cut state, delay and loss rate of the links `pairs` from the active faults. After all
+        these links are updated, forward the queued data that may now pass."""
         ordered = sorted(pairs)
         for pair in ordered:
             link = self.links[pair]

@@ -47,7 +47,8 @@ Ending = Literal["", "end", "reset"]
 
 
 class Link:
-    """A directed link between two nodes, with its current faults and the flows that use it."""
+    """The network path from one node to another through the proxy, with its current faults and the TCP
+    streams (flows) that use it."""
 
     def __init__(self, rng: random.Random) -> None:
         self._random = rng.random
@@ -84,7 +85,8 @@ class Chunk:
 
 
 class Flow:
-    """A bounded queue of bytes from one socket to another. Nothing is forwarded before `open`."""
+    """One direction of a proxied TCP connection: a bounded queue of bytes from a source socket to a sink
+    socket. Nothing is forwarded until `open` is called."""
 
     def __init__(self, link: Link, source: "Side", sink: "Side") -> None:
         self.link = link
@@ -98,7 +100,8 @@ class Flow:
         link.flows.add(self)
 
     def open(self) -> None:
-        """Mark the connection as established, and send the chunks that were queued before."""
+        """Start forwarding, because the proxied connection is now established. Data that was queued earlier
+        is sent first."""
         self._is_open = True
         for chunk in self.queue:
             self._send(chunk)
@@ -115,7 +118,8 @@ class Flow:
             self.source.read(False)
 
     def end(self, ending: Ending) -> None:
-        """Queue the source's EOF or reset. A reset discards the bytes that are still queued."""
+        """Queue an EOF or a TCP reset from the source socket, to be forwarded like data. A reset discards the
+        bytes that are still queued."""
         if self.is_over:
             return
         if ending == "reset":
@@ -140,8 +144,8 @@ class Flow:
             chunk.sent += RETRANSMIT_S
 
     def flush(self) -> None:
-        """Forward all bytes that may pass now. Call this whenever the link's faults change or the sink
-        becomes writable."""
+        """Forward the queued bytes that the link's faults allow now, and set a timer for delayed bytes. Call
+        this whenever the faults change or the receiving socket becomes writable."""
         self._stop_timer()
         while self.queue and self._is_open and self.sink.writable and not self.link.cuts:
             chunk = self.queue[0]
@@ -161,10 +165,11 @@ class Flow:
             self.source.read(True)
 
     def _wait_s(self, chunk: Chunk) -> float:
-        """Return the seconds until `chunk` arrives or is retransmitted; 0 or less means that it has arrived.
+        """Return how many seconds to hold `chunk` back, to simulate delay and packet loss. 0 or less means
+        that it can be delivered now.
 
-        A due retransmission is made here. The link's current delay applies, so healing a slow link delivers
-        at once.
+        If the retransmission of a lost chunk is due, this also decides whether the chunk is lost again. The
+        link's current delay is used, so delayed data is delivered at once when a slow link is healed.
         """
         now = time.monotonic()
         if chunk.timeout_s and chunk.sent <= now:
@@ -199,8 +204,8 @@ class Flow:
 
 
 class Side(asyncio.Protocol):
-    """One of a proxied connection's two sockets. It is the source of the flow `out` and the sink of
-    `inbound`."""
+    """One of the two sockets of a proxied connection. Bytes read from it go into the queue `out`, and bytes
+    from the queue `inbound` are written to it."""
 
     def __init__(self, on_made: Callable[["Side"], None] | None = None) -> None:
         self._on_made = on_made
@@ -271,7 +276,8 @@ class Side(asyncio.Protocol):
         self._transport.write(data)
 
     def write_end(self) -> None:
-        """Send EOF on this socket. Close both sockets if the other direction has ended too."""
+        """Send EOF on this socket. If the opposite direction has already ended, close both sockets of the
+        proxied connection."""
         assert self.out is not None
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write_eof()

@@ -71,7 +71,8 @@ _BLOCK_BYTES = 512  # the unit of st_blocks
 
 @dataclass(slots=True)
 class _Open:
-    """The shim's state for an open descriptor of a watched file or directory."""
+    """The state kept for an open descriptor of a file or directory that is subject to disk fault
+    injection."""
 
     directory: str | None  # for a directory, its path relative to the data directory
     number: int  # for a file, its number in the recorder
@@ -81,14 +82,15 @@ class _Open:
 
 
 class Shim:
-    """The fault injection layer between one node and its file system and clocks. Install it before the node
-    runs."""
+    """A layer that injects disk and clock faults into a node by patching functions of `os` and `time` in the
+    node's process. Install it before the node runs."""
 
     def __init__(self, data: Path) -> None:
-        """Open the undo log and the control file in `data`, creating them if needed.
+        """Prepare fault injection for the node whose data directory is `data`.
 
-        Raises ConfigError if the control file is unusable or another node runs there, and OSError if the real
-        disk is full.
+        This opens or creates two files there: the log of unsynced changes, and the control file through which
+        a test sets faults. Raises ConfigError if the control file is unusable or another node runs in `data`,
+        and OSError if the real disk is full.
         """
         self._data = os.path.abspath(data)
         data.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -127,7 +129,8 @@ class Shim:
                 self._undo.append(lambda group=group: group.discard(ours))  # type: ignore[misc]
 
     def uninstall(self) -> None:
-        """Restore the patched functions, for tests. Files opened through the shim must already be closed."""
+        """Restore the original functions of `os`, `time` and `uvloop`. This is for tests. Files in the data
+        directory that were opened since `install` must be closed first."""
         while self._undo:
             self._undo.pop()()
         self._recorder.close()
@@ -143,9 +146,9 @@ class Shim:
     # -- watched files -------------------------------------------------------------------------------------
 
     def _watched(self, path: Any, dir_fd: int | None) -> tuple[str, str] | None:
-        """Split a watched path into its directory, relative to the data directory, and its name.
+        """Return (directory, name) for `path` if disk faults apply to it, and None otherwise.
 
-        Returns ("", "") for the data directory itself, and None if the path is not watched.
+        The directory is relative to the node's data directory. The data directory itself gives ("", "").
         """
         if isinstance(path, int):
             return None
@@ -170,8 +173,11 @@ class Shim:
     # -- faults --------------------------------------------------------------------------------------------
 
     def _refuse_if_full(self, descriptor: int | None = None, end: int = 0) -> None:
-        """Raise ENOSPC if the disk is full and the call would allocate space: a new directory entry if
-        `descriptor` is None, otherwise a write up to `end`."""
+        """Raise ENOSPC if a full disk is being simulated and an operation needs new space.
+
+        With a `descriptor`, the operation is a write to that file up to the offset `end`. Without one, it is
+        the creation of a directory entry.
+        """
         full = self.control.full
         if not full:
             return
@@ -254,8 +260,8 @@ class Shim:
         return self._write_here(entry, fd, _bytes_of(buffers), lambda: real(fd, buffers))
 
     def _write_here(self, entry: _Open, fd: int, size: int, call: Callable[[], int]) -> int:
-        """Perform a write at the descriptor's current position, with faults. `call` advances that position,
-        so it must run only once."""
+        """Write `size` bytes at the current position of `fd`, applying the active disk faults. `call`
+        performs the real write; it must run only once, because it advances the position."""
         position = os.fstat(fd).st_size if entry.append else os.lseek(fd, 0, os.SEEK_CUR)
         return self._write_at(entry, fd, position, size, call)
 
@@ -294,10 +300,11 @@ class Shim:
         call: Callable[[], int],
         call_synced: Callable[[], int] | None = None,
     ) -> int:
-        """Perform a write of `size` bytes at `position`, recording it in the undo log and applying disk
-        faults.
+        """Write `size` bytes at `position`, applying the active disk faults, and return the number of bytes
+        written. The old bytes are saved first, so that a simulated power cut can restore them.
 
-        `call` writes to the page cache only. `call_synced`, if given, writes the same bytes durably.
+        `call` performs the real write, to the page cache only. `call_synced`, if given, writes the same bytes
+        durably.
         """
         self._refuse_if_full(fd, position + size)
         file_size = os.fstat(fd).st_size
@@ -421,8 +428,8 @@ class Shim:
         self._real["rmdir"](path, dir_fd=dir_fd)
 
     def _refusing(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap an `os` function that the power cut model does not cover, so that using it on a watched file
-        fails an assertion."""
+        """Wrap the `os` function `real` so that it fails an assertion when used on a file that is subject to
+        disk faults. This is for functions whose changes a simulated power cut could not revert."""
 
         def checked(*arguments: Any, **options: Any) -> Any:
             for argument in arguments:
@@ -468,8 +475,8 @@ class Shim:
         control = self.control
 
         class DriftingLoop(uvloop.Loop):
-            """An event loop whose timers follow the node's clock drift, at the rate in effect when each timer
-            is set."""
+            """An event loop that scales timer delays by the node's simulated clock drift. Each timer uses the
+            drift that is in effect when the timer is set."""
 
             def call_later(  # type: ignore[override]
                 self, delay: float, callback: Any, *args: Any, context: Any = None
@@ -487,11 +494,11 @@ def _bytes_of(buffers: Sequence[Any]) -> int:
 
 
 def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
-    """Write `data` for the C core's disk thread (Linux only), durably if `syncs`. Return the number of bytes
-    written.
+    """Write `data` at `position` on behalf of the node's C extension, so that its writes get the injected
+    disk faults too (Linux only). Return the number of bytes written.
 
-    Falls back to fdatasync on a Python without RWF_DSYNC, such as conda-forge's, which is built for an old C
-    library.
+    If `syncs` is true, the write is made durable with RWF_DSYNC. A Python without that flag, such as
+    conda-forge's, which is built for an old C library, uses fdatasync instead.
     """
     if hasattr(os, "RWF_DSYNC"):
         return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
@@ -502,8 +509,8 @@ def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the node under the shim and return its exit code. Return 64 if the shim cannot be installed, and 74
-    if the real disk is full."""
+    """Run a node with disk and clock fault injection installed, and return the node's exit code. Returns 64
+    if fault injection cannot be set up, and 74 if the real disk is full."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--data", type=Path, required=True)

@@ -52,7 +52,8 @@ _real_monotonic_ns = time.monotonic_ns
 
 @dataclass(frozen=True, slots=True)
 class NodeCounters:
-    """The pid and counters that a node's shim has reported. The counters keep growing across restarts."""
+    """The pid of a node that runs with fault injection, and the numbers of its disk calls that were refused
+    or stalled. The counts keep growing across restarts."""
 
     pid: int  # of the node's latest run under the shim; 0 if it never started
     refused: int  # calls that failed with ENOSPC
@@ -60,11 +61,12 @@ class NodeCounters:
 
 
 class ShimControl:
-    """A handle on one node's control file. Any number of processes may open the same file."""
+    """A handle on the memory-mapped control file through which a test injects disk and clock faults into one
+    node. Any number of processes may open the same file."""
 
     def __init__(self, path: Path) -> None:
-        """Open and map an existing control file. Raises ConfigError if it is missing or has another
-        format."""
+        """Open and map a node's existing fault control file. Raises ConfigError if the file is missing or has
+        another format."""
         self.path = path
         try:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW)
@@ -85,7 +87,7 @@ class ShimControl:
 
     @classmethod
     def create(cls, path: Path) -> "ShimControl":
-        """Open the control file at `path`, first creating one without faults if it is missing.
+        """Open the fault control file at `path`. If it is missing, first create it with no faults active.
 
         The directory must exist. Raises ConfigError on failure.
         """
@@ -110,7 +112,8 @@ class ShimControl:
         return cls(path)
 
     def close(self) -> None:
-        """Unmap and close the control file, leaving it and its faults in place. Idempotent."""
+        """Unmap and close the fault control file. The file remains, and the faults set in it stay active.
+        Idempotent."""
         if self._descriptor >= 0:
             self._fields.release()
             self._map.close()
@@ -136,12 +139,12 @@ class ShimControl:
         self._fields[_FULL] = (FULL_RESERVED if reserved_blocks_hold else FULL_THIN) if full else 0
 
     def disk_stall(self, ms: int) -> None:
-        """Block the node's writes and syncs for the next `ms` milliseconds. Each call waits in its own
-        thread."""
+        """Block the node's writes and syncs for the next `ms` milliseconds. Only the threads that make such
+        calls are blocked."""
         self._fields[_STALL_UNTIL] = _real_monotonic_ns() + ms * 1_000_000
 
     def disk_free(self) -> None:
-        """End a `disk_full` fault and any `disk_stall` in progress."""
+        """End the simulated full disk and any simulated disk stall."""
         self._fields[_FULL] = self._fields[_STALL_UNTIL] = 0
 
     def syncs_lie(self, lie: bool = True) -> None:
@@ -165,13 +168,16 @@ class ShimControl:
             self._put_clock(now_ns, ahead_ns, round(percent * 10_000))
 
     def lose_unsynced(self, rng: random.Random) -> Lost:
-        """Discard unsynced changes of the dead node, as a power cut would (see `power_cut.py`)."""
+        """Simulate a power cut by reverting a random part of the node's unsynced file changes, and return
+        what was lost. The node must have been killed."""
         return lose_unsynced(self.path.parent, rng)
 
     @contextmanager
     def _clock_change(self) -> Iterator[tuple[int, int, int]]:
-        """Lock out other writers, and yield the real time in ns, the clock's offset in ns and its drift in
-        ppm."""
+        """Hold the control file's lock while the caller changes the node's simulated clock.
+
+        Yields (real CLOCK_BOOTTIME in ns, how far the node's clock is ahead in ns, its drift in ppm).
+        """
         fcntl.flock(self._descriptor, fcntl.LOCK_EX)
         try:
             now_ns = _real_clock_ns(BOOTTIME)
@@ -189,7 +195,8 @@ class ShimControl:
 
     @property
     def full(self) -> int:
-        """The state of the disk-full fault: 0, FULL_RESERVED or FULL_THIN."""
+        """The state of the simulated full disk: 0 if it is off, FULL_RESERVED if preallocated blocks can
+        still be written, or FULL_THIN if every write fails."""
         return self._fields[_FULL]
 
     @property
@@ -218,7 +225,8 @@ class ShimControl:
 
     @property
     def clock_fields(self) -> tuple[memoryview, memoryview]:
-        """Memory views of the clock change counter and of the ring, which the C core reads directly."""
+        """The shared memory from which the node's C extension reads the simulated clock: a view of the number
+        of clock changes, and a view of the ring buffer with each change's offset and drift."""
         return self._fields[_CLOCK_CHANGES:], self._fields[_RING:]
 
     @property
@@ -226,7 +234,8 @@ class ShimControl:
         return NodeCounters(self._fields[_PID], self._fields[_REFUSED], self._fields[_STALLED])
 
     def record_start(self) -> None:
-        """Record the current process as the node's pid. The shim calls this when it is installed."""
+        """Write this process's pid to the control file, so that a test can see which process runs the node.
+        The node's process calls this when it installs fault injection."""
         self._fields[_PID] = os.getpid()
 
     def count_refused(self) -> None:

@@ -29,12 +29,13 @@ MS_NOSUID, MS_NODEV, MS_NOEXEC = 2, 4, 8
 
 
 def can_mount() -> bool:
-    """Return whether this process can mount a `SmallDisk`, which needs Linux, root and CAP_SYS_ADMIN."""
+    """Return whether this process can mount a tmpfs, which needs Linux, root and CAP_SYS_ADMIN."""
     return sys.platform == "linux" and os.geteuid() == 0 and _may_mount()
 
 
 class SmallDisk:
-    """A tmpfs of `size_mb` over the empty directory `path`. It is not mounted until `mount` is called."""
+    """A tmpfs of `size_mb` MB on the empty directory `path`, which a test can fill to cause real ENOSPC
+    errors. It is not mounted until `mount` is called."""
 
     def __init__(self, path: Path, size_mb: int) -> None:
         assert size_mb > 0
@@ -42,8 +43,8 @@ class SmallDisk:
         self.size_mb = size_mb
 
     def mount(self) -> None:
-        """Mount the tmpfs. Raises ConfigError without Linux and root, if the directory is not empty, or if
-        the kernel refuses."""
+        """Mount the tmpfs. Raises ConfigError if the process is not root on Linux, if the directory is not
+        empty, or if the mount fails."""
         if sys.platform != "linux" or os.geteuid() != 0:
             raise ConfigError(f"cannot mount a small disk on {self.path}: that needs Linux and root")
         try:
@@ -69,8 +70,8 @@ class SmallDisk:
         return self.path in leftovers(self.path)
 
     def fill(self) -> None:
-        """Fill all free space with a filler file. Calling this again takes the space that has been freed
-        since."""
+        """Make the disk full by appending to a filler file until no space is left. Call this again to use up
+        space that has been freed since."""
         assert self.mounted, "would fill the disk that we live on"
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
         filler = os.open(self.path / FILLER_NAME, flags, 0o600)
@@ -108,12 +109,14 @@ class SmallDisk:
 
     @staticmethod
     def leftovers(directory: Path = Path("/")) -> list[Path]:
-        """Return the mount points of small disks at or below `directory`."""
+        """Return the mount points at or below `directory` of the tmpfs file systems that any `SmallDisk` has
+        mounted."""
         return leftovers(directory)
 
 
 def leftovers(directory: Path = Path("/")) -> list[Path]:
-    """Return the mount points of small disks at or below `directory`, one path for each mount."""
+    """Return the mount points at or below `directory` of the tmpfs file systems that were mounted for
+    full-disk tests. A path appears once for each mount on it."""
     try:
         lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines()
     except OSError:

@@ -68,7 +68,8 @@ def nothing() -> None:
 
 @dataclass(frozen=True, slots=True)
 class FaultTools:
-    """The fault injection tools that a scenario needs around its nodes."""
+    """The fault injection mechanisms to enable for a test run: a TCP proxy, network namespaces, patched file
+    and clock calls, and small file systems that can be filled."""
 
     proxy: bool = False  # links go through a proxy process that can cut and delay them
     namespaces: bool = False  # each AZ has a network namespace, and the kernel cuts links
@@ -90,10 +91,10 @@ class FaultTools:
 
 
 def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) -> FaultTools:
-    """Return the fault injection tools that `scenario` needs.
+    """Return the fault injection mechanisms that the steps of `scenario` need.
 
-    Raises ConfigError, naming the first such step, if a step is impossible with this `durability` and
-    `netns`.
+    Raises ConfigError if a step cannot run with the given durability mode and use of network namespaces
+    (`netns`). The error names the first such step.
     """
     actions = {step.action for step in scenario.steps}
     for step in scenario.steps:
@@ -134,8 +135,8 @@ class LiveLauncher(Launcher):
             super()._check_ports(nodes)
 
     def strike(self, nodes: Sequence[NodeId]) -> None:
-        """Kill `nodes` without taking the cluster's lock, so that a fault does not wait for other
-        operations."""
+        """Kill `nodes` at once. The cluster directory's lock is not taken, so that the kill does not have to
+        wait for a running maintenance operation."""
         kill_families([ref for node, ref in self.running().items() if node in nodes])
 
 
@@ -173,8 +174,8 @@ class LiveCluster:
 
     @property
     def topology(self) -> Topology:
-        """The current topology, reloaded when cluster.toml changes. Maintenance tasks change the membership
-        through their own launcher."""
+        """The cluster's current topology. It is reloaded whenever cluster.toml changes, because background
+        maintenance tasks add and remove nodes."""
         path = self.launcher.config_path
         changed_ns = path.stat().st_mtime_ns
         if self._topology is None or changed_ns != self._read_ns:
@@ -190,7 +191,8 @@ class LiveCluster:
     # -- startup and shutdown ------------------------------------------------------------------------------
 
     def up(self, say: Progress) -> None:
-        """Start the nodes and fault tools, and wait until every shard serves.
+        """Set up fault injection, start the nodes, and wait until every shard serves. `say` receives progress
+        messages.
 
         Raises AzimuthError on failure. The caller must call `close` either way.
         """
@@ -288,8 +290,8 @@ class LiveCluster:
                 undo.callback(self.admin.close)
 
     def _end_works(self) -> None:
-        """Stop the maintenance tasks. If any is still running, kill the nodes so that it fails and releases
-        the lock."""
+        """Stop the background maintenance tasks (drain, scaling, upgrade). If a task is still running, kill
+        all nodes, so that the task fails and releases the cluster directory's lock."""
         for work in self._works:
             work.stop()
         if self.works:
@@ -309,8 +311,8 @@ class LiveCluster:
         return client.statuses([node.id for node in nodes], timeout_s=STATUS_TIMEOUT_S)
 
     def client_argv(self, argv: Sequence[str]) -> list[str]:
-        """Return the command line that runs `argv` in the clients' network namespace, or `argv` if there is
-        none."""
+        """Return the command line that runs `argv` in the clients' network namespace. If this run uses no
+        namespaces, return `argv` unchanged."""
         return list(argv) if self._network is None else self._network.argv(CLIENTS, argv)
 
     def addresses(self) -> list[tuple[str, int]]:
@@ -318,17 +320,17 @@ class LiveCluster:
         return [(node.host, node.port) for node in self.topology.nodes if not node.journal_only]
 
     def ended(self) -> list[NodeId]:
-        """Return the nodes that are not running although no step has stopped them."""
+        """Return the nodes that have exited on their own, and not because a scenario step stopped them."""
         running = self.launcher.running()
         return [node.id for node in self.topology.nodes if node.id not in {*running, *self.down}]
 
     # -- processes -------------------------------------------------------------------------------------
 
     def restart(self, node: NodeId) -> bool:
-        """Restart a node that has exited. Return False if it is still running.
+        """Restart a node that has exited, and return True. Return False if the node is still running.
 
-        Raises LaunchError if it cannot be started now. Retry later: another command that holds the cluster's
-        lock may have stopped the node.
+        Raises LaunchError if the node cannot be started now, and the caller should then retry later. For
+        example, another command may have stopped the node and still hold the cluster directory's lock.
         """
         return bool(self._supervisor.start([node]))
 
@@ -353,8 +355,8 @@ class LiveCluster:
         self.launcher.resume(nodes)
 
     def _engines(self, nodes: Sequence[NodeId]) -> list[ProcessRef]:
-        """Return the engine processes of those `nodes` that are running and not paused. Retry for up to
-        ANSWER_S, so that a busy node is not skipped."""
+        """Return the Valkey (engine) processes of `nodes`, skipping nodes that are dead or paused. Each node
+        is asked for its engine's pid, with retries for up to ANSWER_S in case it is busy."""
         launcher, found = self.launcher, dict[NodeId, ProcessRef | None]()
         awake = set(launcher.running()) - launcher.paused()
         wanted = {node for node in nodes if node in awake and not launcher.node(node).journal_only}
@@ -492,8 +494,12 @@ class LiveCluster:
         self.start(all_nodes)
 
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
-        """Perform one step and return its undo function. The caller handles `cut`, `transfer`, `restart`,
-        `lose_disk` and `engine_slow` itself."""
+        """Apply a scenario step's action, such as a kill or a partition, to `nodes`. Return the function that
+        undoes it.
+
+        The actions `cut`, `transfer`, `restart`, `lose_disk` and `engine_slow` are not supported here; the
+        caller performs them.
+        """
         options = step.options
         match step.action:
             case "kill" | "power_cut":
@@ -551,10 +557,12 @@ class LiveCluster:
 
 
 def async_links(topology: Topology) -> dict[str, object]:
-    """Return the contents of the `--links` file for asynchronous nodes.
+    """Return the contents of the `--links` file, which makes nodes with stock asynchronous replication
+    connect to each other through the fault-injecting proxy.
 
-    Peers reach each node at one of the proxy's addresses, and the proxy identifies a node by its source
-    address. Both are loopback addresses, which Linux provides without setup.
+    Each node announces one of the proxy's addresses as its own. It also connects from a distinct source
+    address, by which the proxy identifies it. Both are loopback addresses, which Linux provides without
+    setup.
     """
     nodes = {
         node.id: {
@@ -568,8 +576,11 @@ def async_links(topology: Topology) -> dict[str, object]:
 
 
 def async_listeners(topology: Topology) -> list[Listener]:
-    """Return a proxy listener for both ports of each engine: the client port, which also carries replication,
-    and the cluster bus port for gossip."""
+    """Return the proxy listeners for a cluster with stock asynchronous replication.
+
+    Each Valkey server gets two: one for its client port, which also carries replication, and one for its
+    cluster bus port.
+    """
     sources = {source_address(number): str(node.id) for number, node in enumerate(topology.nodes, 1)}
     return [
         Listener(

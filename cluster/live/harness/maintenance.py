@@ -33,7 +33,7 @@ class Work:
         return self._thread.is_alive()
 
     def stop(self) -> None:
-        """Stop retrying. An attempt that is in progress still finishes."""
+        """Stop retrying the maintenance operation. An attempt that is in progress still finishes."""
         self._ended.set()
 
     def _begin(self, work: Callable[[], None]) -> None:
@@ -43,8 +43,11 @@ class Work:
 
 class Draining(Work):
     def __init__(self, launcher: Launcher, az: str, on_return: Callable[[], None]) -> None:
-        """Start draining `az`. `on_return` is called after `come_back`, when the zone's nodes may run
-        again."""
+        """Start draining the zone `az` in a background thread.
+
+        When `come_back` later reverses the drain, it calls `on_return` just before the zone's nodes are
+        started again.
+        """
         super().__init__(launcher)
         self._az = az
         self._on_return = on_return
@@ -67,7 +70,8 @@ class Draining(Work):
 
 
 class Upgrading(Work):
-    """A rolling restart of all nodes with the installed version, even if they already run that version."""
+    """A background task that performs a rolling upgrade to the installed version. It restarts every node,
+    even those that already run that version."""
 
     def __init__(self, launcher: Launcher) -> None:
         super().__init__(launcher)
@@ -79,8 +83,8 @@ class Scaling(Work):
     """A task that adds or removes replicas until a shard has the requested number."""
 
     def __init__(self, launcher: Launcher, shard: ShardId, replicas: int, before: "Scaling | None") -> None:
-        """Start scaling `shard` to `replicas`. `before` is the shard's previous Scaling, which is stopped
-        first."""
+        """Start changing the number of replicas of `shard` to `replicas`, in a background thread. `before` is
+        an earlier scaling task for the same shard, if any; it is stopped first."""
         super().__init__(launcher)
         self._shard = shard
         self._replicas = replicas

@@ -25,8 +25,8 @@ DISMISS_TIMEOUT_S = 10.0
 
 
 class Reaper:
-    """The parent's handle on the reaper process for `directory`. Call `dismiss` after removing the
-    directory."""
+    """A handle on a child process that kills the clusters in `directory` and deletes it if this process dies.
+    Call `dismiss` after removing the directory yourself."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -85,7 +85,8 @@ def clear(directory: Path) -> None:
 
 
 def remove_namespaces() -> None:
-    """Remove the network namespaces of runs whose process is gone. Their names contain the creator's pid."""
+    """Remove the network namespaces left behind by test runs whose process has exited. The pid of that
+    process is part of each namespace's name."""
     from azimuth.cluster.live.faults.links import LinksError
     from azimuth.cluster.live.faults.netns import leftovers, remove_leftovers
 

@@ -95,8 +95,8 @@ class Event:
 
 @dataclass(slots=True)
 class Record:
-    """The steps, events, client history and violations of one run. Times are microseconds of
-    CLOCK_MONOTONIC."""
+    """Everything observed in one run of a scenario: the faults injected, the nodes' events, the clients'
+    operations and the violations found. Times are microseconds of CLOCK_MONOTONIC."""
 
     scenario: Scenario
     seed: int
@@ -144,7 +144,8 @@ class Record:
         self.primaries.sort(key=lambda seen: seen.at_us)
 
     def note(self, at_us: int, node: NodeId, what: str, fields: Mapping[str, object]) -> None:
-        """Record a log event of `node` if the report or the metrics use that kind of event."""
+        """Keep the log event `what` of `node` for the report and its metrics, if it is relevant (such as an
+        election, a start or a change of primary). Other events are ignored."""
         if what in EVENTS:
             self.events.append(Event(at_us, node, what))
         if what == "became_candidate" and at_us >= self.began_us and not fields.get("transfer"):
@@ -158,13 +159,14 @@ class Record:
 
     @property
     def worked(self) -> list[Op]:
-        """The operations that began after the start of the workloads, without the final reads."""
+        """The client operations that count for the metrics. This excludes operations begun during startup,
+        and the reads that verify the data at the end of the run."""
         return [op for op in self.history if not op.final and op.began_us >= self.began_us]
 
     @property
     def acked_by_workloads(self) -> int:
-        """The number of acknowledged operations of the scenario's own clients. The gap probes, which have
-        higher client numbers, are excluded."""
+        """The number of acknowledged operations of the clients that the scenario file defines. The extra
+        clients that only measure each shard's downtime are excluded."""
         clients = sum(work.clients for work in self.scenario.workloads)
         return sum(op.result is Result.OK and op.client < clients for op in self.worked)
 
@@ -181,9 +183,11 @@ class Record:
         return max((done.until_us or done.began_us for done in self.steps), default=None)
 
     def gaps(self, ops: Sequence[Op]) -> dict[str, Any]:
-        """Return the longest pauses between acknowledgements of `ops`, with their percentiles.
+        """Return how long shards acknowledged none of `ops`: a list of these gaps, with their p50, p99 and
+        maximum in ms.
 
-        There is one gap for each fault that hit a primary, or one for each shard if no fault did.
+        For each fault that hit a shard's primary, the list has the longest gap around that fault. If no fault
+        hit a primary, it has each shard's longest gap of the whole run.
         """
         ends: dict[ShardId, list[int]] = {shard.id: [self.began_us] for shard in self.topology.shards}
         for op in ops:
@@ -207,8 +211,10 @@ class Record:
         return _spread(each)
 
     def planned_failovers(self) -> dict[str, Any]:
-        """Return how long each planned failover held back writes, with percentiles. The times come from the
-        nodes' logs, so they exclude the clients' pauses."""
+        """Return how long each planned failover blocked writes, with the p50, p99 and maximum, in ms.
+
+        The times come from the nodes' logs, so they do not include the pauses between a client's requests.
+        """
         each = []
         for at_us, shard in sorted(self.handed_over):
             served = (seen.at_us for seen in self.primaries if seen.shard == shard and seen.at_us >= at_us)
@@ -297,10 +303,11 @@ class Record:
 
     @property
     def minority_acked(self) -> int:
-        """The number of operations acknowledged by nodes that were isolated in a minority of the AZs.
+        """The number of operations that nodes acknowledged while a partition isolated them in a minority of
+        the AZs.
 
-        Only operations count that began after any lease had expired, and whose client knows which node
-        answered.
+        An operation counts only if it began at least one leader lease after the partition, and if its client
+        knows which node answered.
         """
         lease_us = self.scenario.raft.lease_ms * 1000 + LEASE_SLACK_US
         address = {node.id: f"{node.host}:{node.port}" for node in self._nodes()}
@@ -421,7 +428,8 @@ class Record:
         }  # fmt: skip
 
     def _expectations(self, judged: Sequence[Violation]) -> list[dict[str, Any]]:
-        """Return each expectation of the scenario as text, with whether the run met it."""
+        """Return the scenario's expectations for the report, each as {"what": description, "met": bool}.
+        `judged` holds the violations that fail the run."""
         expect = self.scenario.expect
         acked = self.acked_by_workloads
         broken = [v.text for v in judged if v.kind == EXPECTATION]
@@ -457,8 +465,8 @@ def is_read(op: Op) -> bool:
 def is_write(op: Op) -> bool:
     """Return whether `op` counts as a write in the metrics.
 
-    A subscription and a timed-out wait for a job neither read nor write. A PUBLISH does not count because any
-    node accepts it, even without a primary.
+    Subscriptions and blocking queue pops that timed out count as neither reads nor writes. A PUBLISH does not
+    count because any node accepts it, even without a primary.
     """
     if op.command == "LISTEN" or op.workload == "broadcast":
         return False
@@ -476,8 +484,11 @@ def _spread(each: list[dict[str, Any]]) -> dict[str, Any]:
 
 
 def longest_gap(times: Sequence[int], low: int, high: int) -> tuple[int, int] | None:
-    """Return (begin, length) of the longest gap in sorted `times` that spans `low` or begins between `low`
-    and `high`. Return None if there is no such gap."""
+    """Return (start, length) of the longest interval between two consecutive values of the sorted list
+    `times`.
+
+    Only intervals that overlap the range from `low` to `high` are considered. Returns None if there are none.
+    """
     begin = max(0, bisect_left(times, low) - 1)
     end = bisect_left(times, high)
     pairs = [(times[i], times[i + 1] - times[i]) for i in range(begin, min(end, len(times) - 1))]

@@ -14,8 +14,11 @@ SHORT_WAIT_MS = 100
 
 
 def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterConfig:
-    """Return `config` with the TLS, limit and plain settings of `setup`. `directory` is the cluster's
-    directory."""
+    """Return a copy of `config` with the settings that a scenario's `setup` asks for: TLS, the limit on
+    command size, and whether the cluster looks like a single Redis server.
+
+    `directory` is the cluster's directory, which holds the TLS certificates.
+    """
     limits = config.limits
     if setup.command_bytes_max:
         limits = replace(limits, command_bytes_max=setup.command_bytes_max, unavailable_wait_ms=SHORT_WAIT_MS)
@@ -25,8 +28,8 @@ def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterC
 
 
 def create_users(launcher: Launcher) -> None:
-    """Create the users of a test cluster, and wait until the nodes know them. Raises ConfigError on
-    failure."""
+    """Create the ACL users that test clients log in as, and wait until the nodes know them. Raises
+    ConfigError on failure."""
     for user in ACCESS.users.values():
         fields = {"name": user.name, "rules": user.access, "passwords": list(user.passwords)}
         change_access(launcher, "user create", fields)

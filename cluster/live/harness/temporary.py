@@ -34,7 +34,8 @@ START_ATTEMPTS: Final = 3  # another process may take a free port before we bind
 
 
 class TemporaryClusters:
-    """A temporary directory for clusters, guarded by a reaper process. Always call `close`."""
+    """A temporary directory for test clusters. Always call `close`, which kills their nodes and deletes the
+    directory. If this process dies first, a helper process does that instead."""
 
     def __init__(self) -> None:
         self.directory = Path(tempfile.mkdtemp(prefix=PREFIX))
@@ -63,10 +64,10 @@ def make_anywhere(
     on_progress: Progress | None = None,
     adjust: Callable[[ClusterConfig], ClusterConfig] = lambda config: config,
 ) -> UpResult:
-    """Create a cluster on free ports, as `azimuth up` does, and wait until every shard serves.
+    """Create and start a cluster as `azimuth up` does, but on free ports, and wait until every shard serves.
 
-    `adjust` may change the configuration before anything starts. Raises AzimuthError, after cleaning up, on
-    failure.
+    `adjust` receives the planned configuration and returns the one to use. Raises AzimuthError, after
+    cleaning up, on failure.
     """
     launcher.check_usable()
     shards = DEFAULT_SHARDS if options.shards is None else options.shards

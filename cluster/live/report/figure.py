@@ -60,7 +60,7 @@ def az_color(run: Result, az: str, tint: bool = False) -> str:
 
 @dataclass
 class Sheet:
-    """A figure under construction: a vertical stack of panels that share one time axis in seconds."""
+    """A plotly figure under construction: a vertical stack of panels that share one time axis in seconds."""
 
     end_ms: float
     panels: list[tuple[int, int]] = field(default_factory=list)  # top and height in px

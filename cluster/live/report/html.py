@@ -15,7 +15,8 @@ VOID = frozenset({"br", "hr", "img", "input", "link", "meta"})
 
 
 class Html(str):
-    """A string that is already safe HTML. Create it only through this module or from the page's own files."""
+    """A string of HTML that is trusted and is therefore not escaped again. Create it only with this module's
+    functions or from the report's own static files."""
 
     __slots__ = ()
 
@@ -64,7 +65,7 @@ def json_for_script(value: Any) -> Html:
 
 
 def content_hash(text: str) -> str:
-    """Return the SHA-256 source expression that allows the inline script `text` in a content security
-    policy."""
+    """Return the `'sha256-…'` value that a Content-Security-Policy must list to allow the inline script
+    `text`."""
     digest = hashlib.sha256(text.encode()).digest()
     return f"'sha256-{base64.b64encode(digest).decode()}'"

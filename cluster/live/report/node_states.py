@@ -91,7 +91,8 @@ class PrimaryPeriod:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One step as a bar on the timeline, from its start until it was undone."""
+    """One injected fault as the report's timeline shows it: its action, its target, and the times at which it
+    began and ended."""
 
     action: str
     target: str
@@ -136,8 +137,8 @@ def shards_of(run: Result) -> list[str]:
 
 
 def target_text(nodes: Sequence[str], run: Result) -> str:
-    """Return a short label for a set of nodes: "all nodes", or the names of whole AZs followed by the other
-    nodes."""
+    """Return a short label for `nodes`. The label is "all nodes" for the whole cluster. Otherwise it lists
+    the AZs that `nodes` covers completely, and then the remaining nodes."""
     wanted = set(nodes)
     everyone = {node for _, _, node in nodes_of(run)}
     if not wanted:
@@ -185,7 +186,7 @@ def _within(at_ms: object, end: float) -> float:
 
 
 def primary_periods(run: Result) -> list[PrimaryPeriod]:
-    """Return the periods in which each node was primary, by shard and then by time."""
+    """Return the periods in which each node was primary, sorted by shard and then by time."""
     end = duration_of(run)
     az_of = {node: az for az, _, node in nodes_of(run)}
     losses = {node: [each.from_ms for each in intervals] for node, intervals in _deaths(run).items()}
@@ -208,8 +209,11 @@ def primary_periods(run: Result) -> list[PrimaryPeriod]:
 def _held(
     from_ms: float, until_ms: float, losses: Sequence[float], gains: Sequence[float]
 ) -> Iterator[tuple[float, float]]:
-    """Yield the intervals between `from_ms` and `until_ms` in which a node was primary, given the times at
-    which it lost the role and was re-elected."""
+    """Yield the (start, end) intervals between `from_ms` and `until_ms` in which a node was primary.
+
+    The node is primary at `from_ms`. `losses` are the times at which it lost the role, and `gains` the times
+    at which it was elected again.
+    """
     begin: float | None = from_ms
     while begin is not None and begin < until_ms:
         lost = min((at for at in losses if begin < at < until_ms), default=until_ms)
@@ -228,8 +232,8 @@ def _events_by_node(run: Result) -> dict[str, list[tuple[float, str]]]:
 
 
 def _deaths(run: Result) -> dict[str, list[Interval]]:
-    """Return the intervals in which each node was dead, because a step killed it or because it logged its
-    exit."""
+    """Return, for each node, the intervals in which it was not running: after a scenario step killed it, or
+    after it logged its own exit."""
     end = duration_of(run)
     seen = _events_by_node(run)
     found: dict[str, list[Interval]] = {}
@@ -251,7 +255,8 @@ def _deaths(run: Result) -> dict[str, list[Interval]]:
 
 
 def states_of(run: Result) -> dict[str, list[Interval]]:
-    """Return each node's states as contiguous intervals from the start to the end of the run."""
+    """Return each node's state over time (such as primary, replica, paused or dead), as contiguous intervals
+    that cover the whole run."""
     end = duration_of(run)
     deaths = _deaths(run)
     marks: dict[str, list[Interval]] = {node: list(deaths.get(node, ())) for _, _, node in nodes_of(run)}

@@ -78,8 +78,8 @@ def page(result: Result) -> str:
 
 
 def document(title: str, body: Html, result: Result, drawn: Mapping[str, Any]) -> str:
-    """Return a complete HTML page. `drawn` maps the ids of placeholders (see `plot`) to their plotly
-    figures."""
+    """Return a self-contained HTML page with `body`, and with `result` embedded as JSON. `drawn` maps the ids
+    of placeholder elements in `body` to the plotly figures to draw there."""
     script = part("page.js")
     library = get_plotlyjs()
     slots = {
@@ -107,7 +107,8 @@ def part(name: str) -> str:
 
 @functools.cache
 def packed_library() -> str:
-    """Return plotly's script, gzipped and base64-encoded, which more than halves its size."""
+    """Return the plotly.js library for embedding in a report. It is gzipped and base64-encoded, which more
+    than halves its size."""
     return base64.b64encode(gzip.compress(get_plotlyjs().encode(), 9, mtime=0)).decode()
 
 
@@ -267,7 +268,8 @@ def comparison_section(runs: Sequence[tuple[str, Result]]) -> Html:
 
 
 def numbers_section(run: Result) -> Html:
-    """Render the section with the tables of write gaps, read gaps and throughput."""
+    """Render the report section that shows the throughput, and how long shards acknowledged no writes and no
+    reads."""
     gap_keys = (("p50", "p50"), ("p99", "p99"), ("max", "longest"))
     gap_rows = (("write_gap_ms", "no write, ms"), ("read_gap_ms", "no read, ms"))
     rate_keys = (("before", "before"), ("during", "during"), ("after", "after"))

@@ -49,7 +49,8 @@ def timeline(run: Result) -> go.Figure:
 
 
 def nodes(run: Result) -> go.Figure:
-    """Plot the faults and node states of one run. The comparison plot omits the node states."""
+    """Plot the faults and the state of each node over the time of one run. A report that compares runs needs
+    this separate plot, because its main plot omits the node states."""
     sheet = Sheet(lanes.duration_of(run))
     first = last = add_faults(sheet, run)
     if lanes.nodes_of(run):
@@ -59,7 +60,8 @@ def nodes(run: Result) -> go.Figure:
 
 
 def comparison(runs: Sequence[tuple[str, Result]]) -> go.Figure:
-    """Plot several runs above each other, with the same time axis and scale and without node states."""
+    """Plot the timelines of several runs above each other, with the same time axis and scale. Node states are
+    left out."""
     sheet = Sheet(max(lanes.duration_of(run) for _, run in runs))
     top = max(rate_max(run) for _, run in runs)
     shard_top = max(shard_rate_max(run) for _, run in runs)
@@ -74,8 +76,8 @@ def comparison(runs: Sequence[tuple[str, Result]]) -> go.Figure:
 
 
 def add_bands(sheet: Sheet, run: Result, first: str, last: str) -> None:
-    """Shade the duration of each fault. If there are many faults, merge overlapping ones so that the shading
-    does not get too dark."""
+    """Shade the time range of each fault, across the panels from the y axis `first` to the y axis `last`. If
+    there are many faults, overlapping ranges are merged so that the shading does not get too dark."""
     faults = lanes.faults_of(run)
     if len(faults) <= STEPS_NAMED_MAX:
         sheet.bands += [(fault.from_ms, fault.until_ms, first, last) for fault in faults]
@@ -90,7 +92,8 @@ def add_bands(sheet: Sheet, run: Result, first: str, last: str) -> None:
 
 
 def add_faults(sheet: Sheet, run: Result) -> str:
-    """Add a panel with one row for each kind of fault, in order of first occurrence. Return its y axis."""
+    """Add a panel that shows the injected faults over time, and return the name of its y axis. Each kind of
+    fault has one row, in order of first occurrence."""
     faults = lanes.faults_of(run)
     actions = list(dict.fromkeys(fault.action for fault in faults)) or ["none"]
     row = {action: -number for number, action in enumerate(actions)}
@@ -139,7 +142,8 @@ def fault_hover(fault: lanes.Fault) -> str:
 
 
 def fault_label(fault: lanes.Fault, row: int, axis: str, end_ms: float) -> dict[str, Any]:
-    """Return the annotation that names a fault's target, on the side of its marker that has enough space."""
+    """Return a plotly annotation that names a fault's target. It is placed to the right of the fault's
+    marker, or to the left near the end of the time axis."""
     left = fault.from_ms > 0.72 * end_ms
     return {
         "text": plain(fault.target),
@@ -160,7 +164,8 @@ def per_second(counts: Sequence[float], step_ms: float) -> list[float]:
 
 
 def times(counts: Sequence[float], step_ms: float) -> list[float]:
-    """Return the start time of each bucket, in seconds."""
+    """Return the start time in seconds of each bucket of the time series `counts`. A bucket is `step_ms`
+    wide."""
     return [round(number * step_ms / 1000, 3) for number in range(len(counts))]
 
 
@@ -217,8 +222,8 @@ def add_throughput(sheet: Sheet, run: Result, top: float) -> str:
 
 
 def add_counts(sheet: Sheet, run: Result) -> str:
-    """Add a panel that marks lost writes, writes in doubt and other violations, with their counts. Return its
-    y axis."""
+    """Add a panel that marks the times of lost writes, writes with an unknown outcome, and other violations.
+    Each row's label shows its count. Return the name of the panel's y axis."""
     violations = run.get("violations") or ()
     others = [each for each in violations if each.get("kind") != "lost_write"]
     other = [at for each in others for at in each.get("at_ms") or ()]
@@ -348,8 +353,12 @@ def primary_at(periods: Sequence[lanes.PrimaryPeriod], at_ms: float) -> str:
 def area_under(
     heights: Sequence[float], step_ms: float, floor: float, from_ms: float, until_ms: float
 ) -> tuple[list[float], list[float]]:
-    """Return the x and y coordinates of the polygon between a step curve and `floor`, from `from_ms` to
-    `until_ms`."""
+    """Return the x and y coordinates of a polygon that fills the area under a step curve, from `from_ms` to
+    `until_ms`.
+
+    `heights` holds the curve's value for each `step_ms`, and `floor` is the y of the baseline. The x
+    coordinates are in seconds.
+    """
     x = [from_ms / 1000]
     y = [floor]
     for number in range(int(from_ms // step_ms), len(heights)):
@@ -365,8 +374,8 @@ def area_under(
 
 
 def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> None:
-    """Draw each write gap of `shard` as a bar on its baseline, and label the longest ones with their
-    length."""
+    """Draw a bar at the height `floor` for each reported period in which `shard` acknowledged no write. The
+    longest bars are labelled with their duration."""
     gaps = [
         each for each in (run.get("write_gap_ms") or {}).get("each") or () if str(each.get("shard")) == shard
     ]
@@ -408,8 +417,12 @@ def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> 
 
 
 def add_elections(sheet: Sheet, run: Result, floors: Mapping[str, float], axis: str) -> None:
-    """Mark elections, promotions and demotions above each shard's curve. A promotion's marker is drawn over
-    that of its election if they overlap."""
+    """Add markers above each shard's throughput curve where a node was elected, became primary or stepped
+    down.
+
+    `floors` maps each shard to the y of its baseline. If markers overlap, the one for becoming primary is
+    drawn on top.
+    """
     changes: list[tuple[float, str, str, str, str]] = []  # at_ms, shard, symbol, color, text
     for event in run.get("events") or ():
         what = str(event.get("what", ""))
@@ -483,8 +496,11 @@ def node_bars(
     row: Mapping[str, float],
     axis: str,
 ) -> go.Bar:
-    """Return one bar trace for all intervals of one state in one zone, because plotly allows one pattern
-    colour per trace."""
+    """Return a plotly bar trace for the intervals `each_of` in which nodes of the zone `az` were in `state`.
+    `leads` says whether the nodes were primaries in these intervals.
+
+    Each zone and state needs its own trace, because plotly allows one pattern colour per trace.
+    """
     color = light("surface") if state == lanes.DEAD else az_color(run, az, tint=not leads)
     marker: dict[str, Any] = {"color": color, "line": {"width": 0}}
     if state in PATTERNS:
@@ -510,7 +526,8 @@ def node_bars(
 
 
 def add_node_events(sheet: Sheet, run: Result, row: Mapping[str, float], axis: str) -> None:
-    """Mark the starts and ends that nodes reported. Leaders are shown in the shards' rows."""
+    """Add a marker to a node's row wherever the node logged that it started, that it stopped, or that its
+    engine died. `row` maps each node to its y position."""
     ends = lanes.STOPPED | lanes.ENGINE_DIED
     seen = [
         event

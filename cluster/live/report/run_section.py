@@ -8,7 +8,8 @@ from azimuth.cluster.live.report.text import Result, name_of, number_text, secon
 
 
 def field(path: str, value: object, class_: str | None = None) -> Html:
-    """Render a value from the result, with its JSON path in the `data-field` attribute."""
+    """Render a value from a run's JSON result as a `<span>`. The `data-field` attribute holds `path`, the
+    value's location in that JSON."""
     return tag("span", number_text(value), data_field=path, class_=class_)
 
 
@@ -187,7 +188,8 @@ def digest_text(value: object) -> str:
 
 
 def log(run: Result) -> Html:
-    """Render all steps and events as a chronological table, as a text alternative to the plot."""
+    """Render all injected faults and node events of a run as a chronological table. The table is a text
+    alternative to the timeline plot."""
     lines: list[tuple[float, str, str]] = []
     for fault in lanes.faults_of(run):
         until = f", until {seconds_text(fault.until_ms)}" if fault.until_ms > fault.from_ms else ""

@@ -66,8 +66,11 @@ def cell(run: Result, measure: Measure) -> Text:
 
 
 def failure_lines(subject: str, run: Result) -> list[RenderableType]:
-    """Return lines for a run's unmet expectations and violations. In a comparison, the violations of subjects
-    other than Azimuth are expected and are not listed."""
+    """Return the terminal lines that list a run's unmet expectations and its violations.
+
+    In a comparison, `subject` names the system that was run; otherwise it is empty. Violations of systems
+    other than Azimuth are expected and are not listed.
+    """
     before = f"{name_of(subject)}: " if subject else ""
     lines: list[RenderableType] = [Text(f"✕ {before}not met: {what}") for what in unmet(run)]
     found = run.get("violations") or ()

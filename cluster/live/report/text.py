@@ -22,7 +22,8 @@ NAMES_IN_SENTENCES: Final = {**NAMES, "async": "asynchronous replication"}
 
 @dataclass(frozen=True, slots=True)
 class Measure:
-    """One row of the table of metrics."""
+    """The definition of one row in a report's table of metrics: its label, its unit, and where its value is
+    in a run's JSON."""
 
     label: str
     path: tuple[str, ...]  # the value's path in a run's JSON
@@ -65,7 +66,8 @@ def is_comparison(result: Result) -> bool:
 
 
 def runs_of(result: Result) -> list[tuple[str, Result]]:
-    """Return (subject, run) for each run in `result`, with Azimuth first."""
+    """Return (system name, run) for each run in `result`, with Azimuth first. A result holds either one run,
+    or one run for each compared system."""
     if not is_comparison(result):
         return [(str(result.get("subject") or "azimuth"), result)]
     known = [name for name in SUBJECTS if isinstance(result.get(name), Mapping)]
@@ -157,7 +159,8 @@ def _run_sentence(run: Result) -> str:
 
 
 def repeat_commands(result: Result) -> Iterator[tuple[str, str]]:
-    """Yield (description, command) for each command that repeats or explains the run."""
+    """Yield (description, shell command) for each command with which a report's reader can repeat the run or
+    see its scenario's steps."""
     seen = set()
     _, first = runs_of(result)[0]
     for subject, run in runs_of(result):

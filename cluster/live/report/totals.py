@@ -16,8 +16,8 @@ COUNTS = ("acked", "in_doubt", "lost", "stale_reads")
 
 
 def totals(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Return one row of totals for each scenario and subject, in order of first appearance. A run that ended
-    in an error counts as failed."""
+    """Sum up the results of many runs into one row for each scenario and tested system, in order of first
+    appearance. A run that ended in an error counts as failed."""
     groups: dict[tuple[str, str], list[Result]] = {}
     for result in results:
         for subject, run in runs_of(result):
@@ -48,7 +48,8 @@ def spread(runs: Sequence[Result]) -> dict[str, float | None]:
 
 
 def totals_table(rows: Sequence[dict[str, Any]]) -> Table:
-    """Render the rows from `totals` as a table that fits in 80 columns. Its gap columns show write gaps."""
+    """Render the summed results of many runs as a terminal table that fits in 80 columns. The gap columns
+    show how long shards acknowledged no writes."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
     table.add_column("")
     for heading in ("runs", "held", "acked", "lost", "gap p50", "p99", "max, ms"):
