@@ -109,8 +109,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def _is_confirmed(self) -> bool:
         """Return whether a majority currently follows this node as leader.
 
-        A valid lease answers this at once. Otherwise, as after a failed planned failover or with quorum
-        reads, wait up to CONFIRMED_S for a round of heartbeats.
+        If reads use the leader lease and the lease is valid, the result is True at once. Otherwise wait up to
+        CONFIRMED_S for a majority to answer a round of heartbeats. That happens with quorum reads, or after a
+        failed planned failover.
         """
         node = self._process.node
         raft = node.raft
@@ -177,7 +178,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Check(
         self, request: admin_pb2.CheckRequest, context: Context
     ) -> AsyncIterator[admin_pb2.CheckReply]:
-        """Compare the shard's members, and report progress meanwhile. The check ends with the call."""
+        """Compare the data on the shard's primary with the data on its replicas. Stream progress reports and
+        then the result. Cancelling the call stops the check."""
         await self._admit(context)
         checker, result = self._process.checker, PassResult()
         if checker is None:
@@ -203,7 +205,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def ReadAtOffset(self, requests: object, context: Context) -> None:
-        """Take part in one read of the primary's consistency check (consistency/members.py)."""
+        """Run read commands on this replica at a replication offset that the primary chooses, so that the
+        primary can compare the replies with its own (consistency/members.py)."""
         await self._admit(context)
         process = self._process
 
@@ -314,8 +317,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.LogsReply(lines=lines, position=position)
 
     async def _slow_log(self, after: str) -> tuple[bytes, str]:
-        """Return the slow log entries after position `after`, and the next position. Returns no entries if
-        the engine is missing or busy."""
+        """Return the engine's slow log entries after position `after` as JSON lines, and the position for the
+        next call. Returns no entries if the engine is not running or is busy."""
         engine, node = self._process.engine, self._process.node
         if engine is None or not engine.pid:
             return b"", after
@@ -374,8 +377,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:
-        """Return the record of users, or change it. Changes run one at a time, so each starts from the result
-        of the previous one."""
+        """Return the cluster's users and their permissions, after applying the requested change, if any.
+        Changes run one at a time, so each starts from the result of the previous one."""
         await self._admit(context)
         node = self._process.node
         if not request.action:

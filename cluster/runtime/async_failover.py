@@ -46,8 +46,8 @@ _make_stub: Any = admin_pb2_grpc.AdminStub  # generated code, not annotated
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """The Status replies of a set of nodes. A node that is in neither field did not answer but may be
-    alive."""
+    """The result of asking several nodes for their status. `answers` holds the replies, and `gone` holds the
+    nodes that are certainly dead. Any other node did not answer but may be alive."""
 
     answers: Mapping[NodeId, admin_pb2.StatusReply]
     gone: frozenset[NodeId]
@@ -56,8 +56,11 @@ class Survey:
 def takes_over(
     me: NodeId, primary: NodeId, shard: ShardSpec, nodes: Sequence[NodeId], survey: Survey
 ) -> bool:
-    """Return whether replica `me` should promote itself without a vote: most engines suspect `primary`, and
-    no other replica has a higher offset. `nodes` are all nodes of the cluster, and `survey` includes `me`."""
+    """Return whether replica `me` should promote itself without an election. That requires that most engines
+    suspect `primary` of having failed, and that no other replica has a higher replication offset.
+
+    `nodes` are all nodes of the cluster. `survey` holds their status replies, including the reply of `me`.
+    """
     engineless = {node for node, answer in survey.answers.items() if not answer.engine_pid}
     electors = [node for node in nodes if node not in survey.gone and node not in engineless]
     suspecting = [node for node, answer in survey.answers.items() if FAILED + primary in answer.counters]
@@ -70,8 +73,12 @@ def takes_over(
 
 
 def may_come_up_empty(me: NodeId, shard: ShardSpec, survey: Survey) -> bool:
-    """Return whether `me` may start as a primary without data: a replica with data has been promoted, or no
-    other node of the shard can hold data. An engine at offset 0 or 1 has received nothing."""
+    """Return whether node `me` may start as a primary without data, which would make its replicas discard
+    their data.
+
+    This is safe if a replica with data has already been promoted, or if all other nodes of the shard are dead
+    or empty. An engine at replication offset 0 or 1 counts as empty.
+    """
     others = [node.id for node in shard.nodes if node.id != me and node.id not in survey.gone]
     answers = [survey.answers[node] for node in others if node in survey.answers]
     holders = [answer for answer in answers if answer.applied_offset > 1]
@@ -89,8 +96,8 @@ class Wrappers:
         self._channels: dict[NodeId, grpc.aio.Channel] = {}
 
     async def survey(self, nodes: Sequence[NodeId]) -> Survey:
-        """Request the status of `nodes` concurrently. An unresponsive node delays the result only until its
-        ASK_TIMEOUT_S timeouts expire."""
+        """Ask `nodes` for their status concurrently, and return the replies and the nodes that are certainly
+        dead. Each request and each connection attempt times out after ASK_TIMEOUT_S."""
         replies = await asyncio.gather(*(self._ask(node) for node in nodes))
         asked = dict(zip(nodes, replies, strict=True))
         answers = {node: reply for node, reply in asked.items() if isinstance(reply, admin_pb2.StatusReply)}
@@ -118,7 +125,8 @@ class Wrappers:
         return False
 
     async def ask_to_lead(self, node: NodeId) -> admin_pb2.TransferReply:
-        """Ask the wrapper of replica `node` to start a planned failover. Raises grpc.aio.AioRpcError."""
+        """Ask replica `node` to take over from its primary in a planned failover. Raises
+        grpc.aio.AioRpcError."""
         request = admin_pb2.TransferRequest(to_node=node)
         reply: admin_pb2.TransferReply = await self._stub(node).Transfer(request, timeout=2.0)
         return reply

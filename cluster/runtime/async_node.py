@@ -83,8 +83,8 @@ _Base: Any = admin_pb2_grpc.AdminServicer  # generated code, not annotated
 
 
 class AsyncNode:
-    """The wrapper process around one Valkey. The working directory must be `data`/engine before `run` is
-    called."""
+    """A node of a cluster with asynchronous replication: a process that runs and supervises one stock Valkey.
+    The working directory must be `data`/engine before `run` is called."""
 
     def __init__(
         self, config: ClusterConfig, node_id: NodeId, data: Path, addresses: dict[NodeId, Addresses]
@@ -157,7 +157,8 @@ class AsyncNode:
             await asyncio.sleep(RESTART_PAUSE_S)
 
     async def _wait_replaced(self) -> None:
-        """Wait until a replica with data has been promoted or none has data, for at most
+        """Delay the restart of a former primary, which has lost its data, so that its replicas do not discard
+        theirs. Wait until a replica with data has been promoted or no replica has data, but at most
         COME_UP_EMPTY_AFTER_S."""
         deadline = time.monotonic() + COME_UP_EMPTY_AFTER_S
         nodes = [node.id for node in self.shard.nodes if node.id != self.spec.id]
@@ -293,7 +294,8 @@ class AsyncNode:
 
 
 def serving_of(view: View | None) -> str:
-    """Return the node's serving state as `azimuth status` shows it."""
+    """Return the state that `azimuth status` shows for a node whose Valkey reports `view`: primary, replica,
+    rebuilding or recovering."""
     if view is None or (view.is_primary and not view.serves):
         return "recovering"
     if view.is_primary:
@@ -304,8 +306,9 @@ def serving_of(view: View | None) -> str:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Terminate the engine if it is running, and kill it after END_TIMEOUT_S. With a pipe guard, close the
-    pipe instead of sending SIGTERM."""
+    """Ask the engine to exit with SIGTERM, and send SIGKILL if it still runs after END_TIMEOUT_S. If the
+    engine runs under a guard process that watches a pipe (guard.py), close that pipe instead of sending
+    SIGTERM."""
     if process.stdin is not None:
         process.stdin.close()
     elif process.returncode is None:

@@ -45,7 +45,8 @@ STALE_FILES: Final = (SOCKET_NAME, "*.rdb")
 
 @dataclass(frozen=True, slots=True)
 class Addresses:
-    """The addresses of one Valkey. The last two fields are used only with a proxy between the nodes."""
+    """The network addresses of one Valkey. `bind_source` and `client_host` are used only with a proxy between
+    the nodes."""
 
     host: str  # the IP address (not a name) at which peers reach it
     port: int
@@ -67,12 +68,13 @@ def _resolve(node: NodeSpec) -> str:
 
 
 def load_links(path: Path, topology: Topology, me: NodeId) -> dict[NodeId, Addresses]:
-    """Read the file given with `--links` and return every node's addresses. Raises ConfigError.
+    """Return every node's addresses, overridden by the proxy addresses in the JSON file `path` (`--links`).
+    Raises ConfigError.
 
     The format is {"nodes": {id: {"announce_host", "announce_port", "announce_bus_port", "bind_source",
-    "announce_client_host"}}}. Each key is optional, and every node gets the same file. Without "nodes", the
-    keys apply to `me`, and the other nodes are reached at their configured addresses until they announce
-    others.
+    "announce_client_host"}}}. Each key is optional, and every node gets the same file. A file without "nodes"
+    holds the keys of node `me` only. The other nodes are then reached at their configured addresses until
+    they announce different ones.
     """
     keys = {"announce_host", "announce_port", "announce_bus_port", "bind_source", "announce_client_host"}
     addresses = direct_addresses(topology)
@@ -129,8 +131,9 @@ def is_primary_in(text: str) -> bool:
 
 
 def prepare(directory: Path, conf: str) -> bool:
-    """Prepare the engine's directory, and write `conf` if there is no nodes.conf yet. Return whether the
-    engine is a former primary, which would restart as a primary without data."""
+    """Create the engine's directory, remove stale files, and write `conf` to nodes.conf unless that file
+    exists. Return True if an existing nodes.conf would make the engine restart as a primary, without its
+    data."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for pattern in STALE_FILES:
         for stale in directory.glob(pattern):
@@ -242,8 +245,8 @@ def _pack(words: Sequence[str]) -> bytes:
 
 
 class EngineLink:
-    """An admin connection to the engine whose directory is the working directory. Requests run one at a
-    time."""
+    """A connection for control commands to the local Valkey. Its unix socket must be in this process's
+    working directory. Requests run one at a time."""
 
     def __init__(self, names: Mapping[str, NodeId]) -> None:
         self._names = names

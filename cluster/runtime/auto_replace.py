@@ -25,14 +25,15 @@ LAUNCHED_NAME: Final = "state.json"  # exists beside cluster.toml if `azimuth` s
 
 class AutoReplacer:
     def __init__(self, directory: Path, lost: Callable[[], NodeId | None], log: Log) -> None:
-        """Create the replacer. `directory` holds cluster.toml, and `lost` returns the node to replace, if
-        any."""
+        """Prepare to replace nodes that stay unreachable. `directory` holds cluster.toml. `lost()` returns
+        the id of the node to replace, or None."""
         self._directory = directory
         self._lost = lost
         self._log = log
 
     async def run(self) -> None:
-        """Poll for a lost node and replace or report it, until cancelled."""
+        """Replace each node that stays unreachable, until cancelled. If `azimuth` did not start the nodes on
+        this machine, only log that a replacement is needed."""
         reported: NodeId | None = None
         not_before_s = 0.0
         while True:

@@ -83,8 +83,8 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotSettings:
-    """Snapshot settings: the time, retention and store of the daily snapshot, and when a node takes its own
-    snapshots to keep its log short (`SnapshotPolicy`)."""
+    """The settings for two kinds of snapshot: the cluster's daily snapshot (time, retention and location),
+    and the snapshots that each node takes to keep its log short."""
 
     daily_at: str = "03:00"  # HH:MM, UTC
     retention_days: int = 0  # 0: no automatic snapshots
@@ -125,8 +125,8 @@ class SnapshotSettings:
         return now.astimezone(UTC).time() >= time(hour, minute)
 
     def store_in(self, directory: Path) -> str:
-        """Return the default location of user snapshots. A relative path starts at `directory`, which holds
-        cluster.toml. `~` and `$HOME` are expanded for the calling user."""
+        """Return the default directory or URL for snapshots that users take. A relative path is resolved
+        against `directory`, which holds cluster.toml. `~` and `$HOME` are expanded for the calling user."""
         if "://" in self.store:
             return self.store
         return str(directory / expanded(self.store or SNAPSHOTS_NAME))
@@ -181,7 +181,8 @@ class ClusterConfig:
 
     @property
     def needs_users(self) -> bool:
-        """Whether all logins are refused until a user exists, because other machines may reach a node."""
+        """Whether all logins are refused until a user has been created. This applies if other machines may
+        reach a node, unless `allow_insecure_network` is set."""
         return bool(beyond_loopback(self.topology)) and not self.allow_insecure_network
 
     def tls_in(self, directory: Path) -> Path:
@@ -194,8 +195,8 @@ class ClusterConfig:
         return sorted({node.peer_port} if node.journal_only else {node.port, node.peer_port, *bus})
 
     def raft_config(self, node_id: NodeId) -> RaftConfig:
-        """Return the Raft settings of one node. A shard's first node is the preferred leader, and
-        journal-only nodes campaign late."""
+        """Return the Raft settings of one node. A shard's first node is the preferred leader. Nodes that
+        store only the log and have no engine (journal-only) start elections later than the others."""
         node = self.topology.node(node_id)
         first = self.topology.shard(node.shard).nodes[0]
         preferred = node.id == first.id
@@ -230,8 +231,9 @@ def _is_loopback(host: str) -> bool:
 
 
 def check_runnable(config: ClusterConfig, config_path: Path, node_id: str) -> None:
-    """Raise ConfigError if the node is unknown, or if the placement or the network is unsafe and not
-    allowed."""
+    """Raise ConfigError if node `node_id` must not start: it is not in `config`, a shard would not survive
+    the loss of an AZ, or a node is reachable from other machines without TLS. The configuration can
+    explicitly allow the last two."""
     check_survives_a_zone(config, config_path)
     check_exposure(config, config_path)
     if node_id not in {node.id for node in config.topology.nodes}:
@@ -240,8 +242,9 @@ def check_runnable(config: ClusterConfig, config_path: Path, node_id: str) -> No
 
 
 def check_exposure(config: ClusterConfig, path: Path) -> None:
-    """Raise ConfigError if a node is beyond loopback without TLS, so that others could eavesdrop or pose as a
-    member. Call this wherever a node starts."""
+    """Raise ConfigError if a node has a non-loopback address but the cluster has no TLS, unless
+    `allow_insecure_network` is set. Other machines could then eavesdrop or pose as a member. Call this
+    wherever a node starts."""
     exposed = beyond_loopback(config.topology)
     if exposed and not config.tls and not config.allow_insecure_network:
         raise ConfigError(
@@ -256,7 +259,8 @@ def bus_port(node: NodeSpec) -> int:
 
 
 def _check_async(topology: Topology) -> None:
-    """Raise ConfigError if an asynchronous cluster has a journal-only node or an unusable bus port."""
+    """Raise ConfigError if `topology` cannot be used with asynchronous replication: a node has no engine
+    (journal-only), or its Valkey cluster bus port is out of range or taken."""
     taken = {(node.host, port): node for node in topology.nodes for port in (node.port, node.peer_port)}
     for node in topology.nodes:
         port = bus_port(node)
@@ -274,8 +278,8 @@ def _check_async(topology: Topology) -> None:
 
 
 def unsafe_placement(topology: Topology, durability: Durability) -> list[str]:
-    """Return one sentence for each shard that would not survive the loss of some AZ. A durable shard needs a
-    majority outside each AZ, and an asynchronous shard needs one node."""
+    """Return a message for each shard that would not survive the loss of some AZ. After that loss, a Raft
+    shard must still have a majority, and an asynchronously replicated shard must still have one node."""
     if durability == "journal":
         return check_placement(topology)
     return [
@@ -286,9 +290,8 @@ def unsafe_placement(topology: Topology, durability: Durability) -> list[str]:
 
 
 def check_survives_a_zone(config: ClusterConfig, path: Path) -> list[str]:
-    """Raise ConfigError if a shard would not survive the loss of an AZ, unless the configuration allows that.
-    Return one sentence for each unsafe shard that is allowed. Call this wherever the configuration is put to
-    use."""
+    """Raise ConfigError if a shard would not survive the loss of an AZ. With `allow_unsafe_placement`, return
+    a message for each such shard instead. Call this wherever the configuration is used."""
     unsafe = unsafe_placement(config.topology, config.durability)
     if unsafe and not config.allow_unsafe_placement:
         raise ConfigError(f"{path}: {unsafe[0]} (allow_unsafe_placement = true in this file allows it)")
@@ -310,7 +313,8 @@ def load(path: Path) -> ClusterConfig:
 
 
 def _member(root: Table, name: str) -> Table:
-    """Return the last table for `name` (`shard 0001` or `node 0001-002`), or `root` if there is none."""
+    """Find the TOML table that defines `name`, such as `shard 0001` or `node 0001-002`, so that an error can
+    cite its line. Returns the last such table, or `root` if there is none."""
     shards = root.tables("shards")
     members = [*shards, *(node for shard in shards for node in shard.tables("nodes"))]
     member_id = name.partition(" ")[2].strip("'")
@@ -366,7 +370,8 @@ def _read_config(root: Table) -> ClusterConfig:
 
 
 def _read_settings(table: Table, default: _Settings) -> _Settings:
-    """Read a table whose keys are the fields of the dataclass `default`."""
+    """Return a copy of the dataclass `default` whose fields are overridden by the keys of the TOML
+    `table`."""
     values = asdict(default)
     table.only(*values)
     return replace(default, **{key: table.take(key, type(value), value) for key, value in values.items()})

@@ -24,7 +24,8 @@ RETRY_S = 600.0  # delay after a failed snapshot
 
 
 class DailySnapshots:
-    """The scheduler of the daily snapshot. It acts only while `leads` returns True."""
+    """The scheduler of the cluster's daily snapshot. It acts only while the `leads` callback reports that
+    this node is the primary of the first shard."""
 
     def __init__(
         self,
@@ -55,12 +56,14 @@ class DailySnapshots:
         self._not_before_s = 0.0
 
     def problems(self) -> list[str]:
-        """Describe the failure of the last daily snapshot, while this node is the one to retry it."""
+        """Return a message if the last daily snapshot failed and this node is responsible for retrying it,
+        else []."""
         is_due = self._last_failure and self.settings.retention_days and self._leads()
         return [f"the daily snapshot failed ({self._last_failure})"] if is_due else []
 
     async def run(self) -> None:
-        """Take the snapshot whenever it is due on this node, until cancelled."""
+        """Take the cluster's snapshot each day at the configured time, if this node is then the primary of
+        the first shard. Runs until cancelled."""
         while True:
             await asyncio.sleep(POLL_S)
             now = datetime.now(UTC)

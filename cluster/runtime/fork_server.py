@@ -79,8 +79,8 @@ def forker(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[F
 
 
 def main() -> int:
-    """Fork a node for each line on stdin. Return 0 in the server when stdin ends, and the node's exit code in
-    a child."""
+    """Run the fork server: fork one node process for each request line on stdin. In the server, return 0 when
+    stdin ends. In a forked child, run the node and return its exit code."""
     importlib.import_module("azimuth.cluster.runtime.main")
     gc.collect()
     gc.freeze()  # otherwise each child's collector touches every object and copies every page
@@ -116,7 +116,8 @@ def _line(argv: Sequence[str]) -> bytes:
 
 
 def _rename(argv: Sequence[str]) -> None:
-    """Overwrite this process's command line with `argv` (`arg_start` in proc(5))."""
+    """Overwrite this process's command line in memory, so that `ps` shows `argv`. See `arg_start` in
+    proc(5)."""
     fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
     start, end = int(fields[45]), int(fields[46])
     with OWN_MEMORY.open("r+b", buffering=0) as memory:

@@ -23,7 +23,8 @@ EXIT_ORPHANED = 113  # the parent was gone before the program started
 
 
 def run_until_parent_dies(parent: int, argv: list[str]) -> None:
-    """Replace this process with the program, which the kernel kills when the parent dies. Does not return."""
+    """Replace this process with the program `argv`, and have the kernel kill it when process `parent` dies.
+    Does not return."""
     import ctypes
 
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0) != 0:
@@ -34,7 +35,7 @@ def run_until_parent_dies(parent: int, argv: list[str]) -> None:
 
 
 def run_until_pipe_closes(argv: list[str]) -> int:
-    """Start the program, kill it when standard input closes, return the exit code it ended with."""
+    """Run the program `argv`, and kill it when standard input closes. Return its exit code."""
     import select
     import subprocess
 

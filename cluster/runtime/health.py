@@ -20,7 +20,8 @@ class CrashLoop:
         self._unstable_at_us = 0
 
     def update(self, serving: Serving, now_us: int) -> None:
-        """Note the node's state. Call this about once a second."""
+        """Reset the count of engine crashes once the engine has run for STABLE_US without crashing, booting
+        or reloading its data. Call this about once a second."""
         deaths = self._engine.deaths
         if deaths != self._deaths_seen or serving in (Serving.BOOTING, Serving.REBUILDING):
             self._deaths_seen, self._unstable_at_us = deaths, now_us
@@ -28,7 +29,8 @@ class CrashLoop:
             self._deaths_forgiven = deaths
 
     def problem(self) -> str:
-        """Describe the crash loop. Return "" if there is none."""
+        """Return a message if the engine has crashed CRASH_LOOP_DEATHS times since it was last stable, else
+        ""."""
         deaths = self._engine.deaths - self._deaths_forgiven
         if deaths < CRASH_LOOP_DEATHS:
             return ""
@@ -60,7 +62,8 @@ def snapshot_problems(node: Node) -> list[str]:
 
 
 def follower_problems(node: Node) -> list[str]:
-    """Describe the followers that this leader cannot bring up to date because they run on an old log."""
+    """Return a message for each follower that has lost log entries because it runs on an outdated copy of its
+    disk. This leader cannot bring such a follower up to date."""
     return [
         f"{peer} runs on an outdated copy of its disk: restart it without its wal/ and snapshots/"
         for peer in node.raft.peers_with_lost_entries

@@ -20,8 +20,8 @@ def host_figures(data: Path) -> dict[str, float]:
 
 
 def _processor() -> dict[str, float]:
-    """Return the total and busy CPU seconds of all cores since boot. Linux already counts guest time as user
-    time."""
+    """Return the total and busy CPU seconds of all cores since boot. Guest time is not added, because Linux
+    already includes it in user time."""
     times = psutil.cpu_times()._asdict()
     total = sum(seconds for name, seconds in times.items() if not name.startswith("guest"))
     return {"cpu_seconds": total, "cpu_busy_seconds": total - times["idle"] - times.get("iowait", 0)}

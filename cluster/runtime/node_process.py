@@ -107,7 +107,8 @@ def _peers_in(topology: Topology, node_id: NodeId) -> dict[NodeId, str]:
 
 
 class NodeProcess:
-    """The `Host` of one node on an asyncio loop, and the owner of all resources that must be closed at exit.
+    """The process around one node. It gives the node its clock, log storage, network and engine on an asyncio
+    loop, and closes them at exit.
 
     Construction has no side effects. `start` binds the ports before it opens the WAL, so a node that cannot
     listen leaves no data behind.
@@ -233,8 +234,8 @@ class NodeProcess:
         return None if self.keys is None else self.keys.files
 
     async def _mark_snapshot(self, snapshot: Snapshot) -> None:
-        """Record durably that the WAL starts after `snapshot`. Nothing may build on the snapshot before
-        that."""
+        """Record in the WAL that the log starts after `snapshot`, and wait until that record is on disk. The
+        node must not use the snapshot until then."""
         marked = asyncio.Event()
         self.wal.mark_snapshot(SnapshotMark(Index(snapshot.index), Term(snapshot.term)), marked.set)
         await marked.wait()
@@ -658,8 +659,8 @@ class NodeProcess:
 
 
 def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
-    """Return the snapshot policy for `settings`. Without `enabled`, a node still installs snapshots from
-    peers and takes them on request."""
+    """Convert `settings` to the policy that decides when a node takes snapshots. If `settings.enabled` is
+    False, the node takes snapshots only on request, but still installs those from peers."""
     return SnapshotPolicy(
         log_bytes=settings.log_bytes if settings.enabled else NEVER,
         size_fraction=settings.size_fraction,
@@ -671,5 +672,5 @@ def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
 
 
 def replication_id(cluster_id: str, shard: str) -> str:
-    """Return the shard's replication id: 40 hex digits that identify its effect stream to all its engines."""
+    """Return the 40 hex digits that all engines of a shard use as their Redis replication id."""
     return hashlib.sha1(f"{cluster_id}/{shard}".encode()).hexdigest()

@@ -36,7 +36,8 @@ SHARED_KEY_BYTES_MAX: Final = 4 << 10  # longer keys are not sent along; the nex
 
 @dataclass(slots=True)
 class PassResult:
-    """The progress of one pass, and its outcome once it has ended."""
+    """The progress and the outcome of one pass of the consistency check, which compares all keys of a shard
+    between its primary and its replicas."""
 
     keys: int = 0
     keys_total: int = 0  # when the pass began
@@ -47,15 +48,17 @@ class PassResult:
 
 
 class _EndPass(Exception):
-    """Ends a pass that has nothing more to find: no replica is left, or there are too many mismatches."""
+    """The exception that ends a pass of the consistency check early, because no replica is left to compare or
+    too many keys differ."""
 
 
 class ConsistencyChecker:
     def __init__(
         self, node: Node, engine: ValkeyEngine, identity: Identity | None, log: Log, *, logs_keys: bool
     ) -> None:
-        """Create the checker. `logs_keys` is False in an encrypted cluster, where no key may reach a disk
-        unencrypted."""
+        """Create the checker that compares a shard's data between primary and replicas. `logs_keys` allows
+        the names of differing keys in the node's log. It is False in an encrypted cluster, where they must
+        not reach a disk unencrypted."""
         self.enabled = True  # the background check
         self._keys_compared = 0
         self._passes = 0
@@ -68,11 +71,13 @@ class ConsistencyChecker:
         self._lock = asyncio.Lock()
 
     def _reported(self) -> list[Mismatch]:
-        """Return the known mismatches on the primary. A replica's copy may be out of date."""
+        """Return the keys that are known to differ between primary and replicas. Returns [] unless this node
+        is the primary, because a replica's list may be out of date."""
         return list(self._known.values()) if self._node.replica.serving is Serving.PRIMARY else []
 
     def problems(self) -> list[str]:
-        """Describe the known mismatches for `azimuth status`, by naming the oldest."""
+        """Return a message for `azimuth status` that names the first key found to differ between primary and
+        replicas, and counts the others. Returns [] if none is known."""
         known = self._reported()
         more = f" ({len(known) - 1} more; `azimuth check` lists them)" if len(known) > 1 else ""
         return [f"{known[0]}{more}"] if known else []
@@ -85,11 +90,13 @@ class ConsistencyChecker:
         }
 
     def adopt(self, mismatches: Iterable[admin_pb2.Mismatch]) -> None:
-        """Replace the known mismatches by those that the primary has sent."""
+        """Store the primary's list of keys that differ between members, replacing this replica's list, so
+        that the list survives a failover."""
         self._known = {(each.database, each.key): from_message(each) for each in mismatches}
 
     async def run_in_background(self) -> None:
-        """Run one throttled pass after another whenever this node is the primary, until cancelled."""
+        """Compare all keys with the replicas repeatedly and at a throttled rate, whenever this node is the
+        primary. Runs until cancelled."""
         checked_offset, idle_until = None, 0.0
         while True:
             await asyncio.sleep(PASS_INTERVAL_S)
@@ -112,7 +119,8 @@ class ConsistencyChecker:
             raise CheckInterrupted("the background check has been switched off")
 
     async def run_now(self, result: PassResult) -> None:
-        """Run one pass at full speed and keep `result` up to date. Raises CheckInterrupted."""
+        """Compare all keys with the replicas once, at full speed, and record progress and differences in
+        `result`. Raises CheckInterrupted."""
         await self._run_pass(result, lambda read_s: asyncio.sleep(0), ON_DEMAND_RETRY_S, on_demand=True)
 
     async def _run_pass(
@@ -161,7 +169,8 @@ class ConsistencyChecker:
             await comparison.compare_databases(range(1 if self._node.clients.cluster_enabled else DATABASES))
 
     async def _recheck_known(self, comparison: Comparison, members: ShardMembers, result: PassResult) -> None:
-        """Compare the keys of the known mismatches again, and forget those that are repaired."""
+        """Compare the keys that differed earlier again, and forget each key that is now equal on all
+        members."""
         for place, known in list(self._known.items()):
             mismatch = await comparison.compare_key(*place)
             if mismatch is not None:

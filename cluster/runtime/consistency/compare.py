@@ -59,7 +59,8 @@ class Mismatch:
 
 @dataclass(frozen=True, slots=True)
 class Readings:
-    """The replies of all members to the same commands at the same offset. Errors are None."""
+    """The replies of a primary and its replicas to the same commands, run at the same replication offset. An
+    error reply is stored as None."""
 
     primary: Replies
     replicas: Mapping[NodeId, Replies]
@@ -81,7 +82,8 @@ class Members(Protocol):
         ...
 
     async def read_all(self, database: int, commands: Sequence[Command]) -> Readings:
-        """Run `commands` on all members at one offset. A replica that cannot do so is left out."""
+        """Run `commands` on the primary and all replicas at the same replication offset, and return their
+        replies. A replica that fails to do so is omitted."""
         ...
 
     async def scan_replica(self, replica: NodeId, database: int, cursor: bytes) -> tuple[bytes, list[bytes]]:
@@ -89,7 +91,8 @@ class Members(Protocol):
         ...
 
     async def wait_before_recheck(self) -> None:
-        """Wait until the engine has removed hash fields that had just expired."""
+        """Wait briefly before a key that differed is compared again, so that the engine can remove hash
+        fields that have just expired."""
         ...
 
 
@@ -103,7 +106,8 @@ class _Window:
 
 
 class Comparison:
-    """One pass over a shard's keys. `on_key` is called with each compared key and its mismatch, or None."""
+    """One comparison of all keys of a shard between its primary and its replicas. `on_key(database, key,
+    mismatch)` is called for each key; `mismatch` is None if the key is equal everywhere."""
 
     def __init__(
         self,
@@ -112,8 +116,12 @@ class Comparison:
         *,
         on_demand: bool,
     ) -> None:
-        """Prepare a pass. With `on_demand`, use larger batches and also compare the expiry times of small
-        keys and their hash fields. The engine counts each such read in `keyspace_hits`."""
+        """Prepare to compare a shard's keys across `members`.
+
+        `on_demand` is for a check that an operator requested. It uses larger batches, and also compares the
+        expiry times of small keys and their hash fields. The engine counts those extra reads in
+        `keyspace_hits`.
+        """
         self._members = members
         self._on_key = on_key
         self._with_expiry_times = on_demand
@@ -146,11 +154,14 @@ class Comparison:
                     self._on_key(database, key, mismatch)
 
     async def _sizes(self, database: int, keys: Sequence[bytes]) -> list[int | None]:
-        """Return the estimated memory of each key on the primary; None for a missing key."""
+        """Return the bytes of memory that each key uses on the primary (MEMORY USAGE), or None for a missing
+        key."""
         return await self._members.read_primary(database, [(b"MEMORY", b"USAGE", key) for key in keys])
 
     async def _compare_batch(self, database: int, keys: list[bytes], streams: set[bytes]) -> set[NodeId]:
-        """Compare `keys` and report each to `on_key`. Return the replicas that differ."""
+        """Compare `keys` between primary and replicas, and pass each result to the `on_key` callback. Return
+        the replicas on which any key differs. `streams` names the keys that are streams, which cannot be
+        compared by digest."""
         by_content: list[bytes] = []
         batches: list[list[bytes]] = []
         free_bytes = 0
@@ -173,7 +184,8 @@ class Comparison:
         return differing
 
     async def _keys_with_other_digest(self, database: int, keys: list[bytes]) -> list[bytes]:
-        """Return the keys whose digest differs on any replica. Report the others to `on_key` as equal."""
+        """Return the keys whose digest differs between the primary and any replica. Pass the remaining keys
+        to the `on_key` callback as equal."""
         expiry = await self._expiry_commands(database, keys) if self._with_expiry_times else []
         found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *expiry])
 
@@ -194,7 +206,8 @@ class Comparison:
         return different
 
     async def _expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
-        """Return the commands that read when `keys` and their hash fields expire, which digests omit."""
+        """Return the commands that read the expiry times of `keys` and of their hash fields. These need their
+        own comparison, because a key's digest omits them."""
         commands: list[Command] = [(b"PEXPIRETIME", key) for key in keys]
         if self._members.has_field_expiry:
             read = partial(self._members.read_primary, database)
@@ -206,7 +219,8 @@ class Comparison:
         return commands
 
     async def compare_key(self, database: int, key: bytes) -> Mismatch | None:
-        """Compare the whole content of `key`. Return the first difference, or None if there is none."""
+        """Compare the whole value of `key` between primary and replicas. Return the first difference, or None
+        if there is none."""
         async for window in self._windows(database, key):
             what, replicas = await self._compare_window(database, key, window)
             if replicas:
@@ -217,7 +231,9 @@ class Comparison:
         return None
 
     async def _compare_window(self, database: int, key: bytes, window: _Window) -> tuple[str, set[NodeId]]:
-        """Return what differs in `window` or in the key's type and expiry time, and on which replicas."""
+        """Compare one part (`window`) of a key's value, and the key's type and expiry time, between primary
+        and replicas. Return the name of what differs, such as "type", and the replicas on which it
+        differs."""
         head: list[Command] = [(b"TIME",), (b"TYPE", key), (b"PEXPIRETIME", key)]
         found = await self._members.read_all(database, [*head, *window.commands])
         clock, kind, expiry_ms, *ours = found.primary
@@ -238,7 +254,8 @@ class Comparison:
     # -- the windows of each type --------------------------------------------------------------------------
 
     async def _windows(self, database: int, key: bytes) -> AsyncIterator[_Window]:
-        """Yield windows that together cover the value that `key` has on the primary."""
+        """Split the value of `key` on the primary into parts of limited size (windows), and yield the
+        commands that read each part."""
         read = partial(self._members.read_primary, database)
         kind, size = await read([(b"TYPE", key), (b"MEMORY", b"USAGE", key)])
         if kind not in LENGTH_COMMANDS:
@@ -270,8 +287,9 @@ class Comparison:
     async def _scanned_windows(
         self, database: int, key: bytes, kind: bytes, count: int
     ) -> AsyncIterator[_Window]:
-        """Yield windows that look up the primary's members or fields by name: their order differs between
-        engines. The length then shows whether a replica has more."""
+        """Scan a set or hash on the primary, and yield commands that look up each batch of its members or
+        fields by name. Lookups are needed because the scan order differs between engines. The caller detects
+        extra elements on a replica by comparing lengths."""
         cursor = None
         while cursor != b"0":
             scan = (b"SSCAN" if kind == b"set" else b"HSCAN", key, cursor or b"0", b"COUNT", b"%d" % count)
@@ -290,7 +308,8 @@ class Comparison:
                 yield _Window("value", [(b"HMGET", key, *names)])
 
     async def _stream_windows(self, database: int, key: bytes, count: int) -> AsyncIterator[_Window]:
-        """Yield windows over the entries that the stream has now, its groups and their pending entries."""
+        """Yield the commands that read a stream in parts: its current entries, its consumer groups, and each
+        group's pending entries."""
         state = [(b"XINFO", b"STREAM", key), (b"XINFO", b"GROUPS", key)]
         info, groups = await self._members.read_primary(database, state)
         if not isinstance(info, list) or not isinstance(groups, list):
@@ -308,7 +327,8 @@ class Comparison:
     async def _pages(
         self, database: int, before: Command, last_id: bytes, after: Command, count: int
     ) -> AsyncIterator[Command]:
-        """Yield the commands `before FIRST last_id after count` that page through stream ids."""
+        """Yield XRANGE or XPENDING commands that page through a stream up to `last_id`, `count` entries at a
+        time. `before` and `after` are the command's words before and after the range of ids."""
         first = b"-"
         while True:
             words = (*before, first, last_id, *after, b"%d" % count)
@@ -320,7 +340,7 @@ class Comparison:
 
 
 async def _indexed_windows(key: bytes, kind: bytes, length: int, count: int) -> AsyncIterator[_Window]:
-    """Yield the windows of a list or a sorted set."""
+    """Yield the commands that read a list or sorted set of `length` elements, `count` elements at a time."""
     for start in range(0, length, count):
         span = (key, b"%d" % start, b"%d" % (start + count - 1))
         if kind == b"list":
@@ -335,7 +355,8 @@ def _ms(clock: Sequence[bytes]) -> int:
 
 
 def _is_expiring(now_ms: int, *expiry_times_ms: int) -> bool:
-    """Return whether any of the times is past or near. Each member hides expired data by its own clock."""
+    """Return whether any of the given expiry times has passed or is within EXPIRY_MARGIN_MS of `now_ms`. Such
+    data cannot be compared, because each node hides expired data according to its own clock."""
     return any(0 <= at_ms <= now_ms + EXPIRY_MARGIN_MS for at_ms in expiry_times_ms)
 
 
@@ -344,10 +365,11 @@ def _as_dict(pairs: Sequence[Any]) -> dict[bytes, Any]:
 
 
 def _strings_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Compare (first 16 bytes, length, window), allowing for what engines do to a HyperLogLog on their own.
+    """Return whether a part of a string differs between primary (`ours`) and replica (`theirs`). Each holds
+    the string's first 16 bytes, its length, and the part.
 
-    PFCOUNT caches its result in bytes 8 to 15, also on a replica. Byte 4 says whether the encoding is sparse
-    or dense, which depends on a parameter of the engine.
+    Two harmless differences between HyperLogLogs are ignored. PFCOUNT caches its result in bytes 8 to 15,
+    also on a replica. The encoding (byte 4) may be sparse or dense, depending on a parameter of the engine.
     """
     if all(replies[0] is not None and replies[0].startswith(HYPERLOGLOG_MAGIC) for replies in (ours, theirs)):
         return bool(ours[0][:8] == theirs[0][:8] and ours[1:] != theirs[1:])
@@ -355,7 +377,8 @@ def _strings_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
 
 
 def _scores_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Compare (member, score …) with scores as numbers: only one encoding keeps the sign of -0."""
+    """Return whether two replies to ZRANGE WITHSCORES differ. Scores are compared as numbers, because only
+    one encoding of sorted sets keeps the sign of -0."""
 
     def scored(items: Sequence[bytes] | None) -> list[tuple[bytes, float]]:
         return [(member, float(score)) for member, score in _as_dict(items or ()).items()]
@@ -364,7 +387,8 @@ def _scores_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
 
 
 def _fields_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Compare (values, expiry times) of hash fields, except for fields that are expiring."""
+    """Return whether the values or expiry times of hash fields differ between primary (`ours`) and replica
+    (`theirs`). Fields that have expired or are about to expire are ignored."""
     if None in (*ours, *theirs):
         return ours != theirs
     return any(
@@ -374,7 +398,8 @@ def _fields_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
 
 
 def _stream_states_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Compare (XINFO STREAM, XINFO GROUPS) without the fields that describe the encoding or are estimates."""
+    """Return whether two members' replies to XINFO STREAM and XINFO GROUPS differ. Fields that describe the
+    encoding or are estimates are ignored."""
 
     def state(info: Any, groups: Any) -> object:
         names = (b"name", b"pending", b"last-delivered-id")
@@ -385,5 +410,6 @@ def _stream_states_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
 
 
 def _pending_entries_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Compare id and consumer of pending entries. Idle times depend on each member's clock."""
+    """Return whether two replies to XPENDING differ in their ids or consumers. Idle times are ignored,
+    because they depend on each node's clock."""
     return [entry[:2] for entry in ours[0] or ()] != [entry[:2] for entry in theirs[0] or ()]

@@ -25,11 +25,13 @@ ALLOWED: Final = frozenset(
 
 
 class ReadFailed(AzimuthError):
-    """A member could not run the commands at the required offset. This says nothing about its data."""
+    """The error when a node could not run the reads of a consistency check at the required replication
+    offset. It does not mean that the node's data differs."""
 
 
 def is_allowed(words: Command) -> bool:
-    """Return whether a replica may run this command for a peer."""
+    """Return whether `words` is one of the read-only commands that a primary may run on a replica during a
+    consistency check."""
     return bool(words) and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"])
 
 
@@ -78,7 +80,8 @@ class EngineReader:
         return (await self.pipeline([(b"SELECT", b"%d" % database), *commands]))[1:]
 
     async def read_as_primary(self, database: int, commands: Sequence[Command]) -> tuple[Offset, list[Any]]:
-        """Run `commands` with no write between them. Return the offset at which they ran, and the replies."""
+        """Run `commands` on the primary's engine with no write between them. Return the replication offset at
+        which they ran, and the replies."""
         replies = await self.read(database, [(b"MULTI",), (b"ROLE",), *commands, (b"EXEC",)])
         if isinstance(replies[-1], list):
             role, *results = replies[-1]
@@ -91,7 +94,9 @@ class EngineReader:
         return Offset(role[1]), results
 
     async def wait_for_offset(self, offset: Offset, before_poll: Callable[[], None]) -> None:
-        """Wait until the engine, a replica whose feed ends at `offset`, has applied all of it."""
+        """Wait until the replica's engine has applied the replication stream up to exactly `offset`. The
+        caller must keep later data from the engine. `before_poll` is called before each poll and may raise to
+        end the wait."""
         while True:
             before_poll()
             match (await self.pipeline([(b"ROLE",)]))[0]:
@@ -105,7 +110,8 @@ class EngineReader:
 
 @asynccontextmanager
 async def connect(engine: ValkeyEngine) -> AsyncIterator[EngineReader]:
-    """Open a connection whose reads leave the keys' LRU and LFU data alone. Raises ReadFailed."""
+    """Open a connection to `engine` whose reads do not update the keys' LRU and LFU statistics. Raises
+    ReadFailed."""
     try:
         reader, writer = await asyncio.open_unix_connection(sock=engine.connect())
     except OSError:

@@ -61,7 +61,12 @@ class CheckInterrupted(AzimuthError):
 async def serve_reads(
     node: Node, engine: ValkeyEngine, next_request: Callable[[], Awaitable[admin_pb2.ReadAtOffsetRequest]]
 ) -> AsyncGenerator[admin_pb2.ReadAtOffsetReply, None]:
-    """Yield a replica's two answers: the feed is paused, and the replies. Raises ReadFailed, TimeoutError."""
+    """Serve one read of the primary's consistency check on this replica.
+
+    Pause replication into the engine, and yield an empty message to confirm that. Then await `next_request()`
+    for an offset and commands, let the engine reach that offset, run the commands, and yield their replies.
+    Raises ReadFailed or TimeoutError.
+    """
     term = node.raft.term
 
     def check_role() -> None:
@@ -99,10 +104,11 @@ async def serve_reads(
 
 
 class ShardMembers:
-    """The `Members` of one pass, for one term of service of the primary. Close it afterwards.
+    """The primary's connections to its own engine and to its replicas, for one pass of the consistency check.
+    Close it afterwards.
 
-    A replica that keeps failing for `retry_for_s` is left out of the rest of the pass; `skipped` says why.
-    Every read raises CheckInterrupted once the primary's service has ended.
+    A replica that keeps failing for `retry_for_s` is excluded from the rest of the pass, and `skipped` holds
+    the reason. Every read raises CheckInterrupted once this node has stopped being the primary, even briefly.
     """
 
     def __init__(
@@ -117,9 +123,13 @@ class ShardMembers:
         throttle: Callable[[float], Awaitable[None]],
         retry_for_s: float,
     ) -> None:
-        """Open channels to `replicas`. `lock` keeps two passes from pausing a feed at once. `mismatches` are
-        sent with each read, so that the next primary knows them. `throttle` is awaited after each read, with
-        the seconds that the read took."""
+        """Open gRPC channels to `replicas` for one pass of the consistency check.
+
+        * `lock` keeps two passes from pausing replication on a replica at the same time.
+        * `mismatches()` returns the keys known to differ. They are sent with each read, so that a future
+          primary knows them.
+        * `throttle(seconds)` is awaited after each read, with the duration of that read.
+        """
         self.primary = node.node_id
         self.has_field_expiry = node.clients.table is not None and any(
             spec.name == "hpexpiretime" for spec in node.clients.table.all_specs()
@@ -177,7 +187,9 @@ class ShardMembers:
     async def _read(
         self, replicas: list[NodeId], database: int, commands: Sequence[Command], *, verbatim: bool
     ) -> Readings:
-        """Repeat the read until all of `replicas` have answered at one offset, or the time is up."""
+        """Run `commands` on the primary and on `replicas` at the same replication offset, and retry until all
+        have answered. After `retry_for_s`, exclude the replicas that still fail. With `verbatim`, replicas
+        return long strings in full instead of their hashes."""
         deadline = time.monotonic() + self._retry_for_s
         while True:
             async with self._lock:
@@ -198,7 +210,9 @@ class ShardMembers:
     async def _read_once(
         self, replicas: list[NodeId], database: int, commands: Sequence[Command], verbatim: bool
     ) -> tuple[Readings, dict[NodeId, str]]:
-        """Return the readings, and the reason for each replica that has none. Raises ReadFailed."""
+        """Try once to run `commands` on the primary and on `replicas` at the same replication offset. Return
+        the replies, and an error message for each replica that failed. Raises ReadFailed if the primary's own
+        read fails."""
         calls = {replica: self._stubs[replica].ReadAtOffset(timeout=CALL_TIMEOUT_S) for replica in replicas}
         failures: dict[NodeId, str] = {}
 
@@ -234,7 +248,8 @@ class ShardMembers:
 
 
 async def _exchange(call: Any, request: admin_pb2.ReadAtOffsetRequest) -> bytes:
-    """Send `request` on the stream and return the replies in the answer. Raises ReadFailed."""
+    """Send `request` to a replica on the gRPC stream `call`, and return the encoded command replies from its
+    response. Raises ReadFailed."""
     try:
         await call.write(request)
         reply = await call.read()

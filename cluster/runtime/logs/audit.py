@@ -68,7 +68,8 @@ class Audited:
     def __init__(
         self, service: Any, log: Log, history: History, caller: Callable[[Any], dict[str, str]]
     ) -> None:
-        """Wrap `service`. `caller` returns the address and certificate names of a call's client."""
+        """Wrap `service` so that calls that may change something are logged. `caller(context)` returns the
+        address and certificate names of the client that made a call."""
         self._service = service
         self._log = log
         self._history = history

@@ -64,7 +64,8 @@ class History:
         )
 
     def note(self, event: str, line: str) -> None:
-        """Append `line` to the file that keeps `event`. Ignore events that no file keeps."""
+        """Append `line` to the events, audit or refusals file, depending on the event name `event`. Does
+        nothing for events that belong in none of them."""
         if event in self._files:
             self._files[event].add(line)
 
@@ -73,14 +74,16 @@ class History:
         return all(file.is_synced for file in self._durable)
 
     def sync(self) -> None:
-        """Flush the audit and refusal files to disk. May be called from any thread."""
+        """Flush the logs of administrative requests and of refused connections and logins to disk. May be
+        called from any thread."""
         for file in self._durable:
             if not file.is_synced:
                 file.sync()
 
 
 def read_events(directory: Path) -> bytes:
-    """Return a node's events as JSON lines, oldest first, or b"" if it has none. Some lines may be torn."""
+    """Return a node's events as JSON lines, oldest first, or b"" if it has none. Some lines may be
+    incomplete."""
     data = b""
     for path in (old_of(directory / NAME), directory / NAME):
         with suppress(OSError):

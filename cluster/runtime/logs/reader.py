@@ -36,8 +36,9 @@ def labels_of(node: NodeSpec) -> Labels:
 
 
 def read_files(directory: Path, log: str, after: str, labels: Labels) -> tuple[bytes, str]:
-    """Return the lines of `log` after position `after`, and the next position. The node need not be running.
-    Raises ValueError if `after` is not a valid position, or OSError."""
+    """Return the new lines of a node's "engine" or "audit" log as JSON lines, and the position for the next
+    call. `after` is the position from the previous call, or "". The node need not be running. Raises OSError,
+    or ValueError if `after` is invalid."""
     names = FILES[log]
     positions, found = [], b""
     for name, position in zip(names, after.split(" ") if after else [""] * len(names), strict=True):
@@ -50,8 +51,8 @@ def read_files(directory: Path, log: str, after: str, labels: Labels) -> tuple[b
 
 
 def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
-    """Parse the engine's log, whose timestamps are in local time. A line without a prefix, as in a crash
-    report, gets the timestamp of the previous line."""
+    """Parse the engine's log and yield the fields of each line, with local timestamps converted to UTC. A
+    line without a timestamp, as in a crash report, gets that of the previous line."""
     head: dict[str, object] = {"timestamp": _text_of(datetime.now(UTC))}
     for text in data.decode(errors="replace").split("\n"):
         if (match := _ENGINE_LINE.fullmatch(text)) is not None:
@@ -71,8 +72,9 @@ def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
 def slow_lines(
     entries: Iterable[list[Any]], clients: SlowClients, pid: int, after: str, labels: Labels
 ) -> tuple[bytes, str]:
-    """Return the SLOWLOG GET `entries` after position `after` as JSON lines, and the next position. Entry ids
-    restart with each engine process, so the position includes `pid`."""
+    """Format the SLOWLOG GET `entries` that are newer than position `after` as JSON lines. Return the lines
+    and the position for the next call. A position includes the engine's `pid`, because entry ids restart with
+    each engine process."""
     known_pid, _, last = after.partition(":")
     newest = int(last) if known_pid == str(pid) else -1
     lines = []

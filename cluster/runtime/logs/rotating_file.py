@@ -37,7 +37,7 @@ class LineFile:
                 os.replace(self._path, old_of(self._path))
 
     def sync(self) -> None:
-        """Flush both files to disk. May be called from any thread."""
+        """Flush the current file and the rotated file to disk. May be called from any thread."""
         self.is_synced = True  # set first, so that a line added meanwhile needs another sync
         for path in (old_of(self._path), self._path):
             with suppress(OSError):
@@ -54,11 +54,12 @@ def old_of(path: Path) -> Path:
 
 
 def read_after(path: Path, after: str = "") -> tuple[bytes, str]:
-    """Return up to PIECE_BYTES_MAX of whole lines after position `after`, and the next position.
+    """Read up to PIECE_BYTES_MAX of whole lines from a rotating log file. Return the lines and the position
+    for the next call.
 
-    With `after` empty, start at the oldest line that is kept. A position consists of the rotated file's
-    modification time and an offset in the newest file. A different modification time means that the newest
-    file has since been rotated. Raises ValueError if `after` is not a valid position.
+    `after` is the position from the previous call, or "" to start at the oldest line. Raises ValueError if it
+    is invalid. A position holds an offset in the current file, and the modification time of the rotated file,
+    which reveals whether a rotation has happened since.
     """
     seen, offset = (int(part) for part in after.split(":")) if after else (-1, 0)
     old = old_of(path)

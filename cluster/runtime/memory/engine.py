@@ -36,8 +36,9 @@ class EngineMemory:
     def __init__(
         self, node: NodeMemory, pid: int, parameter: Callable[[str], str], call: AdminCall, log: Log
     ) -> None:
-        """Start managing the limits of process `pid`, which must still be empty. `parameter` returns the
-        current value of an engine parameter."""
+        """Start managing the memory limits of the engine process `pid`, which must not hold data yet.
+        `parameter(name)` returns the current value of an engine parameter. `call(on_reply, *words)` sends a
+        command to the engine."""
         self._node = node
         self._pid = pid
         self._parameter = parameter
@@ -55,8 +56,9 @@ class EngineMemory:
         node.set_rlimit_room(rlimit_room_bytes(pid))
 
     def before_promotion(self) -> None:
-        """Apply the limits of a primary. An automatic limit that could evict keys is lifted until the data
-        set has been measured."""
+        """Apply a primary's memory limits to an engine that is about to be promoted. If `maxmemory` is "auto"
+        and the policy evicts keys, disable `maxmemory` until the data set has been measured, so that the
+        promotion itself evicts nothing."""
         if self._parameter("maxmemory") == AUTO and self._evicts():
             self._send("0", None)
         self._is_primary = True
@@ -68,7 +70,8 @@ class EngineMemory:
         self._set_ceiling(None)
 
     def update(self) -> None:
-        """Update the engine's limits to match the parameters and the budget. Call this periodically."""
+        """Update the engine's `maxmemory` and RLIMIT_DATA to match its parameters and the memory available to
+        this node. Call this periodically."""
         setting = self._parameter("maxmemory")
         if setting != AUTO:
             self._set_ceiling(None)
@@ -87,8 +90,8 @@ class EngineMemory:
             self._call(self._on_measured, "INFO", "memory")
 
     def check_full(self) -> None:
-        """Check whether the primary refuses writes for lack of memory, and record that in the node's
-        `problem`."""
+        """Check whether this engine is a primary that refuses writes for lack of memory. If so, set the
+        message that `azimuth status` shows; otherwise clear it."""
         limit = self._sent or "0"
         size = process_memory(self._pid).data_bytes  # at least what the engine counts; 0 if unknown
         is_far_below = limit.isdecimal() and (limit == "0" or 0 < size < int(limit) * FULL_FRACTION)
@@ -146,5 +149,5 @@ class EngineMemory:
 
 
 def _held_bytes(info: dict[str, str]) -> int:
-    """Return the memory that the engine compares with `maxmemory`."""
+    """Return the bytes of memory that count against `maxmemory`, given the fields of INFO memory."""
     return int(info["used_memory"]) - int(info["mem_not_counted_for_evict"])

@@ -54,8 +54,8 @@ def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
 
 
 def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPool | None:
-    """Return a pool that is low on memory, and in which ending a process of `resident_bytes` would at least
-    double the available memory. Returns None if there is none."""
+    """Return a memory pool (the host or a cgroup) that is nearly exhausted and has less than `resident_bytes`
+    available, or None. Killing a process of that size would at least double the pool's available memory."""
     for pool in pools:
         if pool.available_bytes < min(pool.total_bytes * LOW_FRACTION, LOW_BYTES_MAX, resident_bytes):
             return pool
@@ -82,7 +82,8 @@ def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:
 
 
 class ProcessMemory(NamedTuple):
-    """The memory of one process. All are 0 if the process is gone, or the system is not Linux."""
+    """The memory usage of one process, in bytes. All fields are 0 if the process has exited or the system is
+    not Linux."""
 
     data_bytes: int  # counts against RLIMIT_DATA
     virtual_bytes: int  # counts against RLIMIT_AS

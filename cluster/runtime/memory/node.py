@@ -36,8 +36,12 @@ class MemoryBudget(NamedTuple):
 def memory_budget(
     node: NodeSpec, nodes: Iterable[NodeSpec], pools: Iterable[MemoryPool], rlimit_room: int | None
 ) -> MemoryBudget:
-    """Return the node's budget under the tightest limit. `nodes` are all nodes of the cluster, and
-    `rlimit_room` is how much an empty engine may allocate under its rlimits."""
+    """Compute how much memory the engine of `node` may use, under the tightest of the host, cgroup and rlimit
+    limits.
+
+    `nodes` are all nodes of the cluster; those on the same host share its memory. `rlimit_room` is the number
+    of bytes that an empty engine may allocate under its rlimits, or None without such a limit.
+    """
     on_host = [node, *(other for other in nodes if other.id != node.id and _same_host(node, other))]
     budgets = [_pool_budget(node, on_host, pool) for pool in pools]
     if rlimit_room is not None:
@@ -74,7 +78,8 @@ def _is_loopback(host: str) -> bool:
 
 
 class NodeMemory:
-    """The current memory budget of one node. It follows changes of the limits and of the topology."""
+    """The amount of memory that one node's engine may use, recomputed as the system's limits and the
+    cluster's topology change."""
 
     def __init__(self, node: NodeSpec, topology: Callable[[], Topology]) -> None:
         self._node = node
@@ -85,8 +90,8 @@ class NodeMemory:
         self._refresh()
 
     def start(self, shard: ShardMemory, loop: asyncio.AbstractEventLoop) -> None:
-        """Start refreshing the budget periodically and exchanging it with the other members through
-        `shard`."""
+        """Start recomputing this node's memory budget every REFRESH_S. `shard` reports the budget to the
+        shard's other members and collects their budgets."""
         self._shard = shard
         shard.own_bytes = self._own.maxmemory
 
@@ -97,7 +102,9 @@ class NodeMemory:
         loop.call_later(REFRESH_S, refresh)
 
     def set_rlimit_room(self, size: int | None) -> None:
-        """Record how much a newly started engine may allocate. A wrapper script may have set its rlimits."""
+        """Recompute the memory budget, given that a newly started engine may allocate `size` bytes under its
+        rlimits (None: no limit). These may differ from the node's rlimits if a wrapper script starts the
+        engine."""
         self._rlimit_room = size
         self._refresh()
 
@@ -106,7 +113,8 @@ class NodeMemory:
         self._shard.report(self._own.maxmemory)
 
     def budget(self) -> MemoryBudget:
-        """Return this node's budget, with the `maxmemory` of the shard's smallest member."""
+        """Return this node's memory budget, with `maxmemory` lowered to the smallest value that any member of
+        the shard has reported."""
         members: list[NodeId] = [node.id for node in self._topology().nodes if node.shard == self._node.shard]
         smallest = self._shard.smallest_reported(members)
         if smallest is None or smallest[0] >= self._own.maxmemory:

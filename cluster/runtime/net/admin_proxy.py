@@ -47,8 +47,8 @@ _OPTIONS: Final = [
 
 class AdminPort:
     def __init__(self, directory: Path, register: Callable[[aio.Server], None]) -> None:
-        """Prepare the port. `register` adds services to the server. `start` creates `directory`, which
-        nothing else may use."""
+        """Prepare the gRPC server for administrative calls, without starting it. `register(server)` adds the
+        services. `directory` will hold the server's unix sockets, and nothing else may use it."""
         self._directory = directory
         self._sockets = directory
         self._register = register
@@ -94,8 +94,12 @@ class AdminPort:
     async def pass_on(
         self, outside: asyncio.Transport, received: Callable[[], bytes], names: frozenset[str]
     ) -> None:
-        """Proxy the connection `outside` to grpcio's server until either side closes. Reading from `outside`
-        must be paused, and `received` returns the bytes received from it so far."""
+        """Proxy the client connection `outside` to the local gRPC server for administration, until either
+        side closes.
+
+        Reading from `outside` must be paused. `received()` returns the bytes already read from it, and
+        `names` are the names in the client's certificate.
+        """
         loop = asyncio.get_running_loop()
         name = str(next(self._numbers))
         own, ended = self._sockets / name, asyncio.Event()

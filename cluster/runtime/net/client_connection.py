@@ -15,7 +15,8 @@ WRITE_HIGH_WATER = 1 << 20
 
 
 class ClientConnection(asyncio.Protocol):
-    """A client's TCP connection: the session's Transport."""
+    """A client's TCP connection on asyncio. It passes input to the client's session and sends the session's
+    replies."""
 
     def __init__(self, clients: Clients) -> None:
         self._clients = clients
@@ -52,7 +53,8 @@ class ClientConnection(asyncio.Protocol):
             self._session.receive(data)
 
     def write(self, data: bytes) -> None:
-        """Send `data` to the client. `connection_made` replaces this method with the transport's own."""
+        """Send `data` to the client. This is a placeholder: once connected, it is replaced by the asyncio
+        transport's `write`, which saves one call per reply."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._session is not None:

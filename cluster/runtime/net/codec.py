@@ -84,7 +84,7 @@ class ProtocolError(AzimuthError):
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first frame in each direction of a stream."""
+    """The handshake message that two nodes exchange as the first frame on a new stream."""
 
     protocol_version: int
     cluster_id: str
@@ -96,8 +96,8 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """A batch of messages. `sequence` counts the frames in one direction of a session; the hello is frame
-    0."""
+    """A batch of messages from one node to another. `session` identifies the connection. `sequence` numbers
+    the frames in each direction, starting with 0 for the handshake (`hello`)."""
 
     hello: Hello | None
     session: int
@@ -190,8 +190,9 @@ def encode_message(message: PeerMessage) -> bytes:
 
 
 def message_pieces(message: PeerMessage) -> list[bytes]:
-    """Encode `message` like `encode_message`, but as a list of pieces. The payload of a single large entry is
-    not copied, whereas protobuf would copy it three times for each peer."""
+    """Encode `message` as a protobuf `Message`, and return byte strings that form the encoding when
+    concatenated. This avoids copying the payload of a single large log entry, which protobuf would copy three
+    times for each peer."""
     if not isinstance(message, AppendEntries) or len(message.entries) != 1:
         return [encode_message(message)]
     (entry,) = message.entries
@@ -205,7 +206,8 @@ def message_pieces(message: PeerMessage) -> list[bytes]:
 
 
 def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]]) -> list[bytes]:
-    """Return the pieces of a frame that holds messages encoded by `message_pieces`."""
+    """Encode a batch of messages as a protobuf `Frame`, and return byte strings that form the encoding when
+    concatenated. Each message must already be encoded as a list of byte strings (`message_pieces`)."""
     pieces = [pb.Frame(session=session, sequence=sequence).SerializeToString()]
     for message in messages:
         pieces += _field(pb.Frame.MESSAGES_FIELD_NUMBER, message)
@@ -213,7 +215,7 @@ def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]
 
 
 def encode_frame(session: int, sequence: int, messages: Sequence[bytes]) -> bytes:
-    """Return a frame that holds messages encoded by `encode_message`."""
+    """Encode a batch of already encoded messages as one protobuf `Frame`."""
     return b"".join(frame_pieces(session, sequence, ([message] for message in messages)))
 
 
@@ -294,7 +296,8 @@ def _field_names(body: Any) -> list[str]:
 
 
 def _checked(name: str, value: Any) -> Any:
-    """Validate and return a field of one of the `_FLAT` messages."""
+    """Validate and return the field `name` of a peer's message. Raises ProtocolError if a number is out of
+    range, or if the field `words` is not a command that changes Redis functions."""
     if name == "words":
         return _functions_command(value)
     return _number(value, name) if isinstance(value, int) else value
@@ -371,8 +374,8 @@ def _gossip(body: pb.Gossip) -> Gossip:
 
 
 def _functions_command(words: Iterable[bytes]) -> tuple[bytes, ...]:
-    """Return `words` if they are a command that changes functions, else raise ProtocolError. The engine runs
-    the command with full permissions."""
+    """Return `words` if they are a command that changes Redis functions, such as FUNCTION LOAD. Raises
+    ProtocolError otherwise, because the engine runs a peer's command with full permissions."""
     command = tuple(words)
     if len(command) < 2 or b"|".join(command[:2]).decode("ascii", "replace").lower() not in CHANGING:
         raise ProtocolError("a command that does not change functions")

@@ -18,7 +18,8 @@ class FrontLinks:
         loop: asyncio.AbstractEventLoop,
         log: Log,
     ) -> None:
-        """Prepare to connect as `own`. Raises ConfigError if the TLS certificates cannot be used."""
+        """Prepare to open connections that forward client commands to other nodes. `own` holds this node's
+        TLS certificates, or is None without TLS. Raises ConfigError if the certificates cannot be used."""
         self._topology = topology
         self._loop = loop
         self._context = None if own is None else Reloaded(own, own.peer_caller, log)

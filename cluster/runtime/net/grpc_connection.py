@@ -32,8 +32,8 @@ class CallEnded(Exception):
 
 
 class Wire(asyncio.Protocol):
-    """One gRPC connection, on the client or the server side. On the server side, the request may turn out to
-    be for another service (see `called`)."""
+    """A client or server connection that carries one streaming gRPC call. A server must await `called` to
+    learn whether the client wants this call or another service on the same port."""
 
     def __init__(self, stream: MessageStream, on_arrival: Callable[["Wire"], None] | None = None) -> None:
         self.ended = asyncio.Event()
@@ -73,8 +73,9 @@ class Wire(asyncio.Protocol):
             self._write()
 
     async def called(self) -> bool:
-        """Wait for the request and return whether it is for this stream. If not, reading is paused and
-        `received` returns all bytes received. Raises CallEnded."""
+        """Wait for the client's gRPC request, and return whether it is for the method that this connection
+        serves. If it is not, reading is paused, so that the caller can proxy the bytes from `received` to
+        another server. Raises CallEnded."""
         while not self._stream.is_open and not self._stream.is_foreign:
             await self._wait_for_input()
         return self._stream.is_open
@@ -118,8 +119,12 @@ class Wire(asyncio.Protocol):
         self.transport.abort()
 
     def hand_off(self, reclaim: Callable[[], None]) -> tuple[int, object, StreamState] | None:
-        """Hand the connection off to the C core until `resume`, and return its socket, TLS object and stream
-        state. Returns None if data is in flight, or if the core cannot handle TLS."""
+        """Give this connection to the C core until `resume` is called. Return a duplicate of the socket's
+        descriptor, the TLS object and the HTTP/2 stream state.
+
+        `reclaim` is called when Python needs the connection back. Returns None if data is in flight, or if
+        the connection uses TLS and the C core does not support it.
+        """
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
         if self._resumes or not self.has_room or (tls is not None and not native.HAS_TLS):
             return None
@@ -187,7 +192,8 @@ class Wire(asyncio.Protocol):
             self._on_room()
 
     def _is_wanted(self, data: bytes, received: list[bytes]) -> bool:
-        """Buffer `data`, and return whether the request has arrived and is for this stream."""
+        """Append `data` to `received`. Return True once the client's gRPC request has arrived and is for the
+        method that this connection serves."""
         received.append(data)
         if self._stream.is_foreign:  # the admin port takes over the connection
             self.transport.pause_reading()
@@ -220,10 +226,10 @@ class Wire(asyncio.Protocol):
                 self.transport.abort()
 
     def _hang_up(self, *, linger: bool = False) -> None:
-        """Close the connection once the output is flushed, and abort it after CLOSE_S.
+        """Close the connection once the output is flushed, and abort it if it is still open after CLOSE_S.
 
-        With `linger`, leave closing to the peer, so that it can read the status first: grpcio discards
-        unread input when a connection closes.
+        With `linger`, let the peer close the connection instead, so that the peer can read the gRPC status
+        first. A grpcio peer discards unread input when a connection closes.
         """
         if not self.ended.is_set():
             self._write()

@@ -72,8 +72,8 @@ class StreamState(NamedTuple):
 
 
 class MessageStream:
-    """The protocol state of one call. Pass input to `receive`, and write the result of `take` after calling
-    any method."""
+    """The HTTP/2 protocol state of one streaming gRPC call, without I/O. Pass bytes from the socket to
+    `receive`. After calling any method, write the bytes from `take` to the socket."""
 
     def __init__(self, path: str, message_bytes_max: int, *, authority: str = "", scheme: str = "http"):
         """Start a call to `path` at `authority`. Without `authority`, act as the server and wait for a call
@@ -121,7 +121,7 @@ class MessageStream:
 
     @property
     def is_open(self) -> bool:
-        """Whether a call has started, answered or not."""
+        """Whether the gRPC request has been sent or received. The server need not have responded yet."""
         return self._call != 0
 
     @property
@@ -130,7 +130,8 @@ class MessageStream:
         return bool(self._waiting)
 
     def send(self, *pieces: bytes) -> None:
-        """Send one message, given as pieces. A large message is copied only as far as the windows allow."""
+        """Send one gRPC message, which is the concatenation of `pieces`. Any part that exceeds the
+        flow-control windows is queued, and a large message is queued without being copied."""
         size = sum(map(len, pieces)) + _PREFIX.size
         pieces = (_PREFIX.pack(0, size - _PREFIX.size), *pieces)
         if not self._headers_sent:
@@ -166,8 +167,9 @@ class MessageStream:
                 waiting.popleft()
 
     def hand_off(self) -> "StreamState | None":
-        """Return the state with which the C core continues the stream, one message per frame, until `resume`.
-        Returns None if data is in flight or the stream is not fully established."""
+        """Return the stream id and flow-control state that the C core needs to take over this stream until
+        `resume`. The C core uses one HTTP/2 frame per message. Returns None if data is in flight or the
+        stream is not fully established."""
         is_quiescent = not (self._waiting or self._kept or self._body or self._data_left or self._out)
         if (
             not is_quiescent
@@ -221,8 +223,8 @@ class MessageStream:
     # ── input ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def receive(self, data: bytes) -> list[bytes]:
-        """Process `data` and return the messages that it completes. Afterwards, check `is_foreign` and then
-        `ended`."""
+        """Process bytes from the socket and return the gRPC messages that are now complete. Afterwards the
+        caller must check `is_foreign` (the request is for another service), and then `ended`."""
         messages: list[bytes] = []
         try:
             self._parse_frames(self._kept + data if self._kept else data, messages)
@@ -274,7 +276,8 @@ class MessageStream:
         self.return_credit(WINDOW_BYTES // 2)
 
     def return_credit(self, bytes_min: int) -> None:
-        """Return flow-control credit for all received bytes, if there are at least `bytes_min`."""
+        """Send WINDOW_UPDATE frames for all bytes received since the last update, if there are at least
+        `bytes_min`."""
         if self._taken >= bytes_min and self.ended is None:
             self._give_credit(0, self._taken)
             self._give_credit(self._call, self._taken)

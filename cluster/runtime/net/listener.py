@@ -59,11 +59,11 @@ class Listener:
         adopt: Callable[[socket.socket, str, Tls | None], None] | None = None,
         admits: Callable[[str], bool] = lambda host: True,
     ) -> None:
-        """Start accepting connections on `listening`.
+        """Start accepting connections on the socket `listening`.
 
-        * `crowded(host, arriving, arriving_from_host)` returns a reason to refuse a connection while that
-          many handshakes are in progress, or "". It is used only with TLS; otherwise the session sends the
-          refusal.
+        * `crowded(host, arriving, arriving_from_host)` returns a reason to refuse a connection, or "". The
+          numbers count the TLS handshakes in progress, in total and from `host`. Without TLS it is not
+          called, and the client's session sends the refusal instead.
         * `context()` returns the TLS context for the next connection.
         * `adopt(connection, address, tls)`, if given, takes the connection instead of asyncio.
         * `admits(host)` returns whether the host may connect. If not, the connection is closed unread.

@@ -24,8 +24,8 @@ from azimuth.cluster.runtime.security.tls_layer import Tls
 
 
 class ThreadedNativePath(NativePath):
-    """A `NativePath` whose own thread does the socket I/O. `connect` opens a connection to the engine, or
-    raises OSError if there is no engine."""
+    """The interface to the C core when the core does the I/O on client sockets in its own thread. `connect()`
+    opens a connection to the engine, or raises OSError if there is no engine."""
 
     has_thread = True
     core: ThreadCore
@@ -37,7 +37,7 @@ class ThreadedNativePath(NativePath):
         connect: Callable[[], socket.socket],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        """Start the thread. Raises OSError if it cannot be started."""
+        """Start the C core's thread for client I/O. Raises OSError if it cannot be started."""
         super().__init__(core, host)
         self._connect_engine = connect
         self._clients: dict[int, ThreadClient] = {}
@@ -53,7 +53,7 @@ class ThreadedNativePath(NativePath):
         return True
 
     def _write_output(self) -> None:
-        """Do nothing, because the thread writes the output itself."""
+        """Do nothing, because the C core's thread writes to the sockets itself."""
 
     def _session_of(self, client: int) -> object:
         return self._clients[client].session if client in self._clients else None
@@ -79,8 +79,8 @@ class ThreadedNativePath(NativePath):
         close_session: Callable[[Session], None],
         tls: Tls | None = None,
     ) -> None:
-        """Give a new client connection to the thread and open its session. The handshake of `tls` must be
-        complete."""
+        """Give a new client's socket to the C core, and create the client's session with `open_session`.
+        `close_session` is called when the connection ends. With `tls`, the handshake must be complete."""
         try:
             first = b"" if tls is None else tls.decrypt(b"")
             if first is None:
@@ -99,7 +99,8 @@ class ThreadedNativePath(NativePath):
 
 
 class ThreadClient:
-    """The `Transport` of a session whose socket is owned by the native path's thread."""
+    """The transport through which a Python session talks to a client whose socket is owned by the C core's
+    thread."""
 
     def __init__(
         self, native_path: ThreadedNativePath, number: int, close_session: Callable[[Session], None]
@@ -167,7 +168,8 @@ class ThreadClient:
         self._core.receive(self._number, unread)
 
     def _continue_reading(self) -> None:
-        """Let the thread read again, and give it the client back if the session no longer needs Python."""
+        """Let the C core resume reading from this client, unless the session has paused reading. If the
+        session no longer needs Python, let the C core handle the client's commands again too."""
         if not self._waits or not self._reads or self._gone or self.session is None:
             return
         if self._may_go_back(self.session):

@@ -88,7 +88,7 @@ class _Refused(Exception):
 
 
 class Link:
-    """One established stream to one peer, and a bounded queue."""
+    """An established gRPC stream to one peer, with a bounded queue of outgoing messages."""
 
     def __init__(self, peer: NodeId, session: int, wire: Wire, on_frame_sent: Callable[[int], None]) -> None:
         self.peer = peer
@@ -135,7 +135,8 @@ class Link:
             self._on_frame_sent(sum(map(len, frame)))
 
     def next_frame(self) -> list[bytes]:
-        """Remove queued messages up to FRAME_BYTES_MAX, at least one, and return them as a frame."""
+        """Dequeue messages totalling up to FRAME_BYTES_MAX, but at least one, and return them encoded as one
+        frame."""
         size, message = self.queued.popleft()
         messages = [message]
         while self.queued and size + self.queued[0][0] <= FRAME_BYTES_MAX:
@@ -147,8 +148,12 @@ class Link:
         return frame_pieces(self.session, self._sequence_out, messages)
 
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        """Hand the link off to the C core until `resume`. Returns None if messages are queued or in flight.
-        Implements `Link` of cluster/node/native_handoff.py."""
+        """Give this peer connection to the C core until `resume` is called, and return the state that the
+        core needs. Returns None if messages are queued or in flight.
+
+        Meanwhile, outgoing messages are passed to `say`, and `reclaim` is called when Python needs the
+        connection back. Implements `Link` of cluster/node/native_handoff.py.
+        """
         handed_off = None if self.queued else self.wire.hand_off(reclaim)
         if handed_off is None:
             return None
@@ -164,8 +169,8 @@ class Link:
         self.wire.resume(StreamState(handed_off.call, *handed_off[6:]), unread, unsent)
 
     def accepts(self, frame: Frame) -> bool:
-        """Count `frame` and return whether it is the next frame of this session. If not, the stream must be
-        closed."""
+        """Advance the expected sequence number, and return whether `frame` has that number and this
+        connection's session id. If not, the caller must close the stream."""
         self._sequence_in += 1
         return frame.session == self.session and frame.sequence == self._sequence_in and frame.hello is None
 
@@ -206,8 +211,8 @@ class PeerTransport:
         log: Log,
         identity: Identity | None = None,
     ) -> None:
-        """Create the transport. Without this node's `identity`, nothing is encrypted and every peer is
-        trusted."""
+        """Create the transport between this node and its peers. `identity` holds the node's TLS certificates.
+        If it is None, nothing is encrypted and every peer is trusted."""
         assert node_id not in peers
         self._identity = identity
         self._node_id = node_id
@@ -259,9 +264,11 @@ class PeerTransport:
         self.port = self._bound.getsockname()[1]
 
     async def start(self, administration: AdminPort | None = None) -> None:
-        """Start accepting and dialing peers, binding first if necessary. Raises ConfigError.
+        """Start accepting connections from peers and connecting to them. Binds the port first if necessary.
+        Raises ConfigError.
 
-        The transport starts and closes `administration`. Without it, only peers are served.
+        `administration`, if given, is the server for administrative calls on the same port. The transport
+        starts and closes it.
         """
         if self._bound is None:
             self.bind()
@@ -338,7 +345,8 @@ class PeerTransport:
         self.counters["messages_dropped"] += 1
 
     def admits(self, context: Any) -> bool:
-        """Return whether the caller may administer this node. The command line and this cluster's nodes
+        """Return whether the caller of a gRPC request may administer this node. With TLS, the caller needs
+        the certificate of this cluster's administrator or of one of its nodes. Without TLS, every caller
         may."""
         own, administration = self._identity, self._administration
         if own is None:
@@ -351,7 +359,8 @@ class PeerTransport:
         return {} if self._administration is None else self._administration.caller(context)
 
     def set_blocked(self, nodes: set[NodeId]) -> None:
-        """Drop all messages from and to exactly `nodes`, including queued messages, for fault injection."""
+        """Drop all messages to and from `nodes`, including queued messages, for fault injection. Nodes that
+        were blocked before and are not in `nodes` are unblocked."""
         for handed_off in self._links.values():
             if handed_off.wire.reclaim is not None:
                 handed_off.wire.reclaim()
@@ -394,8 +403,8 @@ class PeerTransport:
             backoff = min(backoff * 2, BACKOFF_MAX_S)
 
     async def _dial(self, peer: NodeId) -> None:
-        """Dial `peer`, exchange hellos, and run the stream until it ends. Raises OSError, TimeoutError,
-        CallEnded, ProtocolError, ConfigError or _Refused."""
+        """Connect to `peer`, exchange handshake messages, and run the stream until it ends. Raises OSError,
+        TimeoutError, CallEnded, ProtocolError, ConfigError or _Refused."""
         session = random.SystemRandom().getrandbits(62)
         address, own = self._peers[peer], self._identity
         host, _, port = address.rpartition(":")
@@ -441,8 +450,8 @@ class PeerTransport:
             self._report_bug(error)
 
     async def _receive(self, wire: Wire) -> None:
-        """Serve an incoming connection until it ends, as a peer's stream or by proxying it to the admin
-        port."""
+        """Serve an incoming connection until it ends. A peer's message stream is handled here, and any other
+        gRPC request is proxied to the server for administration."""
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 is_for_us = await wire.called()
@@ -458,7 +467,8 @@ class PeerTransport:
             wire.close()
 
     async def _exchange(self, wire: Wire) -> None:
-        """Check an incoming peer's hello, answer it, and run the stream. Raises TimeoutError or CallEnded."""
+        """Validate and answer the handshake of a peer that has connected, then run its message stream until
+        it ends. Raises TimeoutError or CallEnded."""
         try:
             async with asyncio.timeout(HELLO_TIMEOUT_S):
                 hello = self._accept_hello(decode_frame(await wire.first_message()))
@@ -474,8 +484,8 @@ class PeerTransport:
         await self._run(peer, hello.session, wire)
 
     def _accept_hello(self, frame: Frame) -> Hello:
-        """Return the hello in `frame` if its sender may connect. Raises ProtocolError or _Refused
-        otherwise."""
+        """Return the handshake message in `frame` if its sender may connect to this node. Raises
+        ProtocolError or _Refused otherwise."""
         hello = frame.hello
         if hello is None:
             raise ProtocolError("the first frame is not a hello")
@@ -491,8 +501,9 @@ class PeerTransport:
         return encode_hello(hello)
 
     def _check_hello(self, frame: Frame, peer: NodeId, session: int) -> None:
-        """Raise ProtocolError if `frame` is not a hello, and _Refused if its version, cluster, nodes or
-        session do not match."""
+        """Validate a peer's handshake message. Raises ProtocolError if `frame` is not a handshake. Raises
+        _Refused if the protocol version, cluster, node ids or session are not the expected ones, or if the
+        peer's log stems from another bootstrap of the shard."""
         hello = frame.hello
         if hello is None or frame.messages or frame.sequence != 0:
             raise ProtocolError("the first frame is not a hello")
@@ -562,7 +573,8 @@ class PeerTransport:
         self.counters["bytes_received"] += received
 
     def deliver(self, peer: NodeId, data: bytes) -> None:
-        """Decode and deliver a message that the C core received on a handed-off link."""
+        """Decode a message that the C core received from `peer`, and pass it to the `on_messages`
+        callback."""
         try:
             self._on_messages(peer, [decode_message(data)])
         except ProtocolError as error:

@@ -30,8 +30,8 @@ def sorted_networks(networks: Iterable[str]) -> tuple[str, ...]:
 
 
 def without_network(networks: Sequence[str], denied: str) -> tuple[str, ...]:
-    """Return `networks` without the addresses in `denied`. This may split a network, because adjacent
-    networks were merged when they were allowed."""
+    """Return `networks` without the addresses in the network `denied`. A network that contains `denied` is
+    split into smaller networks."""
     gone: Any = ipaddress.ip_network(denied)  # IPv4 or IPv6
     left: list[Network] = []
     for network in map(ipaddress.ip_network, networks):

@@ -28,7 +28,8 @@ class IamKey(NamedTuple):
 
 
 def verifies(token: str, user: str, cluster: str, keys: Mapping[str, IamKey], now_s: float) -> bool:
-    """Return whether `token` is a valid login for `user` on `cluster` at time `now_s`."""
+    """Return whether the AWS IAM token `token` is signed with one of `keys`, and is valid for `user` on
+    `cluster` at Unix time `now_s`."""
     try:
         return _verifies(token, user, cluster, keys, now_s)
     except (KeyError, ValueError):

@@ -23,8 +23,8 @@ _LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"
 
 
 def load(directory: Path) -> dict[str, IamKey]:
-    """Read the keys in `directory`, which holds cluster.toml. Returns {} if there is no key file. Raises
-    ConfigError if the file is unreadable or invalid."""
+    """Read the IAM access keys from the key file in `directory`, which also holds cluster.toml. Returns {} if
+    there is no key file. Raises ConfigError if the file is unreadable or invalid."""
     path = directory / NAME
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
@@ -52,8 +52,8 @@ def save(directory: Path, keys: Mapping[str, IamKey]) -> None:
 
 @contextmanager
 def changing(directory: Path) -> Iterator[dict[str, IamKey]]:
-    """Yield the keys for editing, and save them when the block ends. A lock serialises editors, because
-    otherwise a deleted key could come back."""
+    """Yield the IAM access keys as a dict to edit, and save them when the block ends. A lock is held
+    throughout, so that a concurrent edit cannot restore a deleted key."""
     try:
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
@@ -79,7 +79,7 @@ def make(region: str, users: tuple[str, ...]) -> tuple[str, IamKey]:
 
 
 class KeyFile:
-    """A cache of the key file that reloads it when it changes."""
+    """A cache of the file of IAM access keys, which is reloaded whenever the file changes."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -87,8 +87,8 @@ class KeyFile:
         self._keys: dict[str, IamKey] = {}
 
     def keys(self) -> dict[str, IamKey]:
-        """Return the keys, or {} if the file cannot be read. A node keeps running while the file is being
-        copied to its host, and rejects all tokens meanwhile."""
+        """Return the IAM access keys, or {} if their file cannot be read. This lets a node keep running, and
+        reject all tokens, while the file is being copied to its host."""
         try:
             return self.read()
         except (ConfigError, OSError):

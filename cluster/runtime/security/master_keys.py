@@ -51,17 +51,18 @@ class KeyProvider(Protocol):
         ...
 
     def renew(self) -> None:
-        """Switch to a new master key, if the provider leaves rotation to Azimuth. Raises KeyUnavailable."""
+        """Create a new master key and use it from now on. Does nothing for a provider that manages rotation
+        itself. Raises KeyUnavailable."""
         ...
 
     def current_master_key(self) -> str:
-        """Return the name of the master key that `wrap` uses now, or "" if the provider has no names.
-        Raises KeyUnavailable."""
+        """Return the name of the master key that currently encrypts keys, or "" if the provider does not name
+        its master keys. Raises KeyUnavailable."""
         ...
 
     def master_key_of(self, wrapped: str) -> str:
-        """Return the name of the master key that `unwrap` needs for `wrapped`, or "" if the provider has no
-        names. Raises KeyUnavailable."""
+        """Return the name of the master key that is needed to decrypt the key `wrapped`, or "" if the
+        provider does not name its master keys. Raises KeyUnavailable."""
         ...
 
 
@@ -90,7 +91,8 @@ def provider_of(text: str) -> KeyProvider:
 
 
 def wrap_verified(provider: str, key: bytes) -> str:
-    """Wrap a key, and check that the provider can unwrap it again. Raises KeyUnavailable."""
+    """Encrypt `key` with the provider's master key, verify that the provider can decrypt the result, and
+    return the encrypted key. Raises KeyUnavailable."""
     wrapped = provider_of(provider).wrap(key)
     if provider_of(provider).unwrap(wrapped) != key:
         raise KeyUnavailable(f"{provider}: does not give back the key that it wrapped")
@@ -98,10 +100,12 @@ def wrap_verified(provider: str, key: bytes) -> str:
 
 
 def why_outdated(provider: str, wrapped: str) -> str:
-    """Return a message if `wrapped` needs another master key than the provider's current one, else "".
+    """Return a message if the key `wrapped` was encrypted with a master key other than the provider's current
+    one, else "". Raises KeyUnavailable.
 
-    That `unwrap` succeeds does not show this: a KMS opens what any of its keys has wrapped, an alias may have
-    been moved, and a key file keeps older keys. Raises KeyUnavailable."""
+    Successful decryption does not prove that the master key is current: a KMS decrypts with any of its keys,
+    a KMS alias may have been moved, and a key file keeps older keys.
+    """
     found = provider_of(provider)
     needed = found.master_key_of(wrapped)
     return "" if needed == found.current_master_key() else f"still needs the older master key {needed}"
@@ -141,8 +145,8 @@ class FileProvider:
         return self._path.exists()
 
     def create(self) -> None:
-        """Create the file with one new key, unless it exists: overwriting a key would lose it. Raises
-        KeyUnavailable."""
+        """Create the key file with one new master key. An existing file is left unchanged, so that its keys
+        are never lost. Raises KeyUnavailable."""
         with self._locked():
             if not self.exists():
                 self._save([secrets.token_bytes(KEY_BYTES)])
@@ -232,7 +236,8 @@ class KmsProvider:
         return _checked_key(self._decrypt(wrapped)["Plaintext"], f"KMS key {self._key_id}")
 
     def current_master_key(self) -> str:
-        """Return the ARN. Encrypt reports it, so the permission for DescribeKey is not needed."""
+        """Return the ARN of the KMS key in use. It is taken from the response to an Encrypt call, so that the
+        DescribeKey permission is not needed."""
         probe = bytes(KEY_BYTES)
         answer = self._ask("encrypt", KeyId=self._key_id, Plaintext=probe, EncryptionContext=_KMS_CONTEXT)
         return str(answer["KeyId"])
@@ -241,7 +246,8 @@ class KmsProvider:
         return str(self._decrypt(wrapped)["KeyId"])
 
     def _decrypt(self, wrapped: str) -> Any:
-        """Call Decrypt without a KeyId, so that data still open after an alias was moved to another key."""
+        """Decrypt `wrapped` with KMS and return the response. No KeyId is passed, so that decryption still
+        works after an alias has been moved to another key."""
         blob = _decoded(_unlabelled("kms", wrapped), "the wrapped key")
         return self._ask("decrypt", CiphertextBlob=blob, EncryptionContext=_KMS_CONTEXT)
 
@@ -282,7 +288,7 @@ class CommandProvider:
         return _checked_key(_decoded(answer, f"{source}: its answer"), source)
 
     def renew(self) -> None:
-        """Do nothing: the command decides which key is in use."""
+        """Do nothing, because the external command decides which master key is in use."""
 
     def current_master_key(self) -> str:
         return ""

@@ -32,8 +32,9 @@ POLL_S: Final = 60.0
 
 class NodeKeys:
     def __init__(self, data: Path, key: bytes, wrapped: str, provider: str, opened_by: str = "") -> None:
-        """Hold an unwrapped key. `opened_by` is the provider that unwrapped it, if different from
-        `provider`."""
+        """Hold the key that encrypts a node's files, both in plaintext (`key`) and encrypted by the key
+        provider `provider` (`wrapped`). `opened_by` names the provider that decrypted it, if that was a
+        different one."""
         self.files = FileKeys(key, os.urandom)
         self.provider = provider  # the provider that wrapped the key
         self.lost = ""  # why the provider could not unwrap the key at the last check, or ""
@@ -43,15 +44,15 @@ class NodeKeys:
         self._opened_by = opened_by or provider
 
     def wrap(self, provider: str) -> None:
-        """Wrap the node's key with the current master key of `provider` and save it. Blocks. Raises
-        ConfigError or OSError."""
+        """Encrypt the node's key with the current master key of `provider`, and save it in the data
+        directory. This call blocks. Raises ConfigError or OSError."""
         wrapped = wrap_verified(provider, self._key)
         _save(self._data, wrapped, provider)
         self._wrapped, self.provider, self._opened_by = wrapped, provider, provider
 
     def rewrap(self, provider: str) -> str:
-        """Wrap the node's key like `wrap`, but return the error message instead of raising. Returns "" on
-        success."""
+        """Encrypt the node's key with the current master key of `provider`, and save it. Returns "" on
+        success, and an error message on failure."""
         try:
             self.wrap(provider)
         except (ConfigError, OSError) as error:
@@ -59,8 +60,8 @@ class NodeKeys:
         return ""
 
     async def watch(self, log: Log, every_s: float = POLL_S) -> None:
-        """Check the provider periodically until cancelled, and log when it becomes unavailable or available.
-        The node keeps running either way."""
+        """Check periodically that the key provider can still decrypt the node's key, and log when that
+        changes. The node keeps running either way. Runs until cancelled."""
         while True:
             await asyncio.sleep(every_s)
             before, self.lost = self.lost, await asyncio.to_thread(self._why_locked)
@@ -70,21 +71,24 @@ class NodeKeys:
                 log.info("key_provider_back", provider=self.provider)
 
     def trouble(self) -> str:
-        """Return why the node could not start again with only the current master key, or "". Blocking."""
+        """Return a message if the node's key cannot be decrypted or still needs an older master key, else "".
+        This call blocks."""
         try:
             return self._why_locked() or why_outdated(self._opened_by, self._wrapped)
         except KeyUnavailable as error:
             return str(error)
 
     def master_key(self) -> str:
-        """Return the name of the master key that the node needs, or "" if it is not known. Blocking."""
+        """Return the name of the master key that is needed to decrypt the node's key, or "" if it is unknown.
+        This call blocks."""
         try:
             return provider_of(self._opened_by).master_key_of(self._wrapped)
         except KeyUnavailable:
             return ""
 
     def _why_locked(self) -> str:
-        """Return why the node could not start again now, or "". Blocking."""
+        """Return why the key provider cannot decrypt the node's key, which would prevent a restart. Returns
+        "" if it can. This call blocks."""
         try:
             same = provider_of(self._opened_by).unwrap(self._wrapped) == self._key
         except KeyUnavailable as error:
@@ -93,8 +97,8 @@ class NodeKeys:
 
 
 def read_wrapped(data: Path) -> tuple[str, str] | None:
-    """Return the wrapped key in a node's directory and the provider that wrapped it, or None if there is no
-    such file. Raises ConfigError, OSError."""
+    """Read the key file in the node's directory `data`. Return the encrypted key and the name of the key
+    provider that encrypted it, or None if there is no key file. Raises ConfigError or OSError."""
     path = data / NAME
     try:
         record = json.loads(path.read_bytes())
@@ -131,8 +135,9 @@ def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
 
 
 def _unwrapped(wrapped: str, provider: str, wrapped_by: str) -> tuple[bytes, str]:
-    """Return the key and the provider that opened it: the cluster's, or else the one that wrapped it, because
-    a rotation may have been interrupted."""
+    """Decrypt the key `wrapped`, and return it with the name of the provider that succeeded. Try the
+    cluster's configured `provider` first. Fall back to `wrapped_by`, which encrypted the key, because a key
+    rotation may have been interrupted."""
     try:
         return provider_of(provider).unwrap(wrapped), provider
     except KeyUnavailable:

@@ -34,8 +34,8 @@ AUTHORITY: Final = "ca"
 
 
 def caller(config: ClusterConfig, beside: Path, name: str = ADMIN) -> "Identity | None":
-    """Return the identity with which `name` calls this cluster's nodes, or None if the cluster has no TLS.
-    `beside` is the directory of cluster.toml."""
+    """Return the TLS certificate files that `name` (a node or the administrator) uses to connect to this
+    cluster's nodes, or None if the cluster has no TLS. `beside` is the directory of cluster.toml."""
     return Identity(config.tls_in(beside), config.topology.cluster_id, name) if config.tls else None
 
 
@@ -66,14 +66,16 @@ class Identity:
         return self.directory / f"{AUTHORITY}.crt"
 
     def read(self) -> tuple[bytes, bytes, bytes]:
-        """Return the contents of the authority's certificate, the own certificate and the key."""
+        """Return the contents of three files: the CA certificate, this identity's certificate, and its
+        private key."""
         try:
             return self.authority.read_bytes(), self.certificate.read_bytes(), self.key.read_bytes()
         except OSError as error:
             raise ConfigError(f"tls: {error.filename}: {(error.strerror or '').lower()}") from None
 
     def changed(self) -> tuple[int, ...]:
-        """Return the modification times of the three files, which change when a file is replaced."""
+        """Return the modification times of the CA certificate, the certificate and the private key, so that a
+        caller can detect a replaced file."""
         found = []
         for path in (self.authority, self.certificate, self.key):
             try:
@@ -97,8 +99,8 @@ class Identity:
         return context
 
     def peer_port(self) -> ssl.SSLContext:
-        """Return the server context for the peer port, which requires a client certificate from the
-        authority. `names_of` identifies the caller."""
+        """Return the TLS server context for the port on which other nodes connect. Clients must present a
+        certificate signed by the cluster's CA. Use `names_of` to find out who connected."""
         context = self.client_port()
         self._trust(context)
         context.verify_mode = ssl.CERT_REQUIRED
@@ -112,8 +114,8 @@ class Identity:
             raise ConfigError(f"tls: {self.certificate} and its key cannot be used: {reason}") from None
 
     def _trust(self, context: ssl.SSLContext) -> None:
-        """Make `context` trust every certificate in the authority's file, including intermediates, and
-        negotiate HTTP/2 as gRPC requires."""
+        """Make `context` trust every certificate in the CA file, including intermediates, and negotiate
+        HTTP/2 as gRPC requires."""
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.set_alpn_protocols(["h2"])
         try:
@@ -125,7 +127,8 @@ class Identity:
     # -- callers -------------------------------------------------------------------------------------------
 
     def peer_caller(self) -> ssl.SSLContext:
-        """Return the client context for calling a node. Use the node's `identity` as the server name."""
+        """Return the TLS client context for connecting to another node. The server name must be the DNS name
+        in that node's certificate, `NODE.CLUSTER-ID.azimuth`."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         self._load_into(context)
@@ -173,7 +176,8 @@ class Reloaded:
     """A callable that returns a port's TLS context, and rebuilds it when the certificate files change."""
 
     def __init__(self, own: Identity, make: Callable[[], ssl.SSLContext], log: Log) -> None:
-        """Build the first context with `make`. Raises ConfigError if the files cannot be used."""
+        """Build the initial TLS context by calling `make`. It is rebuilt whenever the certificate files of
+        `own` change. Raises ConfigError if the files cannot be used."""
         self._own = own
         self._make = make
         self._log = log
@@ -182,7 +186,8 @@ class Reloaded:
         self._certificates = self._load()
 
     def certificates(self) -> "tuple[x509.Certificate, x509.Certificate]":
-        """Return the node's and the authority's certificate that the next connection will use."""
+        """Return the node's certificate and the CA certificate, after reloading them if their files have
+        changed."""
         self()
         return self._certificates
 

@@ -57,8 +57,8 @@ class Tls:
             self._incoming.write(received)
 
     def decrypt(self, data: bytes) -> bytes | None:
-        """Return the plaintext that `data` completes, or None if the peer has closed the session. Raises
-        OSError."""
+        """Decrypt the received bytes `data`, and return all plaintext that is now available. Returns None if
+        the peer has closed the TLS session. Raises OSError."""
         self._incoming.write(data)
         parts = []
         with suppress(ssl.SSLWantReadError):
@@ -69,8 +69,8 @@ class Tls:
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
-        """Encrypt `data` and return all pending output, including TLS's own records and bytes left by the C
-        core."""
+        """Encrypt `data` and return all bytes that must be written to the socket. These include TLS control
+        records, and any output that the C core left unsent when it returned the connection."""
         if data:
             self.object.write(data)
         return self._outgoing.read()
@@ -82,8 +82,8 @@ class Tls:
 
 
 class TlsLayer(asyncio.Protocol, asyncio.Transport):
-    """An adapter that is the protocol of a TCP transport and the transport of `inner`. The TLS handshake must
-    be complete."""
+    """A TLS layer between an asyncio TCP transport and the protocol `inner`. It decrypts input and encrypts
+    output. The TLS handshake must already be complete."""
 
     def __init__(self, tls: Tls, inner: asyncio.Protocol) -> None:
         super().__init__()

@@ -137,8 +137,8 @@ class _Opening:
         return OpenedData(wal, self._directory, found, recovering, self._node_keys)
 
     def _encrypted(self, directory: RealDirectory) -> Directory:
-        """Return `directory` with an encryption layer if the node has keys, after encrypting any unencrypted
-        snapshots."""
+        """Return a view of the snapshot `directory` that encrypts and decrypts its files, after encrypting
+        any files that are still unencrypted. Returns `directory` itself if encryption is off."""
         if self._keys is None:
             return directory
         encrypted = EncryptedDirectory(directory, self._keys)
@@ -147,7 +147,8 @@ class _Opening:
         return encrypted
 
     def _note_missing_log(self) -> None:
-        """Mark a node without a log as recovering, before a log is created."""
+        """Create the `recovering` marker file if the node has no WAL, because the node may have lost votes
+        and acknowledged entries. Call this before a new WAL is created."""
         data = self._data
         if is_marked(data, RECOVERING_NAME) or has_log(data):
             return
@@ -254,7 +255,8 @@ def _log_version(directory: Path) -> int:
 
 
 def finish_encryption(data: Path) -> None:
-    """Complete the switch to an encrypted WAL if the copy is whole, and remove an incomplete copy."""
+    """Clean up after the WAL has been copied into an encrypted WAL. A complete copy replaces the unencrypted
+    WAL. A copy that was interrupted by a crash is removed."""
     new, unencrypted = data / NEW_WAL_NAME, data / UNENCRYPTED_WAL_NAME
     if unencrypted.exists():
         if not (data / WAL_NAME).exists():

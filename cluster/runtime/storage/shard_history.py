@@ -31,7 +31,8 @@ FOUNDERS_NAME = "founders.json"
 
 
 class HistoryFiles:
-    """The `HistoryStore` of a real node."""
+    """The files that record, outside the Raft log, that a shard has been bootstrapped and by which members.
+    They keep a node from mistaking a lost disk for a first start. Implements `HistoryStore`."""
 
     def __init__(
         self,
@@ -44,7 +45,9 @@ class HistoryFiles:
         *,
         has_log: bool,
     ) -> None:
-        """Read the shard's markers. `run_blocking` runs a function on another thread."""
+        """Read the marker files that show whether the shard has been bootstrapped before.
+        `run_blocking(function)` runs a function on another thread. `has_log` is False if the node has no
+        usable Raft log."""
         self._own = data / FORMED
         self._shared = shared_marker(config_directory, config.topology.cluster_id, shard, FORMED)
         self._log = log
@@ -77,7 +80,9 @@ class HistoryFiles:
                 self._log.warning("marker_not_written", path=str(self._founders_path), reason=error.strerror)
 
     def check_member(self, member: NodeId, founder_id: int) -> str:
-        """Return why a connection to `member` must be refused, or "" if its log may be used with ours."""
+        """Return a reason to refuse `member` if its log stems from another bootstrap of the shard than this
+        node's log, else "". `founder_id` is the random number that the member chose at its bootstrap, or 0 if
+        it has none."""
         if founder_id in (0, self._founders.get(member, founder_id)):
             self._refused.discard(member)
             return ""
@@ -85,7 +90,8 @@ class HistoryFiles:
         return f"the log of {member} is from another first start of the shard"
 
     def problems(self, members: Collection[NodeId]) -> list[str]:
-        """Describe the members that were refused at their last connection, for `azimuth status`."""
+        """Return a message for `azimuth status` that names the `members` refused at their last connection,
+        because their logs stem from another bootstrap of the shard. Returns [] if there are none."""
         refused = ", ".join(sorted(self._refused.intersection(members)))
         if not refused:
             return []
@@ -97,7 +103,9 @@ class HistoryFiles:
         self._run_blocking(lambda: self._write(secrets.randbits(52) + 1 if as_founder else 0))
 
     def counters(self) -> dict[str, int]:
-        """Return the founder id once it is on the disk; it is 0 if this node got its log from others."""
+        """Return the status counter `founder_id`: the random number that this node chose when it helped
+        bootstrap the shard, or 0 if it got its log from other nodes. Returns {} until the number is on
+        disk."""
         return {} if self._founder_id is None else {"founder_id": self._founder_id}
 
     def _write(self, founder_id: int) -> None:

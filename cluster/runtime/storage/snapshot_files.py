@@ -18,10 +18,12 @@ _Work = tuple[Callable[[Directory], Any], Callable[[Any], None]]
 
 
 class SnapshotWorker:
-    """The `SnapshotFiles` of a real directory, which the worker closes at the end.
+    """A thread that runs operations on the snapshot directory in order, and closes the directory when it
+    stops. Implements `SnapshotFiles`.
 
-    `call_soon_threadsafe` must deliver results to the loop's thread. OSError and SnapshotInvalid are results;
-    any other exception is a bug and is raised on the loop. With `keys`, the files are encrypted.
+    `call_soon_threadsafe` must deliver results to the event loop's thread. An OSError or SnapshotInvalid is
+    delivered as the operation's result. Any other exception is a bug and is raised on the loop. With `keys`,
+    the files are encrypted.
     """
 
     def __init__(

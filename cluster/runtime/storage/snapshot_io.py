@@ -28,7 +28,9 @@ PROGRESS_S = 0.1
 
 
 class ProcessSnapshots:
-    """The node's `SnapshotShell`."""
+    """The I/O that a node needs for snapshots: the clock, free disk space, WAL compaction, and a second
+    engine that takes the snapshots. It also serves operators' requests for a snapshot. Implements
+    `SnapshotShell`."""
 
     def __init__(
         self,
@@ -59,7 +61,8 @@ class ProcessSnapshots:
         self._asked: set[asyncio.Future[Snapshot]] = set()  # requests that wait for a snapshot
 
     def follow(self, node: Node) -> None:
-        """Attach to `node` once it has been created."""
+        """Set the node whose snapshots this object serves. This is separate from construction, because the
+        node is created later."""
         self._node, self._snapshots = node, node.snapshots
 
     # -- SnapshotShell ---------------------------------------------------------------------------------
@@ -94,7 +97,8 @@ class ProcessSnapshots:
         self._wal.compact(up_to)
 
     def on_snapshot_installed(self) -> None:
-        """Carry the counters over, and fail the requests that still wait for an earlier snapshot."""
+        """Handle the installation of a snapshot, which replaces the node's snapshot manager. Keep the old
+        manager's counts of taken and failed snapshots, and fail the pending requests for a snapshot."""
         if self._node is None:
             return
         if self._snapshots is not None:
@@ -113,10 +117,10 @@ class ProcessSnapshots:
     # -- for the operator ------------------------------------------------------------------------------
 
     async def take(self, progress: Callable[[str, int, int], None]) -> tuple[Snapshot, Path]:
-        """Return a snapshot that covers everything committed so far, and its data file. Both are kept until
-        `release`.
+        """Return a snapshot that covers everything committed so far, and the path of its data file. The
+        snapshot is not deleted until the caller passes it to `release`.
 
-        `progress` receives the phase, the bytes done and the total bytes. Raises SnapshotInvalid on failure.
+        `progress(phase, done_bytes, total_bytes)` is called periodically. Raises SnapshotInvalid on failure.
         """
         snapshots = self._present()
         asked: asyncio.Future[Snapshot] = self._loop.create_future()

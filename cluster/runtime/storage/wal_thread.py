@@ -86,7 +86,8 @@ class Wal:
         cache_bytes: int,
         keys: FileKeys | None = None,
     ) -> None:
-        """Recover the log in `directory`. Use `open` instead unless the directory is not a real one."""
+        """Recover the log in `directory`, which may be a simulated directory. For a path on disk, use
+        `Wal.open`."""
         self._directory = directory
         self._log = log
         self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys)
@@ -168,7 +169,8 @@ class Wal:
 
     @property
     def snapshot(self) -> SnapshotMark | None:
-        """The newest snapshot that the log knows to be durable on this node."""
+        """The index and term of the newest snapshot that the log has recorded as durable on this node, or
+        None."""
         return self._durable.snapshot
 
     @property
@@ -184,8 +186,8 @@ class Wal:
         return self._durable.term(index)
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return entries like `LogStorage.entries`. Raises WalCorrupt if the data on disk differs from what
-        was written."""
+        """Return entries `low` to `high` inclusive, limited to `bytes_max` payload bytes. Entry `low` is
+        always included if it exists. Raises WalCorrupt if the data on disk differs from what was written."""
         return self._durable.entries(low, high, bytes_max)
 
     def start(
@@ -213,20 +215,20 @@ class Wal:
             self._enqueue(_Append(hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Queue a record that a verified snapshot up to `mark` is on this node's disk, and call `on_durable`
-        once the record is durable.
+        """Record in the log that a verified snapshot is on this node's disk, and call `on_durable` once that
+        record is durable. `mark` holds the index and term of the snapshot's last entry.
 
-        If the log neither holds that entry nor starts right after it, all entries are dropped and the log
-        restarts after the mark. A mark older than the newest mark changes nothing, but `on_durable` is still
-        called.
+        If the log neither contains that entry nor starts right after it, all entries are dropped and the log
+        restarts after the snapshot. Recording an older snapshot than the newest recorded one changes nothing,
+        but `on_durable` is still called.
         """
         self._end_handoff()
         if not (self._closed or self._failed):
             self._enqueue(_Mark(mark, on_durable))
 
     def compact(self, up_to: Index) -> None:
-        """Discard the entries up to `up_to`, which `snapshot` must cover. Segments that hold no later entries
-        are removed in the background."""
+        """Discard the entries up to index `up_to`, which the newest recorded snapshot must cover. Segments
+        that hold no later entries are removed in the background."""
         self._end_handoff()
         if not (self._closed or self._failed):
             self._durable.compact(up_to)
@@ -260,11 +262,11 @@ class Wal:
     # Handoff to the C core (cluster/node/native_handoff.py)
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
-        """Hand writing off to the C core and return where it continues. Returns None if the writer thread is
-        busy.
+        """Let the C core write the log from now on, and return the file and position at which it must
+        continue. Returns None if that is not possible now, for example because the writer thread is busy.
 
-        The caller must report durable records with `adopt`, and must call `resume` at the end or when
-        `reclaim` is called.
+        The caller must pass the records that the C core writes to `adopt`. It must call `resume` when the C
+        core stops writing, or when this log calls `reclaim` to ask for control back.
         """
         if self._closed or self._failed or self.reclaim or self._idle_after != self._enqueued:
             return None
@@ -276,8 +278,9 @@ class Wal:
         return place._replace(descriptor=self._writer.file.fileno())
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
-        """Add `records`, which the C core has made durable at the end of the log, and return their entries.
-        `batches` and `write_us` update the counters."""
+        """Update the log's in-memory state with `records`, which the C core has already appended and synced,
+        and return the entries in them. `batches` (the number of syncs) and `write_us` (their duration) are
+        added to the statistics."""
         written = self._writer.adopt(records)
         self._durable.on_written(written)
         counted = {"appends": batches, "batches": batches, "syncs": batches, "write_us": write_us}
@@ -286,10 +289,12 @@ class Wal:
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """Take writing back from the C core.
+        """Make the Python writer thread write the log again, in place of the C core.
 
-        The writer thread first calls `let_go`, which waits for writes in flight and returns the end of the
-        zeroed area. An OSError from `let_go` counts as a failed write.
+        The thread first calls `let_go()`, which must wait for the C core's writes in flight and return the
+        file position up to which the segment has been zeroed. An OSError from `let_go` counts as a failed
+        write. The C core may have written up to `unfinished` bytes after the last record passed to `adopt`;
+        these are zeroed.
         """
         self.reclaim = None
         self._enqueue(_Resume(let_go, unfinished))

@@ -166,7 +166,8 @@ class RealDirectory:
         os.rename(old, new, src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
 
     def unlink(self, name: str) -> None:
-        """Remove the name at once. The space of a large file is freed gradually in the background."""
+        """Remove the file `name`. The name disappears at once, but the space of a large file is freed
+        gradually in the background."""
         descriptor = -1
         with suppress(OSError):  # without a free descriptor, remove the file in one step
             if os.stat(name, dir_fd=self._descriptor, follow_symlinks=False).st_size >= GENTLY_BYTES:
@@ -194,8 +195,8 @@ class RealDirectory:
 
 
 def is_ours_alone(descriptor: int) -> bool:
-    """Return whether an unlinked file has no other name and no other open descriptor (F_SETLEASE in
-    fcntl(2))."""
+    """Return whether `descriptor` is the only remaining reference to an unlinked file: there is no other hard
+    link and no other open descriptor. Uses F_SETLEASE (fcntl(2))."""
     if _SET_LEASE is None or os.fstat(descriptor).st_nlink:
         return False
     try:

@@ -24,25 +24,27 @@ def is_marked(data: Path, name: str) -> bool:
 
 
 def mark(data: Path, name: str) -> None:
-    """Create the marker durably."""
+    """Create the empty marker file `name` in the directory `data`, and sync the directory."""
     os.close(os.open(data / name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
     sync_directory(data)
 
 
 def unmark(data: Path, name: str) -> None:
-    """Remove the marker durably, if it exists."""
+    """Remove the marker file `name` from the directory `data`, if it exists, and sync the directory."""
     if is_marked(data, name):
         os.unlink(data / name)
         sync_directory(data)
 
 
 def shared_marker(config_directory: Path, cluster_id: str, subject: str, kind: str) -> Path:
-    """Return the path of a marker beside cluster.toml. `subject` is the id of a shard or a node."""
+    """Return the path of a marker file in `markers/` beside cluster.toml. The file records the fact `kind`,
+    such as "formed", about the shard or node with the id `subject`."""
     return config_directory / MARKERS_NAME / quote(f"{cluster_id}.{subject}.{kind}", safe="")
 
 
 def mark_shared(path: Path) -> None:
-    """Create a shared marker durably, unless it exists. Raises OSError."""
+    """Create the empty marker file `path` and its parent directories durably, unless the file exists. Raises
+    OSError."""
     if not path.exists():
         make_directories(path.parent)
         mark(path.parent, path.name)

@@ -48,9 +48,12 @@ def process_age_us() -> int:
 
 
 def raise_descriptors(sessions_max: int, beside: int) -> int:
-    """Raise the limit on open files as far as needed and allowed. Return how many clients fit, at most
-    `sessions_max`, with `beside` descriptors reserved. The reserve matters because a node exits if its WAL
-    cannot open the next segment."""
+    """Raise the limit on open files enough for `sessions_max` clients, as far as the system allows. Return
+    how many clients fit, at most `sessions_max`.
+
+    `beside` descriptors are reserved for other uses, because a node exits if its WAL cannot open the next
+    segment.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = beside + DESCRIPTORS_A_SESSION * sessions_max
     if hard != resource.RLIM_INFINITY:
@@ -99,8 +102,8 @@ def rotate_stderr(path: Path) -> None:
 
 
 class JsonLog:
-    """A `Log` that writes one JSON object per line to stderr. `always` holds fields for every line. `history`
-    also stores selected events."""
+    """A logger that writes one JSON object per line to stderr. The fields in `always` are added to every
+    line. If `history` is given, notable events are also saved in the node's event and audit files."""
 
     def __init__(self, history: History | None = None, **always: object) -> None:
         self._history = history

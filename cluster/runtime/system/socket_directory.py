@@ -14,14 +14,16 @@ LINK = "socket"
 
 
 def make_socket_directory(engine_directory: Path) -> Path:
-    """Create a temporary directory, link to it from `engine_directory`, and return it. Raises OSError."""
+    """Create and return a temporary directory whose path is short enough for a unix socket. A symbolic link
+    to it is placed in `engine_directory`, so that it can be cleaned up later. Raises OSError."""
     made = Path(tempfile.mkdtemp(prefix=PREFIX))
     (engine_directory / LINK).symlink_to(made)
     return made
 
 
 def remove_socket_directory(engine_directory: Path) -> None:
-    """Remove the link in `engine_directory`, if any, and its target if `make_socket_directory` created it."""
+    """Remove the temporary socket directory that `engine_directory` links to, and the link, if they exist. A
+    link target that Azimuth did not create is left alone."""
     link = engine_directory / LINK
     if not link.is_symlink():
         return
@@ -32,6 +34,7 @@ def remove_socket_directory(engine_directory: Path) -> None:
 
 
 def remove_socket_directories(node_directory: Path) -> None:
-    """Remove the socket directories of all engines of a dead node, including a snapshot engine."""
+    """Remove the temporary socket directories that a dead node has left behind, including that of an engine
+    started to take a snapshot."""
     for link in node_directory.glob(f"*/{LINK}"):
         remove_socket_directory(link.parent)

@@ -98,8 +98,8 @@ def checked_version(product: str, version: str) -> str:
 
 
 def version_in_info(info: dict[str, str]) -> str:
-    """Return the checked product and version from INFO server. Valkey also reports a Redis version for
-    compatibility, which is ignored."""
+    """Return a string such as "Valkey 9.1.2" from the fields of INFO server. Raises EngineError if the
+    version is too old. The Redis version that Valkey reports for compatibility is ignored."""
     if "valkey_version" in info:
         return checked_version("Valkey", info["valkey_version"])
     return checked_version("Redis", info.get("redis_version", "0.0"))
@@ -159,15 +159,15 @@ def command_line(
 
 
 def guarded(argv: Sequence[str], how: str = GUARD) -> list[str]:
-    """Return `argv` wrapped in guard.py, so that the program dies with the process (on Linux the thread) that
-    starts it."""
+    """Return a command line that runs `argv` through guard.py, so that the program is killed when this
+    process dies. On Linux it is killed as soon as the thread that started it ends."""
     guard = str(Path(__file__).parents[1] / "guard.py")
     return [sys.executable, "-I", "-S", guard, how, str(os.getpid()), *argv]
 
 
 def describe_exit(code: int, log: Path) -> str:
-    """Describe how the engine exited, with its last log line after an error. `code` is a subprocess return
-    code, and `log` is the engine's output."""
+    """Describe how the engine exited, given its subprocess return `code`. If it exited with an error code,
+    include the last line of its log file `log`."""
     how = f"ended with exit code {code}" if code >= 0 else f"was killed by {signal.Signals(-code).name}"
     last_line = last_words(log) if code > 0 else ""
     return f"{how}; it said: {last_line}" if last_line else how

@@ -35,7 +35,8 @@ FLUSH_POLL_S = 0.001
 
 
 class Owner(Protocol):
-    """The receiver of events from feeds and taps."""
+    """The object that is notified of events on the two replication connections between a node and its engine:
+    into the engine (feed), and from the engine (tap)."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop: ...
@@ -59,8 +60,11 @@ def command(*words: bytes | str | int) -> bytes:
 
 
 def _hang_up(transport: asyncio.WriteTransport) -> None:
-    """Shut the connection down immediately. `abort` alone closes it in a later turn of the loop, and until
-    then the engine could send it data that would be lost, such as the element for a BLPOP."""
+    """Shut the socket down immediately, and abort the transport.
+
+    `abort` alone closes the socket only in a later iteration of the event loop. Until then, the engine could
+    still send data that would be lost, such as the element popped for a BLPOP.
+    """
     if not transport.is_closing() and (own := transport.get_extra_info("socket")) is not None:
         with suppress(OSError), socket.fromfd(own.fileno(), own.family, own.type) as connection:
             connection.shutdown(socket.SHUT_RDWR)
@@ -109,7 +113,7 @@ class LaneLink(asyncio.Protocol):
             self._transport.write(data)
 
     def close(self) -> None:
-        """Close the lane without calling `on_closed`."""
+        """Close the connection without calling its `on_closed` callback."""
         self._on_closed = None
         self._open_lanes.pop(self, None)
         self._early.clear()
@@ -117,7 +121,7 @@ class LaneLink(asyncio.Protocol):
             _hang_up(self._transport)
 
     def end(self) -> None:
-        """Close the lane and call `on_closed`, at most once."""
+        """Close the connection and call its `on_closed` callback. Does nothing if it is already closed."""
         on_closed = self._on_closed
         self.close()
         if on_closed is not None:
@@ -156,7 +160,8 @@ class Admin(asyncio.Protocol):
             self._transport.write(command(*words))
 
     def pipeline(self, on_replies: Callable[[list[object]], None], *commands: tuple[str, ...]) -> None:
-        """Send commands in one write, so that the engine normally executes nothing between them."""
+        """Send `commands` in one write, so that the engine normally executes nothing between them. Pass the
+        list of their replies to `on_replies`."""
         replies: list[object] = []
 
         def on_reply(reply: object) -> None:
@@ -175,11 +180,11 @@ class Admin(asyncio.Protocol):
 
 
 class Feed(asyncio.Protocol):
-    """The engine's connection to the feed port. The node answers the replication handshake as a primary and
-    then writes effects.
+    """The replication connection into the engine. The engine connects as a replica; the node answers the
+    handshake as a primary and then sends the commands to replicate.
 
-    A snapshot is written directly to the socket (rdb_transfer.py), as fast as the engine reads it. Between
-    `hold` and `release`, other writes are buffered and the feed counts as full.
+    A snapshot is written directly to the socket (rdb_transfer.py), as fast as the engine reads it. Meanwhile,
+    from `hold` to `release`, other writes are buffered and the connection reports backpressure.
     """
 
     def __init__(self, incarnation: Owner) -> None:
@@ -276,8 +281,9 @@ class Feed(asyncio.Protocol):
         self._behind = []
 
     async def hand_off(self, head: bytes) -> int | None:
-        """Send `head` and return a duplicate descriptor on which to write the snapshot. The caller must close
-        it. Returns None if the connection is lost."""
+        """Send the bytes `head`, wait until they are flushed, and return a duplicate of the socket's
+        descriptor, to which the caller writes a snapshot. The caller must close the descriptor. Returns None
+        if the connection is lost."""
         if self._transport is not None:
             self._transport.write(head)
         while self._transport is not None:
@@ -306,8 +312,8 @@ class Feed(asyncio.Protocol):
 
 
 class Tap(asyncio.Protocol):
-    """A connection on which the node acts as a replica of its own engine. All effects before `offset` have
-    been reported."""
+    """The replication connection from the engine, on which the node acts as a replica and receives the
+    engine's writes. `offset` is the replication offset up to which they have been passed to the node."""
 
     def __init__(self, incarnation: Owner, replication_id: str, offset: Offset) -> None:
         self._incarnation = incarnation
@@ -338,10 +344,11 @@ class Tap(asyncio.Protocol):
         self._incarnation.events.on_effects(data)
 
     def _take_head(self, data: bytes) -> bytes:
-        """Consume the two replies of the handshake, and return the effects that follow them in `data`.
+        """Process the engine's replies to REPLCONF and PSYNC, and return the bytes of the replication stream
+        that follow them in `data`.
 
-        PSYNC must wait for the first reply, because the engine refuses it on a connection with unsent output.
-        Blank lines may precede a reply.
+        PSYNC is sent only after the reply to REPLCONF, because the engine refuses PSYNC on a connection with
+        unsent output. Blank lines may precede a reply.
         """
         line, ending, rest = (self._head + data).lstrip(b"\r\n").partition(b"\r\n")
         self._head = line if not ending else b""
@@ -366,8 +373,9 @@ class Tap(asyncio.Protocol):
             self._incarnation.on_tap_lost(self)
 
     def hand_off(self) -> int | None:
-        """Stop reading and return a duplicate descriptor for the C core, or None if the tap is not open.
-        Implements `Tap` of cluster/node/native_handoff.py."""
+        """Stop reading the engine's replication stream, and return a duplicate of the socket's descriptor, so
+        that the C core can read the stream instead. Returns None if the connection is not open. Implements
+        `Tap` of cluster/node/native_handoff.py."""
         if not self.open or self._closed or self._transport is None:
             return None
         transport = cast(asyncio.Transport, self._transport)

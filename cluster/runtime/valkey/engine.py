@@ -96,7 +96,8 @@ class ValkeyEngine(EngineState):
 
     @contextmanager
     def pause_feed(self, timeout_s: float) -> Iterator[FeedPause]:
-        """Hold back what is fed until the block ends, another pause begins, or `timeout_s` has passed."""
+        """Pause replication into the engine, and buffer the data meanwhile. The pause ends when the `with`
+        block ends, another pause begins, or `timeout_s` has passed."""
         if self._pause is not None:
             self._pause.end()
         incarnation = self._incarnation
@@ -133,8 +134,8 @@ class ValkeyEngine(EngineState):
         return lane
 
     def connect(self) -> socket.socket:
-        """Return a new socket to the engine that is not managed as a lane. The caller must close it. Raises
-        OSError if there is no engine."""
+        """Return a new raw socket that is connected to the engine. The caller owns it and must close it.
+        Raises OSError if no engine is running."""
         if self._incarnation is None:
             raise ConnectionRefusedError("there is no engine")
         return self._incarnation.connect()
@@ -183,7 +184,8 @@ class ValkeyEngine(EngineState):
             await self._last_instance.process.ended
 
     def _on_instance_ended(self, incarnation: EngineInstance, reason: str) -> None:
-        """Record and report the death of an instance that was not stopped by `kill`."""
+        """Record that the engine process has died for `reason`, and notify the node through `on_died`. A
+        process that was stopped on purpose with `kill` is ignored."""
         if self._incarnation is incarnation:
             self._incarnation = None
             self.trouble = self.last_death = reason

@@ -9,11 +9,12 @@ HELD_BYTES_MAX: Final = 16 << 20  # beyond this the pause ends: replication matt
 
 
 class FeedPause:
-    """A buffer that passes effects on to `write` up to a limit, at first none, and holds the rest until
-    `end`."""
+    """A pause in the replication stream into an engine, which lets the engine be read at an exact offset.
+    Data is buffered until `feed_up_to` releases part of it, or `end` releases all of it."""
 
     def __init__(self, offset: Offset, write: Callable[[bytes], None]) -> None:
-        """Start the pause at `offset`, the end of the effects written so far."""
+        """Start the pause at `offset`, the replication offset up to which the engine has been sent data.
+        `write(data)` sends data to the engine."""
         self.is_active = True
         self._written = self._limit = offset
         self._write = write
@@ -26,7 +27,8 @@ class FeedPause:
             self.end()
 
     def feed_up_to(self, offset: Offset) -> None:
-        """Let the engine have all effects before `offset`, those that are held and those still to come."""
+        """Let the replication stream through to the engine up to `offset`. This applies both to buffered data
+        and to data that arrives later."""
         self._limit = max(self._limit, offset)
         self._write_up_to_limit()
 
@@ -37,12 +39,13 @@ class FeedPause:
             self._write(data)
 
     def end(self) -> None:
-        """Write everything that is held. Idempotent."""
+        """End the pause and send all buffered data to the engine. Idempotent."""
         held, self._held, self.is_active = self._held, bytearray(), False
         if held:
             self._write(bytes(held))
 
     def discard(self) -> None:
-        """End the pause without writing: the feed starts again from another offset."""
+        """End the pause and drop the buffered data. Use this when replication into the engine restarts from
+        another offset."""
         self._held.clear()
         self.end()

@@ -142,8 +142,9 @@ class EngineInstance:
         self._admin = admin
 
     async def _introduce(self) -> None:
-        """Check the engine's version, configure it and give it the feed's secret, report the boot, and make
-        it a replica of the feed."""
+        """Set up a newly started engine. Check its version, and set its parameters and its replication
+        password. Then notify this node that the engine has booted, and make the engine a replica of this
+        node."""
         info = parse_info(await self._ask("INFO", "server"))
         version = version_in_info(info)
         command_table = await self._ask("COMMAND")
@@ -182,7 +183,8 @@ class EngineInstance:
     # -- memory
 
     def _manage_memory(self) -> None:
-        """Apply the node's memory budget, and start watching a low-priority engine for memory pressure."""
+        """Apply the node's memory limits to the engine. If the engine has a low priority, as a snapshot
+        engine does, also start the periodic check that kills it when memory runs short."""
         engine, pid = self.engine, self.process.pid
         assert self._admin is not None and pid is not None
         if engine.memory is not None:
@@ -194,8 +196,8 @@ class EngineInstance:
             self._later(PRESSURE_CHECK_S, self._end_under_pressure)
 
     def _end_under_pressure(self) -> None:
-        """Kill this engine if memory is short, before the kernel has to choose a process or kill a whole
-        container. Otherwise check again later."""
+        """Kill this engine if the host or cgroup is nearly out of memory, so that the kernel does not kill
+        another process or the whole container. Otherwise schedule the next check."""
         if shortage := self.process.memory_pressure():
             self.fail(shortage)
         else:
@@ -204,8 +206,9 @@ class EngineInstance:
     # -- the admin connection
 
     def _ask(self, *words: bytes | str | int) -> Awaitable[object]:
-        """Send a command and return a future of its reply, which raises EngineError for an error reply. Use
-        this only while booting, where the boot timeout applies."""
+        """Send a command to the engine and return a future for its reply. The future raises EngineError for
+        an error reply. Use this only while the engine boots, because the wait is limited only by the boot
+        timeout."""
         assert self._admin is not None
         future: asyncio.Future[object] = self.loop.create_future()
 
@@ -234,7 +237,8 @@ class EngineInstance:
             self._call_unchecked(on_reply, "CONFIG", "SET", name, self._setting(name))
 
     def _setting(self, name: str) -> str:
-        """Return a setting's value for CONFIG SET. `EngineMemory` sends the real value of "auto"."""
+        """Return the value of setting `name` to send with CONFIG SET. A `maxmemory` of "auto" is returned as
+        "0", because `EngineMemory` computes and sends the real limit."""
         value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
         return "0" if (name, value) == ("maxmemory", AUTO) else value
 
@@ -264,8 +268,9 @@ class EngineInstance:
             self._admin.call(checked, *words)
 
     def _tick(self) -> None:
-        """Ping the engine, kill it if it hangs, and do the periodic housekeeping. Silence is counted in ticks
-        instead of seconds, so that a node that was itself paused does not blame its engine."""
+        """Ping the engine, kill it if it has been silent too long, and do periodic tasks such as rotating its
+        log. Silence is measured in calls of this method instead of seconds, so that a pause of the node
+        itself is not mistaken for a hung engine."""
         self._later(self.engine.ping_interval_s, self._tick)
         if self._tap is not None:
             self._tap.acknowledge()
@@ -286,22 +291,23 @@ class EngineInstance:
             self._memory.check_full()
 
     def _on_pong(self, reply: object) -> None:
-        """Record whether a script blocks the engine, and kill the engine after `busy_timeout_s` of that. A
-        script that has written cannot be killed and might never end. LOADING and BUSY replies still prove
-        liveness."""
+        """Handle the engine's reply to PING, and record whether it is BUSY with a script.
+
+        Kill the engine once it has been BUSY for `busy_timeout_s`, because a script that has written cannot
+        be stopped and might never end. Any reply, even LOADING or BUSY, shows that the engine does not hang.
+        """
         self.engine.busy_reply = b"-%s\r\n" % str(reply).encode() if is_busy_error(reply) else b""
         self._busy_ticks = self._busy_ticks + 1 if self.engine.busy_reply else 0
         if self._busy_ticks * self.engine.ping_interval_s >= self.engine.busy_timeout_s:
             self.fail(f"a script has kept the engine busy for {self.engine.busy_timeout_s:g} s")
 
     def _is_silence_expected(self) -> bool:
-        """Return whether the engine's silence is expected, because it is waiting for snapshot data or is
-        working.
+        """Return whether an engine that does not reply is using CPU or waiting for snapshot data, and so is
+        not hung.
 
-        A digest, a dump or a load takes time in proportion to the data set, and may continue as long as the
-        engine uses CPU. A long command gets as much time as a script. For an engine that is being fed, that
-        limit is in CPU time: the engine may have a low priority, and a replacement would have to apply the
-        same effects.
+        A digest, a dump or a load may take any time, because its duration grows with the data set. Other work
+        may take up to `busy_timeout_s`. On a replica that limit counts CPU time, because the engine may have
+        a low priority, and a restarted engine would have to apply the same commands again.
         """
         if self._feed is not None and self._feed.is_starved:
             return True
@@ -317,16 +323,19 @@ class EngineInstance:
             self._fail_later("closed the admin connection")
 
     def _fail_later(self, reason: str) -> None:
-        """Fail with `reason` after EXIT_GRACE_S. Usually the process has just exited, and its exit code
-        arrives first with a better reason."""
+        """Kill the engine and report `reason` after EXIT_GRACE_S, unless it has exited by then. Usually the
+        process is already exiting, and its exit code explains the failure better."""
         self._later(EXIT_GRACE_S, lambda: self.fail(reason))
 
     # -- replica: the feed
 
     def on_psync(self, feed: Feed, replication_id: bytes, position: bytes) -> None:
-        """Handle the engine's PSYNC and report its offset to the node. A PING goes first, so that the reply
-        to a recent promotion, which names the engine's own replication id, is processed before the
-        decision."""
+        """Handle the engine's PSYNC request, and report its offset to the node. The offset is reported as
+        None unless the request names the shard's replication id, or the id from this engine's last promotion.
+
+        The check waits for a PING round trip, so that any pending reply that contains the promotion's id is
+        processed first.
+        """
         if self.state is not State.REPLICA:
             feed.close()
             return
@@ -389,10 +398,11 @@ class EngineInstance:
             self.fail(f"snapshot {snapshot.name}: {error}")
 
     def _on_load_aborted(self) -> bool:
-        """Count an aborted snapshot load, and return whether the engine was killed for it.
+        """Count a failed attempt of the engine to load a snapshot. Kill the engine after LOADS_MAX failures
+        in a row, and return whether it was killed.
 
-        The engine has asked for a full sync although it was sent a snapshot. A connection may break
-        occasionally, but LOADS_MAX failures in a row mean that the engine rejects the snapshot.
+        A load has failed if the engine asks for a full sync again after it was sent a snapshot. A single
+        failure may be a broken connection, but repeated failures mean that the engine rejects the snapshot.
         """
         self._loads_failed += 1
         name, self._loading = self._loading, None
@@ -403,7 +413,8 @@ class EngineInstance:
         return True
 
     def _on_answer_accepted(self) -> None:
-        """Record that the engine has accepted the last PSYNC answer, including its snapshot."""
+        """Record that the engine has accepted the node's reply to its last PSYNC and has loaded any snapshot
+        sent with it. A promotion then no longer has to wait for that."""
         self._answer_pending = False
         self._loading, self._loads_failed = None, 0
 
@@ -427,8 +438,8 @@ class EngineInstance:
         return self._feed is not None and self._feed.full_up
 
     def ask_offset(self) -> None:
-        """Request the engine's offset for `on_offset`. Requests share one answer while the offset is not yet
-        known."""
+        """Request the engine's replication offset, which is delivered later to the `on_offset` event. Further
+        calls while a request is pending have no effect."""
         if not self._offset_awaited:
             self._offset_awaited = True
             self._when_offset_known(self._report_offset)
@@ -452,8 +463,9 @@ class EngineInstance:
         self._call(on_role, "ROLE")
 
     def _offset_in_role(self, role: object) -> Offset | None:
-        """Return the offset in a ROLE reply. Returns None if the engine is loading, disconnected, busy with a
-        script, or a primary that this instance has not promoted."""
+        """Return the replication offset from the engine's reply to ROLE. Returns None if the engine is
+        loading, disconnected or busy with a script. Also returns None if it claims to be a primary although
+        this node has not promoted it."""
         match role:
             case [b"master", int(offset), *_] if self.state in (State.PRIMARY, State.DETACHED):
                 return Offset(offset)
@@ -465,8 +477,8 @@ class EngineInstance:
     # -- primary: the tap
 
     def promote(self) -> None:
-        """Promote the engine to primary, once it is known to have accepted the last PSYNC answer on the
-        feed."""
+        """Promote the engine to primary with REPLICAOF NO ONE. If the engine may still be processing the
+        node's reply to its last PSYNC, such as a snapshot, wait for that first."""
         if self.state is State.OVER:
             return  # on_died is already scheduled
         assert self.state is State.REPLICA, f"promote in state {self.state.value}"
@@ -494,8 +506,12 @@ class EngineInstance:
         self._call(on_info, "INFO", "replication")
 
     def _on_promotion(self, promotion: int, info: dict[str, str]) -> None:
-        """Open the tap at the exact offset of the promotion. `second_repl_offset` in `info` is one past the
-        last byte under the previous replication id."""
+        """Connect to the newly promoted engine as a replica, to receive its writes from the exact offset of
+        the promotion.
+
+        `info` holds the fields of INFO replication, where `second_repl_offset` is that offset plus one.
+        `promotion` numbers the attempt, so that a late reply to an earlier attempt is ignored.
+        """
         before, self._own_id = self._own_id, info["master_replid"]
         if self.state is not State.PROMOTING or promotion != self._promotions:
             return
@@ -521,8 +537,9 @@ class EngineInstance:
         self.events.on_promoted(tap.offset)
 
     def on_tap_lost(self, tap: Tap) -> None:
-        """Reopen a broken tap at its current offset under the engine's own replication id. The engine refuses
-        if its backlog no longer holds the missed effects."""
+        """Reconnect after the replication connection from the engine (tap) has broken, and continue at the
+        last received offset. The engine refuses if its replication backlog no longer holds the missed
+        data."""
         if self._tap is not tap or self.state is State.OVER:
             return
         if not tap.open or self._own_id is None:
@@ -594,8 +611,12 @@ class EngineInstance:
             )
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Send DEBUG DIGEST between two ROLEs, and retry until both report the same offset. This is not a
-        transaction, because Redis refuses every command after MULTI while its memory is full."""
+        """Compute a digest of the engine's data, and call `on_digest(offset, digest)` with the replication
+        offset that it belongs to.
+
+        DEBUG DIGEST is sent between two ROLE commands, and retried until both report the same offset. MULTI
+        is not used, because Redis refuses every command in a transaction while its memory is full.
+        """
 
         def on_replies(replies: list[object]) -> None:
             self._long_commands -= 1
@@ -613,12 +634,13 @@ class EngineInstance:
             self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Request a digest that does not depend on the time, from an engine that will not be fed again.
+        """Compute a digest of the engine's data that does not depend on the current time, and call
+        `on_digest(offset, digest)`. The engine must not be sent replicated commands afterwards.
 
-        A replica's digest omits hash fields as soon as they expire, so it changes even without writes. In
-        Valkey's import mode nothing expires, and the importing client sees everything. Engines without that
-        mode either have no expiring fields or always count them. Scores of -0 that a load would turn into 0
-        are normalised first (negative_zero.py).
+        A replica's digest omits hash fields as soon as they expire, so it changes even without writes. To
+        avoid that, the engine is put in Valkey's import mode, where nothing expires and the importing client
+        sees everything. Engines without that mode either have no expiring fields or always count them. Sorted
+        set scores of -0 that a load would turn into 0 are changed to 0 first (negative_zero.py).
         """
 
         def on_mode(reply: object) -> None:
@@ -635,8 +657,8 @@ class EngineInstance:
         self._when_offset_known(ask_mode)
 
     def _detach(self) -> None:
-        """Disconnect the engine from the feed and make it a primary that expires nothing. Import mode must be
-        on."""
+        """Stop replication into the engine, and make it a primary in which nothing expires. Valkey's
+        `import-mode` must already be on."""
 
         def on_primaries(reply: object) -> None:
             found = re.search(rb" db=(\d+) ", reply) if isinstance(reply, bytes) else None
@@ -654,10 +676,12 @@ class EngineInstance:
     # -- snapshots
 
     def dump(self, snapshot: Path, on_dumped: Callable[[str], None]) -> None:
-        """Write the data set to the file `snapshot`, and call `on_dumped` with an error message or "".
+        """Write the engine's data set to the RDB file `snapshot`. Call `on_dumped` with "" on success, or
+        with an error message.
 
         SAVE is used instead of BGSAVE, because no client waits for this engine and a fork would double its
-        memory. An encrypted snapshot is received over a replication connection instead.
+        memory. With encryption, the node instead receives the RDB over a replication connection and encrypts
+        it.
         """
         keys, needs_new_version = self.engine.keys, True
 
@@ -688,10 +712,11 @@ class EngineInstance:
         self._when_offset_known(save)
 
     def _set_stream_database(self) -> None:
-        """Make the next RDB record the database that the feed had selected.
+        """Make the next RDB file record which database the node's replication stream had selected.
 
-        An RDB stores the selected database of the replication stream. A replica stores that of its primary's
-        stream, but a primary stores that of its own stream, so publish a message in the right database.
+        An RDB stores the selected database of a replication stream. This engine has been made a primary, so
+        it would store the database of its own outgoing stream. Publishing a message in the right database
+        selects that database in the outgoing stream.
         """
         self._send("SELECT", self._stream_database)
         self._send("PUBLISH", "", "")

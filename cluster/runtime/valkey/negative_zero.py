@@ -44,12 +44,13 @@ end
 
 
 def normalize_as_on_load() -> tuple[str | int, ...]:
-    """Return a command that turns -0 into 0 wherever an engine with default parameters would do so when it
-    loads the data."""
+    """Return an EVAL command that changes sorted set scores of -0 to 0 wherever saving and reloading the data
+    would do so. That affects the sets that are small enough for the listpack encoding under default
+    parameters."""
     limits = (PARAMETERS[f"zset-max-listpack-{name}"].default for name in ("entries", "value"))
     return ("EVAL", _SCRIPT, 0, 0, DATABASES - 1, *limits)
 
 
 def normalize_database(database: int) -> tuple[str | int, ...]:
-    """Return a command that turns -0 into 0 in every sorted set of a database."""
+    """Return an EVAL command that changes scores of -0 to 0 in every sorted set of `database`."""
     return ("EVAL", _SCRIPT, 0, database, database, _NO_LIMIT, _NO_LIMIT)

@@ -71,8 +71,8 @@ _EVENTS: Final = frozenset("KEg$lshzxetdmnA")
 
 
 def checked(values: Mapping[str, object], where: str) -> dict[str, str]:
-    """Validate parameters from TOML or a command line and return them as strings. Raises ConfigError, with
-    `where` before the parameter's name."""
+    """Validate engine parameters from TOML or a command line, and return them as strings. Raises ConfigError
+    for an invalid one; the message starts with the prefix `where` and the parameter's name."""
     return {name: _checked(name, values[name], f"{where}{name}") for name in sorted(values)}
 
 
@@ -97,14 +97,14 @@ def _checked(name: str, value: object, where: str) -> str:
 
 
 def complete(values: Mapping[str, str]) -> dict[str, str]:
-    """Return `values` with defaults for all missing parameters, so that removing a line restores the
-    default."""
+    """Return `values` with defaults added for all missing engine parameters, so that removing a parameter
+    from cluster.toml restores its default."""
     return {name: values.get(name, parameter.default) for name, parameter in PARAMETERS.items()}
 
 
 def for_engine(parameters: Mapping[str, str]) -> dict[str, str]:
-    """Return the parameters to send to the engine. The node enforces `timeout` itself, because the engine
-    sees only the node's connections."""
+    """Return the parameters to send to the engine. `timeout` is omitted: the node disconnects idle clients
+    itself, because clients do not connect to the engine directly."""
     return {name: engine_value(name, value) for name, value in parameters.items() if name != "timeout"}
 
 

@@ -70,10 +70,11 @@ class EngineProcess:
             self.socket = make_socket_directory(self.directory) / SOCKET_NAME
 
     def start(self, argv: Sequence[str], guard: str, nice: int, on_exit: Callable[[str], None]) -> None:
-        """Start the guard, which becomes (or watches) the engine. Blocks the loop for about 1 ms.
+        """Start the engine through guard.py, so that it dies with the node. Blocks the event loop for about 1
+        ms.
 
-        `on_exit` receives a description of the exit. A process with `nice` is also the first to be killed
-        when memory runs out.
+        `on_exit` is called with a description of how the process exited. A nonzero `nice` lowers the CPU
+        priority, and makes this process the first to be killed when memory runs out.
         """
         self.sample_oom_kills()
         with open_engine_log(self._log) as output:
@@ -106,7 +107,8 @@ class EngineProcess:
         on_exit(describe_exit(code, self._log))
 
     def end(self) -> None:
-        """Kill the process with SIGKILL. `ended` completes once it has been reaped."""
+        """Kill the process with SIGKILL. The future `self.ended` completes once the process has been
+        reaped."""
         if self._popen is None:
             self.ended.set_result(None)
         elif self._popen.stdin is not None:
@@ -128,8 +130,8 @@ class EngineProcess:
         return load_error(self._log, self._log_begin)
 
     def sample_oom_kills(self) -> None:
-        """Record the kernel's count of OOM kills. Call this periodically, so that old kills are not
-        blamed."""
+        """Sample the kernel's count of OOM kills, so that a later death of the engine can be attributed to
+        the OOM killer if the count has risen. Call this periodically, so that only recent kills count."""
         self._oom_kills.append(oom_kills())
 
     def memory_failure(self) -> str:
@@ -143,7 +145,8 @@ class EngineProcess:
         return ""
 
     def memory_pressure(self) -> str:
-        """Describe a shortage of memory that ending this process would relieve, or return ""."""
+        """Return a message if the host or cgroup is nearly out of memory and killing this process would help,
+        else ""."""
         resident = 0 if self.pid is None else process_memory(self.pid).resident_bytes
         pool = exhausted_pool(memory_pools(), resident)
         if pool is None:
@@ -160,8 +163,8 @@ class EngineProcess:
 def _watch_exit(
     loop: asyncio.AbstractEventLoop, process: "subprocess.Popen[bytes]", on_exit: Callable[[], None]
 ) -> None:
-    """Call `on_exit` from the loop once the process can be reaped: by pidfd, or by a thread where there is
-    none."""
+    """Call `on_exit` on the event loop once `process` has exited. Uses a pidfd, or a waiting thread on
+    systems without pidfds."""
     try:
         descriptor = os.pidfd_open(process.pid)
     except (AttributeError, OSError):  # not Linux; or a kernel or sandbox without it

@@ -50,14 +50,16 @@ def open_data_file(path: Path, keys: FileKeys | None) -> DataFile:
 async def send_snapshot(
     feed: Feed, head: bytes, path: Path, crc32c: int | None, keys: FileKeys | None = None
 ) -> bool:
-    """Send `head`, `$<length>` and the file on a feed that is on hold, and then release the feed.
+    """Send the snapshot file `path` to the engine as a full sync, preceded by `head` and `$<length>`. The
+    caller must have called `feed.hold()` on the replication connection; the writes buffered since then are
+    sent after the file.
 
     Returns False if the connection is lost. Raises OSError or EngineError if the file is unreadable or
     damaged.
 
     If the file does not match `crc32c`, its last piece is not sent. Without `crc32c`, the engine verifies the
-    RDB's own checksum. That misses only bytes after the RDB's end, which the engine would take for effects,
-    so the end is checked here.
+    RDB's own checksum. That checksum does not cover extra bytes after the RDB, which the engine would execute
+    as replicated commands, so this function checks how the file ends.
     """
     file = open_data_file(path, keys)
     try:
@@ -173,8 +175,8 @@ def _receive(connection: socket.socket, version: str, file: EncryptedFile) -> No
 
 
 def take_dump(dump: Path, snapshot: Path, needs_new_version: bool) -> None:
-    """Move the file that SAVE wrote to `snapshot`, labelled with the common RDB version unless
-    `needs_new_version`. Raises OSError."""
+    """Move the RDB file `dump`, which SAVE wrote, to the path `snapshot`. Unless `needs_new_version` is set,
+    first relabel the file as RDB version 11, so that older engines can load it. Raises OSError."""
     if not needs_new_version:
         rdb_version.claim_common_version(dump)
     move(dump, snapshot)

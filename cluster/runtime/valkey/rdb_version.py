@@ -19,7 +19,8 @@ _DATABASE = re.compile(rb"^db\d+:(.*)", re.MULTILINE)
 
 
 def needs_new_version(keyspace: bytes) -> bool:
-    """Return whether any hash may have an expiring field, according to the reply to INFO keyspace."""
+    """Return whether the data needs Valkey 9's RDB format, because some hash may have an expiring field.
+    `keyspace` is the reply to INFO keyspace."""
     return any(
         b"keys_with_volatile_items=0" not in database.rstrip().split(b",")
         for database in _DATABASE.findall(keyspace)
@@ -27,8 +28,9 @@ def needs_new_version(keyspace: bytes) -> bool:
 
 
 def claim_common_version(path: Path) -> None:
-    """Rewrite the header and checksum of a version 80 file to version 11, and leave other versions unchanged.
-    The file must hold no expiring hash fields."""
+    """Relabel an RDB file of version 80 (Valkey 9) as version 11, so that older engines can load it, and
+    update its checksum. A file of another version is left unchanged. The file must hold no expiring hash
+    fields."""
     with path.open("r+b", buffering=0) as file:
         old = os.pread(file.fileno(), len(COMMON_HEAD), 0)
         if old not in NEW_HEADS:
@@ -40,8 +42,9 @@ def claim_common_version(path: Path) -> None:
 
 
 def with_other_head(checksum: bytes, old: bytes, new: bytes, rest_bytes: int) -> bytes:
-    """Return the file's checksum after its header `old` is replaced with `new`, without reading the remaining
-    `rest_bytes`."""
+    """Return the CRC-64 that an RDB file has after its header `old` is replaced with `new`. It is computed
+    from the previous `checksum` and the number of bytes after the header (`rest_bytes`), without reading
+    them."""
     value = int.from_bytes(checksum, "little")
     if value:  # CRCs without initial value are linear: that of the difference is the difference of the CRCs
         value ^= _multiply(crc64(old) ^ crc64(new), _power(_BYTE, rest_bytes))
