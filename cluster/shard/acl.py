@@ -57,7 +57,8 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The cluster's versioned access record: users and ACLs by name, and the ACL in force."""
+    """The cluster's users and ACLs (named lists of users), and the name of the one ACL that decides who may
+    log in. Every change increases `version`."""
 
     version: int = 0
     users: Mapping[str, User] = field(default_factory=dict)
@@ -73,7 +74,7 @@ class Access:
         return {name: user for name, user in self.listed().items() if user.is_on}
 
     def listed(self) -> dict[str, User]:
-        """Return the users of the ACL in force, including disabled users."""
+        """Return the users in the ACL that is applied to the cluster, including disabled users."""
         if self.is_open:
             return {}
         names = self.users if self.in_force in ("", ALL_USERS) else self.acls[self.in_force]
@@ -87,7 +88,8 @@ class Access:
 
 
 def decode(data: bytes) -> Access:
-    """Decode an access record. Names, rules and hashes are validated, because the sender is not trusted.
+    """Decode the cluster's users and ACLs. Names, rules and password hashes are validated, because the sender
+    is not trusted.
 
     Raises ValueError if the data is malformed or has another format version.
     """
@@ -136,11 +138,11 @@ def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
 
 
 def checked_access(text: str) -> str:
-    """Validate an access string and return it with single spaces between its rules.
+    """Validate a user's ACL rules, such as "on ~app:* +@read", and return them separated by single spaces.
 
-    It may begin with `on` or `off`, as in MemoryDB. Only the engine checks whether it knows the rules. Raises
-    ConfigError if the string is too long, is not printable, or sets credentials or the user's state
-    elsewhere.
+    Raises ConfigError if the text is too long, is not printable, sets credentials, or changes the user's
+    state with anything but a leading `on` or `off`. Unknown rules are not detected here; only the engine
+    checks those.
     """
     rules = text.split()
     state = rules.pop(0).lower() if rules and rules[0].lower() in ("on", "off") else "on"
@@ -196,8 +198,8 @@ def _update_user(
 def _delete_user(access: Access, name: str) -> Access:
     """Delete a user and remove it from all ACLs.
 
-    Raises ConfigError for the last user who can log in: without users every client could connect, and with an
-    empty ACL in force no client could.
+    Raises ConfigError if this is the last user who can log in. Deleting that user would either open the
+    cluster to every client or lock all clients out.
     """
     _known_user(access, name)
     users = {other: user for other, user in access.users.items() if other != name}

@@ -32,7 +32,8 @@ HANDOFF_BYTES_MAX = 2 << 20  # limit on unproposed effects; with more, the nativ
 
 
 class StreamEnd(NamedTuple):
-    """The unproposed end of the effect stream, as passed to and from the native path."""
+    """The part of the engine's replication stream that is not proposed to Raft yet. Python and the C core
+    pass it to each other when one takes over the log from the other."""
 
     proposed: Offset
     crc: int  # checksum of the stream before `proposed`
@@ -42,9 +43,11 @@ class StreamEnd(NamedTuple):
 
 
 class EffectBatcher:
-    """The uncommitted end of the effect stream: entries in flight, and bytes that are not proposed yet.
+    """A buffer that groups the primary engine's replication stream into Raft entries, and tracks each entry
+    until it commits.
 
-    Invariants: committed ≤ proposed ≤ tapped; boundaries are strictly increasing and beyond `proposed`.
+    Its stream offsets satisfy committed ≤ proposed ≤ received (`tapped`). The known offsets at which a
+    command ends (boundaries) are strictly increasing and greater than `proposed`.
     """
 
     def __init__(
@@ -59,12 +62,14 @@ class EffectBatcher:
         hand_off: Callable[[], bool] | None = None,
         request_scan: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create a batcher that submits entries through `propose`.
+        """Create a batcher with these callbacks:
 
-        `hold` asks the caller to call `flush` in about a millisecond; if it is None, entries are never
-        delayed. `hand_off` is called when an entry is due and none is in flight. It returns True if the
-        stream is or will be handed off to the native path, and then nothing is proposed until the next commit
-        or tick. `request_scan` asks the caller to call `scan` in a later turn of the event loop.
+        * `propose` appends a payload to the Raft log and returns its index, or None if that is refused.
+        * `hold` must schedule a call of `flush` in about a millisecond. Without it, entries are never
+          delayed.
+        * `hand_off` is called when an entry is due and no earlier one is uncommitted. It returns True if the
+          C core takes over the log, now or soon. Nothing is then proposed until the next commit or tick.
+        * `request_scan` must schedule a call of `scan` in a later turn of the event loop.
         """
         self._propose = propose
         self._hand_off = hand_off
@@ -104,19 +109,21 @@ class EffectBatcher:
 
     @property
     def idle(self) -> bool:
-        """Whether all effects that the tap has delivered are committed."""
+        """Whether everything received from the engine's replication stream is committed. False while the C
+        core manages the log."""
         return not self.is_handed_off and not self.inflight and self.tapped == self.proposed
 
     @property
     def can_hand_off(self) -> bool:
-        """Whether the unproposed effects are small enough for the native path, which keeps only the newest
-        boundary."""
+        """Whether the unproposed replication data is small enough to pass to the C core. There is a limit
+        because the C core remembers only the newest offset at which a log entry may end."""
         return self.tapped - self.proposed <= min(HANDOFF_BYTES_MAX, self._entry_bytes_max)
 
     @property
     def wants_boundary(self) -> bool:
-        """Whether effects beyond the last known boundary have arrived, for example from an expiry. A lane
-        must then ask the engine for its offset."""
+        """Whether replication data has arrived beyond the last known end of a command, for example because a
+        key expired. The caller must then ask the engine for its replication offset, to learn where a log
+        entry may end."""
         return not self.is_handed_off and self.tapped > (
             self._boundaries[-1] if self._boundaries else self.proposed
         )
@@ -127,7 +134,8 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def on_boundary(self, offset: Offset, term: Term) -> None:
-        """Record that a command ends at `offset`, and propose an entry if one is due."""
+        """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
+        end there. Then propose an entry if one is due."""
         if offset > (self._boundaries[-1] if self._boundaries else self.proposed):
             self._boundaries.append(offset)
             self.maybe_propose(term)
@@ -142,8 +150,8 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def maybe_propose(self, term: Term) -> bool:
-        """Propose complete commands as one entry if the in-flight limits allow it. Return whether an entry
-        was proposed."""
+        """Propose the buffered complete commands as one Raft entry, unless too much is uncommitted or the
+        entry should wait for more commands. Return whether an entry was proposed."""
         if not self._boundaries or len(self.inflight) >= self._inflight_max:
             return False
         if (
@@ -178,10 +186,12 @@ class EffectBatcher:
         return True
 
     def scan(self, term: Term) -> None:
-        """Continue the search for boundaries in a long run of effects.
+        """Parse the next part of a large range of replication data, to find offsets at which it can be split
+        into log entries.
 
-        If one unit of the run is too large, none of the run is proposed. Every command that was sent after
-        the run's first boundary is then certain to be undone, and its client can get a definite error.
+        If one command or transaction is too large for an entry, nothing in the range is proposed. Every
+        command that was sent after the start of the range is then certain to be undone, so its client can get
+        a definite error.
         """
         scanner = self._scanner
         if scanner is None:
@@ -195,8 +205,8 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def hand_off(self) -> StreamEnd:
-        """Give up the unproposed end of the stream to the native path. The batcher tracks nothing until
-        `resume`."""
+        """Remove and return the unproposed replication data, so that the C core can take over the log. The
+        batcher tracks nothing until `resume` is called."""
         assert not self.inflight
         boundary = self._boundaries[-1] if self._boundaries else Offset(0)
         end = StreamEnd(self.proposed, self.crc, self.major_minor, b"".join(self._chunks), boundary)
@@ -205,7 +215,8 @@ class EffectBatcher:
         return end
 
     def resume(self, end: StreamEnd, inflight: Iterable[tuple[Index, Term, Offset]]) -> None:
-        """Take the end of the stream back from the native path. `inflight` lists the uncommitted entries."""
+        """Continue batching after the C core has stopped managing the log. `end` holds the replication data
+        that the C core has not proposed, and `inflight` lists the uncommitted entries."""
         usual_bytes = self._usual_bytes
         self.reset(end.proposed, end.crc)
         self.is_handed_off, self._usual_bytes = False, usual_bytes
@@ -216,8 +227,8 @@ class EffectBatcher:
             self._boundaries.append(end.boundary)
 
     def _take(self, size: int) -> bytes:
-        """Remove and return the first `size` bytes. The remaining chunks may be large, so they are not
-        joined."""
+        """Remove and return the first `size` bytes of buffered replication data, without joining the
+        remaining chunks, which may be large."""
         chunks, parts = self._chunks, []
         while size:
             chunk = chunks.popleft()
@@ -229,8 +240,8 @@ class EffectBatcher:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _hold_for_more(self, gathered_bytes: int) -> bool:
-        """Return whether to delay an entry that is much smaller than recent ones. If so, schedule a
-        `flush`."""
+        """Return whether to wait for more commands because the next log entry would be much smaller than
+        recent ones. If so, schedule the end of the wait (`flush`)."""
         if self._flushing or self._hold is None or gathered_bytes * 4 >= self._usual_bytes * 3:
             return False
         if not self._holding:
@@ -239,16 +250,19 @@ class EffectBatcher:
         return True
 
     def flush(self, term: Term) -> None:
-        """End the delay of a held entry and propose the complete commands that have arrived."""
+        """Stop waiting for more commands to fill the next log entry, and propose the complete commands that
+        have arrived."""
         if self._holding:
             self._flushing = True
             self.maybe_propose(term)
             self._flushing = self._holding = False
 
     def _take_boundary(self) -> Offset | None:
-        """Remove and return the newest boundary whose bytes have arrived and fit the target size of an entry.
+        """Choose the stream offset at which the next log entry ends, and remove the known command ends up to
+        that offset.
 
-        The first boundary is taken whatever its distance. Returns None if its bytes have not all arrived.
+        The result is the last command end that keeps the entry within its target size, but at least the first
+        one. Only ends whose data has arrived count; returns None if there is no such end.
         """
         boundaries = self._boundaries
         end: Offset | None = None

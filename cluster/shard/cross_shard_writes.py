@@ -36,7 +36,7 @@ _PIECE_BYTES: Final = 16 << 10
 
 
 class WaitingScript(Protocol):
-    """An executed script whose reply has not been released yet."""
+    """A Lua script that the engine has executed, and whose reply has not been sent to the client yet."""
 
     refusal: bytes  # if set, the error that the client gets instead of the engine's reply
 
@@ -48,8 +48,11 @@ class CrossShardWrites:
         is_ours: Callable[[bytes, bytes], bool],
         remove: Callable[[Sequence[bytes]], None],
     ) -> None:
-        """Create the checker. `keys_of` returns the keys that an effect may change, `is_ours(key, command)`
-        returns whether that write is allowed on this shard, and `remove` deletes stray keys."""
+        """Create a checker that finds keys of other shards among the writes of scripts.
+
+        `keys_of` returns the keys that a replicated command may change. `is_ours(key, command)` returns
+        whether that write is allowed on this shard. `remove` deletes the keys that were wrongly written.
+        """
         self._keys_of = keys_of
         self._is_ours = is_ours
         self._remove = remove
@@ -60,16 +63,19 @@ class CrossShardWrites:
         self.found = False  # a stray key was found before, so more are likely
 
     def on_executed(self, script: WaitingScript, begin: Offset, end: Offset) -> None:
-        """Register a script whose effects lie in `[begin, end)`, to be checked once they commit. `end` must
-        be a command boundary."""
+        """Register an executed script, so that its writes are checked for keys of other shards once they
+        commit.
+
+        The writes lie in `[begin, end)` of the replication stream. A complete command must end at `end`.
+        """
         if begin < end:
             self._scripts.setdefault((begin, end), []).append(script)
             if self._recent and end <= self._recent[-1][1]:
                 self._check_scripts(begin, end)
 
     def on_committed(self, payload: bytes) -> None:
-        """Check the scripts that this committed EFFECTS entry completes. Call it before replies are
-        released."""
+        """Look for keys of other shards in the writes of each script that is fully committed with this log
+        entry. Call this before the entry's replies are sent to clients."""
         start, _, until = decode_header(payload)
         recent = self._recent
         recent.append((start, until, payload))
@@ -79,8 +85,9 @@ class CrossShardWrites:
             self._check_scripts(begin, end)
 
     def _check_scripts(self, begin: Offset, end: Offset) -> None:
-        """Delete the stray keys in the committed effects `[begin, end)`, and fail the scripts of that range
-        if there are any."""
+        """Delete any keys of other shards that were written in the committed range `[begin, end)` of the
+        replication stream. If there are some, the scripts executed in that range get an INDOUBT error as
+        their reply."""
         scripts = self._scripts.pop((begin, end))
         effects = b"".join(
             payload[HEADER_BYTES + max(begin - start, 0) : HEADER_BYTES + end - start]
@@ -97,7 +104,8 @@ class CrossShardWrites:
             self._remove(strays)
 
     def forget(self) -> None:
-        """Drop all state. The clients of the waiting scripts must already have been answered."""
+        """Forget all scripts that wait to be checked, and the recent log entries. The clients of those
+        scripts must already have been answered."""
         self._scripts.clear()
         self._recent.clear()
 

@@ -20,11 +20,12 @@ _PIECE_BYTES: Final = 16 << 10
 
 
 class EffectScanner:
-    """A scan of the effects in `[start, end)`, a step at a time, so that heartbeats are sent in between."""
+    """A parser that finds the offsets at which a large range of the replication stream can be split into log
+    entries. It works in short steps, so that the node can send heartbeats in between."""
 
     def __init__(self, chunks: Iterable[bytes], start: Offset, end: Offset, entry_bytes_target: int) -> None:
-        """Prepare a scan. `chunks` holds the stream from `start` to at least `end`, and both offsets lie
-        between atomic units."""
+        """Prepare to scan the replication stream from offset `start` to `end`. `chunks` holds the data from
+        `start` to at least `end`. Neither offset may lie inside a command or a MULTI/EXEC block."""
         self.end = end
         # Boundaries before `end`. They are at most the target size apart, unless a single unit is larger.
         self.boundaries: list[Offset] = []
@@ -36,7 +37,8 @@ class EffectScanner:
         self._in_transaction = False
 
     def step(self) -> bool:
-        """Scan some more effects. Returns True when the scan is complete."""
+        """Parse about `STEP_BYTES` more of the replication data. Returns True when the whole range is
+        parsed."""
         scanned_bytes = 0
         for piece in self._pieces:
             self._reader.feed(piece)

@@ -34,8 +34,8 @@ def major_minor_of(version: str) -> bytes:
 
 
 def selecting(major_minor: bytes) -> bytes:
-    """Return the version with the flag that marks a stream of several databases. UNKNOWN is returned
-    unchanged."""
+    """Return the encoded engine version with a flag set, which means that the replication stream may select
+    databases other than 0. UNKNOWN is returned unchanged."""
     return (
         major_minor
         if major_minor == UNKNOWN
@@ -57,7 +57,8 @@ def major_minor_text(major_minor: bytes) -> str:
 
 
 def can_apply(engine: bytes, stream: bytes) -> bool:
-    """Return whether an engine of version `engine` can apply effects written by version `stream`."""
+    """Return whether an engine of version `engine` can apply a replication stream that was written by version
+    `stream`."""
     engine, stream = _without_flag(engine), _without_flag(stream)
     if UNKNOWN in (engine, stream):
         return True

@@ -64,18 +64,20 @@ class FunctionsHost(Protocol):
         ...
 
     def execute(self, words: Sequence[bytes], on_reply: OnReply) -> None:
-        """Execute a command with all permissions. `on_reply` is called after the commit, or never."""
+        """Execute a command on the local engine with all permissions. `on_reply` gets the reply after the
+        command commits, and may never be called if the node stops serving."""
         ...
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
-        """Return the function that rewrites a library's source for the engines, or None if the engine does
-        not support functions."""
+        """Return a callable that rewrites the Lua source of a function library into the form that engines
+        load. Returns None if the engine does not support Redis functions."""
         ...
 
 
 @dataclass(slots=True)
 class _PendingRequest:
-    """A command from a client of this node that waits for the sequencer's reply."""
+    """A client's FUNCTION command that this node forwards to the primary of the first shard, and whose reply
+    has not arrived yet."""
 
     words: tuple[bytes, ...]
     on_done: OnReply
@@ -86,7 +88,8 @@ class _PendingRequest:
 
 @dataclass(slots=True)
 class _Task:
-    """A change or a review in the sequencer's queue."""
+    """A queued job on the primary of the first shard, which orders all changes to Redis functions. It is
+    either a client's FUNCTION command or a check that all libraries have Azimuth's source edits."""
 
     asker: NodeId | None  # the requesting node; None for a review
     shard: ShardId
@@ -98,7 +101,8 @@ class _Task:
 
 @dataclass(slots=True)
 class _Done:
-    """A completed change, kept so that a client can repeat it on the other shards and get the same reply."""
+    """A completed FUNCTION command and its reply. Some clients send the same command to every shard, and
+    those repeats get this reply."""
 
     reply: bytes
     library: bytes | None  # name of the changed library; None if all changed
@@ -110,8 +114,11 @@ class ClusterFunctions:
     def __init__(
         self, host: FunctionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int
     ) -> None:
-        """Create the state for shard `own`. `first_number` must differ in each incarnation of the node, so
-        that a request is never mistaken for an earlier one."""
+        """Create the object that keeps Redis functions equal on all shards, for a node of shard `own`.
+
+        Requests are numbered after `first_number`. It must differ at each start of the node, so that a
+        request is never mistaken for an earlier one.
+        """
         self._host = host
         self._shards = shards
         self._own = own
@@ -140,8 +147,8 @@ class ClusterFunctions:
         self._review_if_due()
 
     def forget(self) -> None:
-        """Drop pending requests and tasks when the engine stops serving. The clients have already received
-        errors."""
+        """Drop all pending FUNCTION commands, because the engine has stopped serving. Their clients have
+        already received errors."""
         self._asked.clear()
         if self._tasks:  # The first task may have been executed, so a retry must not get "already exists".
             doubt = InDoubt("The functions may or may not have been changed").resp()
@@ -250,8 +257,11 @@ class ClusterFunctions:
         self._propagate_in_background()
 
     def _review(self, task: _Task, edit: Callable[[bytes], bytes], on_done: Callable[[], None]) -> None:
-        """Reload every library that `edit` changes. Handle one library per turn, so that heartbeats are sent
-        in between."""
+        """Apply `edit` to the source of every function library, reload the libraries that change, and then
+        call `on_done`.
+
+        One library is handled per turn of the event loop, so that the node can send heartbeats in between.
+        """
         shards, self._reviewed = self._shards, False
         libraries: list[bytes] = []
 
@@ -331,8 +341,8 @@ class ClusterFunctions:
             self._end(task, InDoubt(f"The functions may not be the same everywhere: {why}").resp())
 
     def on_tick(self) -> None:
-        """Start a review if one is due, and retry shards that missed a change. Call it about twice a
-        second."""
+        """Check the function libraries for missing source edits if that is due, and resend the libraries to
+        shards that missed a change. Call this about twice a second."""
         self._review_if_due()
         self._propagate_in_background()
 
@@ -360,7 +370,8 @@ class ClusterFunctions:
         return bool(self._tasks) and self._tasks[0] is task
 
     def _remember(self, task: _Task) -> None:
-        """Store the task's reply for repeats on other shards, and drop older replies for the same library."""
+        """Store the reply to a completed FUNCTION command, in case the client repeats the command on other
+        shards. Drop older stored replies for the same library."""
         library = _library(task.words, task.reply)
         self._done = {
             digest: done

@@ -31,7 +31,8 @@ from azimuth.cluster.types import Clock, Offset
 
 
 class LeadershipProof(Protocol):
-    """The methods of `RaftNode` that the gate uses to prove leadership."""
+    """The methods of `RaftNode` with which a primary proves, before it sends a reply, that it is still the
+    leader."""
 
     def lease_valid(self, now_us: int) -> bool: ...
     def read_round(self) -> int: ...
@@ -56,30 +57,33 @@ class ReplyGate:
         return len(self._parked)
 
     def on_effects(self, data: bytes) -> None:
-        """Record effects that the engine has executed, to track keys with uncommitted changes."""
+        """Record data from the engine's replication stream, to track which keys have uncommitted changes."""
         self._uncommitted.on_effects(data)
 
     def forget_effects(self) -> None:
-        """Forget the uncommitted effects after a handoff. The caller passes them to `on_effects` again."""
+        """Restart the tracking of keys with uncommitted changes, after the C core has stopped managing the
+        log. The caller must then pass all uncommitted replication data to `on_effects` again."""
         self._uncommitted.reset(self.committed)
         self.is_clean = self._uncommitted.is_clean
 
     @property
     def tapped(self) -> Offset:
-        """The offset up to which the gate has received effects."""
+        """The offset up to which the engine's replication stream has been passed to `on_effects`."""
         return self._uncommitted.tapped
 
     def shows_committed(self, key: bytes, offset: Offset) -> bool:
-        """Return whether a read of `key` that was executed before `offset` may be answered at once. That
-        requires a valid lease and no uncommitted change of the key."""
+        """Return whether the reply to a read of `key` may be sent without waiting for a commit. That requires
+        a valid leader lease, and that all changes of the key before replication offset `offset` are
+        committed."""
         leased = self._use_lease and self._proof.lease_valid(self._clock.now_us())
         return leased and self.is_clean(key, offset)
 
     def submit(self, offset: Offset, deliver: Callable[[], None], size: int = 0) -> None:
-        """Queue a reply of `size` bytes that the engine produced at `offset`.
+        """Hold a reply of `size` bytes until replication offset `offset` is committed and this node has
+        proved that it still leads.
 
-        `deliver` is called once when the reply may be released, possibly right now. It is never called after
-        `abandon`.
+        `deliver` is then called once to send the reply, possibly before this method returns. It is never
+        called after `abandon`.
         """
         now_us = self._clock.now_us()
         leased = self._use_lease and self._proof.lease_valid(now_us)
@@ -95,8 +99,8 @@ class ReplyGate:
             self.advance(self.committed)
 
     def advance(self, committed: Offset) -> None:
-        """Release the replies that are committed and covered by a proof of leadership. Call it after every
-        commit, follower response and tick."""
+        """Send the waiting replies whose offset is at most `committed`, if a lease or a ReadIndex round
+        proves that this node still leads. Call this after every commit, follower response and tick."""
         assert committed >= self.committed, "the committed offset never goes back"
         if committed > self.committed:
             self.committed = committed
@@ -121,11 +125,11 @@ class ReplyGate:
             deliver()
 
     def _take_rounds(self) -> None:
-        """Assign one shared ReadIndex round to all replies that were queued under a lease that has since
+        """Start one ReadIndex round for all waiting replies that relied on the leader lease, which has since
         expired.
 
-        With a round each, only one reply would be released per round trip until the lease is renewed. If a
-        round trip takes longer than the lease, it never is.
+        The round is shared because separate rounds would release only one reply per round trip until the
+        lease is renewed. If a round trip takes longer than the lease, the lease is never renewed.
         """
         shared_round = self._ask_round()
         self._parked = deque(
@@ -149,7 +153,7 @@ class ReplyGate:
         self._uncommitted.reset(self.committed)
 
     def reset(self, committed: Offset) -> None:
-        """Restart the empty gate at offset `committed` when the node becomes primary."""
+        """Set the committed replication offset when this node becomes primary. No replies may be waiting."""
         assert not self._parked
         self.committed = committed
         self._uncommitted.reset(committed)

@@ -19,8 +19,11 @@ TURN_US = 2_000_000
 
 
 class LeaderTransfer:
-    """The leadership transfer policy of one member. `is_loading` returns whether a peer reports that its
-    engine is loading."""
+    """The policy that decides whether, and to which member, a Raft leader transfers leadership when its
+    engine cannot serve.
+
+    The callback `is_loading` returns whether a peer reports that its engine is loading data.
+    """
 
     def __init__(
         self,
@@ -52,7 +55,8 @@ class LeaderTransfer:
         """Start a leadership transfer to `to`, or to the best candidate if `to` is None. Return whether it
         started.
 
-        `will_serve` means that the local engine can serve eventually, and `loads` that it is loading now.
+        `will_serve` means that the local engine will be able to serve eventually. `loads` means that it is
+        loading data now.
         """
         if to is None and self._raft.is_leader and not self._may_hand_over(will_serve, loads):
             return False
@@ -96,17 +100,20 @@ class LeaderTransfer:
         return True
 
     def _all_load(self, successors: Sequence[NodeId]) -> bool:
-        """Return whether every candidate is loading or journal-only, as after a cold start. Returns False
-        once `LOADING_TURN_US` has passed since the election, so that other members get a turn."""
+        """Return whether every candidate for leadership is still loading data or has no engine, as after a
+        restart of the whole cluster.
+
+        Returns False once this node has led for `LOADING_TURN_US`, so that other members get to lead too.
+        """
         if not all(peer in self.journals or self._is_loading(peer) for peer in successors):
             return False
         return self._clock.now_us() - self._elected_us < LOADING_TURN_US
 
     def _avoided(self) -> Collection[NodeId]:
-        """Return the members to avoid as transfer targets, leaving at least one candidate.
+        """Return the members to which leadership should not be transferred, leaving at least one candidate.
 
-        Journal-only members are the worst choice, then members that are loading, then those that have had a
-        turn.
+        Members without an engine are the worst choice, then members that are loading data, then members that
+        were already tried.
         """
         successors = self._raft.successors()
         unable = self.journals | {peer for peer in successors if self._is_loading(peer)}

@@ -20,7 +20,8 @@ _PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")  # a quick filt
 
 
 def publications_in(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the channel and message of each PUBLISH in an EFFECTS entry."""
+    """Yield the channel and message of each PUBLISH among the replicated commands in a log entry's
+    payload."""
     if _PUBLISH.search(payload) is None:
         return
     effects, reader = payload[HEADER_BYTES:], hiredis.Reader()

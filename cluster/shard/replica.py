@@ -83,11 +83,11 @@ class ShardReplica:
         start: Snapshot | None = None,
         has_databases: bool = False,
     ) -> None:
-        """Create the replica. `engine` is None on a journal-only member.
+        """Create the replica, which connects a Raft member to its engine. `engine` is None on a member that
+        only stores the log, and `journals` lists all such members.
 
-        `keys_of` returns the keys that an effect may change. `journals` are the members without an engine.
-        `start` is the snapshot after which Raft delivers entries. `has_databases` means that clients may
-        select databases other than 0.
+        `keys_of` returns the keys that a replicated command may change. `start` is the snapshot after which
+        Raft delivers entries. `has_databases` means that clients may select databases other than 0.
         """
         self.raft = raft
         self.engine = engine
@@ -153,7 +153,7 @@ class ShardReplica:
 
     @property
     def loads(self) -> bool:
-        """Whether the engine is booting or being rebuilt."""
+        """Whether the engine is starting, or is loading its data from a snapshot and the log."""
         return self.serving in (Serving.BOOTING, Serving.REBUILDING)
 
     def _enter(self, serving: Serving) -> None:
@@ -174,9 +174,11 @@ class ShardReplica:
     # -- from Raft -------------------------------------------------------------------------------------
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
-        """Process newly committed entries in order: feed them to the engine, or release replies on a primary.
+        """Process newly committed Raft entries in order. A replica sends them to its engine, and a primary
+        sends the replies that waited for them.
 
-        Raises StreamDiverged, which stops the node, if an entry does not continue the stream.
+        Raises StreamDiverged, which stops the node, if an entry's offset or checksum does not continue the
+        replication stream.
         """
         for entry in entries:
             match entry.kind:
@@ -210,20 +212,25 @@ class ShardReplica:
 
     @property
     def waiting_bytes(self) -> int:
-        """The total size of replies waiting in the gate and of uncommitted effects; 0 unless this node is
-        primary."""
+        """The total size of the replies that wait for a commit and of the uncommitted replication data. It is
+        0 unless this node is primary."""
         if self.serving is not Serving.PRIMARY:
             return 0
         return self.gate.parked_bytes + self.batcher.tapped - self.stream.offset
 
     @property
     def awaits_progress(self) -> bool:
-        """Whether replies or a drain are waiting, so that `on_progress` may have an effect."""
+        """Whether `on_progress` has anything to check: replies are waiting to be sent, or the primary is
+        waiting for in-flight commands to finish (a drain)."""
         return len(self.gate) > 0 or self.draining_to is not None
 
     def on_progress(self) -> None:
-        """Recheck the gate and the drain after a follower's response or a tick, which may have proven
-        leadership."""
+        """Send the waiting replies that may now be sent, and check whether a wait for in-flight commands (a
+        drain) is complete.
+
+        Call this after a follower's response or a tick, because either may have proved that this node still
+        leads.
+        """
         self.gate.advance(self.stream.offset)
         if self.draining_to is not None:
             self._maybe_finish_drain()
@@ -271,11 +278,11 @@ class ShardReplica:
     # -- taking over -----------------------------------------------------------------------------------
 
     def _maybe_promote(self) -> None:
-        """Promote the engine once this node leads and all effects of earlier engines are committed and
-        applied.
+        """Make the local engine a primary, if this node leads and all writes of earlier primaries are
+        committed and applied.
 
-        That includes the effects of this node's previous engine. Replies of the promoted engine wait in the
-        gate for the no-op of this term.
+        That includes the writes of this node's previous engine process. The promoted engine's replies are
+        held until the no-op entry of this term commits.
         """
         if self._leader_term is None or self.engine is None:
             return
@@ -354,10 +361,11 @@ class ShardReplica:
         self.drain(to, partial(self._hand_over, to))
 
     def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
-        """Hold back new commands and call `then` once none is in flight, unless the drain times out first.
+        """Hold back new commands until all in-flight commands have committed and been answered, and then call
+        `then`. If that takes too long, resume serving without calling it.
 
-        `then` returns whether it started a leadership transfer. The node must be primary and not draining
-        yet.
+        `to` is the next primary, and may be this node. `then` returns whether it started a leadership
+        transfer. This node must be primary and not draining yet.
         """
         self.raft.reclaim_log()
         self.draining_to, self._when_drained = to, then
@@ -366,12 +374,13 @@ class ShardReplica:
         self._follow_drain()
 
     def extend_drain(self) -> None:
-        """Restart the timeout of the drain, which is making progress."""
+        """Restart the timeout for in-flight commands to finish (the drain). Call this when they are making
+        progress."""
         self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
 
     def _follow_drain(self) -> None:
-        """Poll for the end of the drain. No event signals it, and waiting for a tick would block writes for
-        too long."""
+        """Poll until all in-flight commands have finished (the drain). Polling is needed because no event
+        signals this, and waiting for the next tick would block writes for too long."""
         self._end_hold()
         self._maybe_finish_drain()
         if self.draining_to is not None and not self._transferring:
@@ -408,10 +417,10 @@ class ShardReplica:
         self.engine.demote()
 
     def _decide_demotion(self) -> None:
-        """Continue the feed if everything that the demoted engine executed is committed, and rebuild the
-        engine otherwise.
+        """Decide whether the engine of a former primary can keep its data. If all writes that it executed are
+        committed, it continues as a replica; otherwise its data is rebuilt.
 
-        The decision is postponed while the engine's last entry is in the log but not committed.
+        The decision is postponed while the entry with its last writes is in the log but not committed.
         """
         offset = self._demoted_at
         assert offset is not None and self.engine is not None
@@ -456,9 +465,10 @@ class ShardReplica:
             self._continue_feed(offset)
 
     def start_from(self, snapshot: Snapshot | None) -> None:
-        """Set the snapshot from which future rebuilds start. It must cover only committed entries.
+        """Set the snapshot that the engine loads the next time its data is rebuilt. The snapshot must cover
+        only committed entries.
 
-        None means the start of the log, which must still be present.
+        With None the engine replays the whole log, so the log must not have been compacted.
         """
         assert snapshot is None or snapshot.index <= self.stream.index, "a snapshot of what is not committed"
         self._snapshot = snapshot
@@ -503,7 +513,8 @@ class ShardReplica:
         self._maybe_promote()
 
     def _pump_feed(self) -> None:
-        """Feed committed entries until the engine's buffer is full or all are fed."""
+        """Send committed log entries to the engine over its replication connection, until the connection's
+        buffer is full or all are sent."""
         engine = self.engine
         if engine is None or not self._feeding:
             return
@@ -528,7 +539,8 @@ class ShardReplica:
                 engine.feed(b"".join(effects))
 
     def _next_effects(self, payload: bytes) -> bytes:
-        """Return the effects of an entry that have not been fed yet, and advance the fed offset."""
+        """Return the part of a log entry's replication data that has not been sent to the engine yet, and
+        count it as sent."""
         start = int.from_bytes(payload[8:16], "little")
         skip = self._fed_offset - start  # > 0 when the engine resumed in the middle of an entry
         assert skip >= 0, "the feed would leave a gap"
@@ -587,11 +599,12 @@ class ShardReplica:
             self.batcher.on_effects(data, self._leader_term)
 
     def hand_off_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
-        """Hand the end of the stream off to the native path until `resume_stream`. The gate uses `is_clean`
-        meanwhile.
+        """Remove and return the unproposed replication data, so that the C core can manage the log until
+        `resume_stream` is called.
 
-        Returns None if this node is not primary, is draining, has replies in the gate, or has too many
-        unproposed effects.
+        Meanwhile `is_clean(key, offset)` is asked whether all changes of a key before an offset are
+        committed. Returns None if this node is not primary, is waiting for in-flight commands to finish, has
+        replies that wait for a commit, or has too much unproposed data.
         """
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
@@ -601,8 +614,9 @@ class ShardReplica:
         return self.batcher.hand_off()
 
     def resume_stream(self, end: StreamEnd) -> None:
-        """Take the end of the stream back from the native path, and restore the state of the batcher and the
-        gate."""
+        """Resume proposing log entries in Python after the C core has stopped managing the log. `end` holds
+        the replication data that the C core has not proposed. The tracking of keys with uncommitted changes
+        is rebuilt too."""
         raft = self.raft
         uncommitted = raft.entries(Index(self.stream.index + 1), raft.last_index, 1 << 62)
         ends = [(entry.index, entry.term, decode_header(entry.payload)[2]) for entry in uncommitted]
@@ -613,11 +627,11 @@ class ShardReplica:
         self.gate.on_effects(end.effects)
 
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
-        """Record a command boundary that a lane has learned. `is_awaited` means that replies wait for this
-        offset.
+        """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
+        end there.
 
-        During a handoff the native path knows the offset already, but must be notified that replies are
-        waiting.
+        `is_awaited` means that replies wait for this offset to commit. While the C core manages the log, it
+        already knows the offset and is notified only if replies are waiting.
         """
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             if self.batcher.is_handed_off:
@@ -632,9 +646,10 @@ class ShardReplica:
             self._check_oversized()
 
     def _check_oversized(self) -> None:
-        """Replace the engine if a script or transaction wrote more than one entry can carry.
+        """Restart the engine if a script or transaction wrote more than fits into one log entry, because that
+        is the only way to undo the writes.
 
-        That is the only way to undo it. Earlier entries commit first, so that their clients get replies.
+        The restart waits until all earlier entries have committed, so that their clients get replies.
         """
         if self.batcher.oversized and not self.batcher.inflight:
             self._log.error("effects_too_large", bytes=self.batcher.tapped - self.batcher.proposed)
@@ -648,8 +663,8 @@ class ShardReplica:
             self.undone_from = None
 
     def _propose(self, payload: bytes) -> Index | None:
-        """Propose an EFFECTS entry and return its index. Returns None if this node no longer leads in the
-        same term or is transferring leadership."""
+        """Propose a Raft entry with replicated commands and return its index. Returns None if this node no
+        longer leads in the same term or is transferring leadership."""
         if not self.raft.is_leader or self.raft.term != self._leader_term:
             return None
         try:
@@ -667,7 +682,8 @@ class ShardReplica:
             self.batcher.flush(self._leader_term)
 
     def on_tap_lost(self) -> None:
-        """Replace the engine, because effects that it executed may never have reached the log."""
+        """Restart the engine after the replication connection from it (tap) was lost, because writes that it
+        executed may never have reached the log."""
         self._log.warning("tap_lost")
         self._replace_engine()
 
@@ -676,8 +692,8 @@ class ShardReplica:
         self._replace_engine()
 
     def _check_engine_version(self, major_minor: bytes) -> bool:
-        """Return whether the engine can apply effects of this version. If it cannot, stop it and mark it as
-        outdated."""
+        """Return whether the local engine can apply replication data written by engine version `major_minor`.
+        If it cannot, stop the engine and mark it as outdated."""
         if can_apply(self._major_minor, major_minor):
             return True
         self._log.error("engine_too_old", engine=self.engine_version, stream=major_minor_text(major_minor))

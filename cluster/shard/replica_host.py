@@ -36,12 +36,17 @@ class ReplicaHost(Protocol):
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """Handle a change of the serving state. The node closes its lanes to the engine unless `serving` is
-        PRIMARY. Also called, with the state unchanged, when a drain starts or is called off."""
+        """Notify the node that the replica's state is now `serving`. Unless that is PRIMARY, the node closes
+        its command connections to the engine (lanes).
+
+        This is also called, with the state unchanged, when the primary starts or stops holding back new
+        commands (a drain).
+        """
         ...
 
     def on_own_effects(self, payload: bytes) -> None:
-        """Handle a committed EFFECTS entry that the local engine wrote as primary."""
+        """Pass the node the payload of a committed log entry whose commands the local engine executed as
+        primary."""
         ...
 
     def is_loading(self, node: NodeId) -> bool:
@@ -49,7 +54,8 @@ class ReplicaHost(Protocol):
         ...
 
     def lanes_busy(self) -> bool:
-        """Return whether commands or replies are in flight on the lanes that clients share."""
+        """Return whether commands or replies are in flight on the connections to the engine that clients
+        share (lanes)."""
         ...
 
     def touch(self) -> None:
@@ -57,10 +63,11 @@ class ReplicaHost(Protocol):
         ...
 
     def maybe_hand_off(self) -> bool:
-        """Try to hand the log off to the native path. Returns True if the handoff has happened or is about
-        to."""
+        """Try to let the C core take over managing the log from Python. Returns True if it has taken over or
+        is about to."""
         ...
 
     def on_native_boundary(self, offset: Offset) -> None:
-        """Pass a command boundary to the native path, which currently owns the end of the stream."""
+        """Notify the C core, while it manages the log, that a complete command ends at `offset` of the
+        replication stream and that replies wait for its commit."""
         ...

@@ -32,7 +32,8 @@ HEADER_BYTES = _HEADER.size
 
 
 class StreamDiverged(AssertionError):
-    """An entry does not continue this node's stream. The node must stop, because some replica is wrong."""
+    """A log entry's offset or checksum does not continue the replication stream that this node holds. The
+    node must stop, because some replica has wrong data."""
 
 
 def extend_crc(crc: int, data: bytes) -> int:
@@ -45,14 +46,17 @@ def encode_effects(start: Offset, crc: int, data: bytes, major_minor: bytes = UN
 
 
 def major_minor_in(payload: bytes) -> bytes:
-    """Return the version of the engine that wrote an EFFECTS entry."""
+    """Return the encoded version of the engine that wrote the replicated commands in a log entry's
+    payload."""
     return payload[1 : 1 + ENGINE_VERSION_BYTES]
 
 
 def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
-    """Return `(start, checksum of the stream before start, end)` of an EFFECTS payload.
+    """Decode the header of a log entry with replicated commands. Return its start offset in the replication
+    stream, the checksum of the stream before that offset, and its end offset.
 
-    Raises StreamDiverged if the payload is empty or has an unknown format, so that an older node stops.
+    Raises StreamDiverged if the entry has no commands or an unknown format, so that a node that is too old
+    stops.
     """
     if len(payload) <= HEADER_BYTES:
         raise StreamDiverged("an EFFECTS entry carries no effects")
@@ -63,18 +67,19 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
 
 
 def check_passable(entry: Entry) -> None:
-    """Raise WalFailed if `entry` is a LOAD, because no engine may be fed past one (see
-    snapshot/bulk_load.py)."""
+    """Raise WalFailed if `entry` completes a bulk load (snapshot/bulk_load.py). An engine must not replay the
+    log across such an entry, because the entry replaces all data with a snapshot."""
     if entry.kind is EntryKind.LOAD:
         raise WalFailed(f"the snapshot of the restore at entry {entry.index} is gone: start the node again")
 
 
 class CommittedStream:
-    """The committed prefix of the effect stream: its length, its checksum, and the end offset of each entry.
+    """The committed part of a shard's replication stream: its length, its checksum, and the offset at which
+    each log entry ends.
 
-    It starts after a snapshot, or empty. Invariants: end offsets are strictly increasing; `offset` is the
-    last end (the snapshot's offset before the first entry); `index` is the last committed log index of any
-    kind; `whole_index` is the last one that is not a PIECE of a bulk load.
+    It starts at a snapshot, or empty. `offset` is the end of the stream, and the entries' end offsets are
+    strictly increasing. `index` is the index of the last committed entry of any kind. `whole_index` is the
+    same, but ignores entries that hold a piece of a bulk load's file.
     """
 
     def __init__(self, start: StreamPoint | None = None) -> None:
@@ -86,8 +91,8 @@ class CommittedStream:
         self._entry_ends = array("Q")
 
     def extend(self, index: Index, payload: bytes) -> Offset:
-        """Append a committed EFFECTS entry and return the new offset. Raises StreamDiverged if the entry does
-        not continue the stream."""
+        """Append a committed log entry with replicated commands, and return the new end offset of the stream.
+        Raises StreamDiverged if the entry's start offset or checksum does not match the stream."""
         start, crc, end = decode_header(payload)
         if start != self.offset or crc != self.crc:
             raise StreamDiverged(
@@ -101,14 +106,15 @@ class CommittedStream:
         return end
 
     def skip(self, index: Index, *, is_piece: bool = False) -> None:
-        """Advance past a committed entry that carries no effects."""
+        """Advance past a committed log entry that holds no replicated commands. `is_piece` means that it
+        holds a piece of a bulk load's file."""
         self.index = index
         if not is_piece:
             self.whole_index = index
 
     def offset_at(self, index: Index) -> Offset:
-        """Return the stream offset after the committed entry `index`, or the oldest known offset if that
-        entry was forgotten."""
+        """Return the replication offset after the committed log entry `index`. If that entry is older than
+        the tracked entries, return the oldest known offset."""
         position = bisect_right(self._entry_indexes, index)
         return Offset(self._entry_ends[position - 1]) if position else self._start[0]
 
@@ -125,8 +131,8 @@ class CommittedStream:
         return index if offset >= start else None
 
     def forget_before(self, point: StreamPoint) -> None:
-        """Forget the offsets of entries up to the committed `point`. A snapshot covers them, so no engine is
-        fed from before it."""
+        """Stop tracking the offsets of the log entries up to `point`, which must be committed. A snapshot
+        covers those entries, so no engine will replay them."""
         position = bisect_right(self._entry_indexes, point.index)
         del self._entry_indexes[:position], self._entry_ends[:position]
         self._start = (point.offset, point.index)

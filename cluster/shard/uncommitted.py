@@ -28,15 +28,16 @@ KeysOf = Callable[[list[bytes]], Sequence[bytes] | None]
 
 class UncommittedKeys:
     def __init__(self, keys_of: KeysOf) -> None:
-        """Create an empty tracker. `keys_of` returns the keys that an effect may change, or None if it may
-        change any key."""
+        """Create an empty tracker of keys with uncommitted changes. `keys_of` returns the keys that a
+        replicated command may change, or None if it may change any key."""
         self._keys_of = keys_of
         self._unread: deque[bytes] = deque()
         self._until: dict[bytes, Offset] = {}  # offset that each key waits for; may be committed already
         self.reset(Offset(0))
 
     def reset(self, offset: Offset) -> None:
-        """Forget all changes and continue at `offset`, up to which the stream is committed."""
+        """Forget all tracked key changes and continue at `offset` of the replication stream, which must be
+        committed up to there."""
         self.tapped = self._committed = self._read = self._all_until = offset
         self._reader = hiredis.Reader()
         self._keys_max = KEYS_MAX
@@ -44,7 +45,8 @@ class UncommittedKeys:
         self._until.clear()
 
     def on_effects(self, data: bytes) -> None:
-        """Append effects from the tap. `data` may end in the middle of a command."""
+        """Buffer data from the engine's replication stream, to be parsed for changed keys when a read needs
+        them. `data` may end in the middle of a command."""
         self._unread.append(data)
         self.tapped = Offset(self.tapped + len(data))
 
@@ -57,8 +59,8 @@ class UncommittedKeys:
             self._skip(offset)
 
     def _skip(self, offset: Offset) -> None:
-        """Discard the unparsed effects before the committed `offset`, and any partial command in the
-        parser."""
+        """Discard the unparsed replication data before `offset`, because it is committed. Also discard any
+        partial command in the parser."""
         size = offset - self._read
         unread = self._unread
         while size >= len(unread[0]):
@@ -69,9 +71,10 @@ class UncommittedKeys:
         self._until.clear()
 
     def is_clean(self, key: bytes, offset: Offset) -> bool:
-        """Return whether every change of `key` before `offset` is committed.
+        """Return whether every change of `key` before replication offset `offset` is committed.
 
-        Also returns False if the tap has not reached `offset` yet, or if too many effects are unparsed.
+        Also returns False if the replication stream has not been received up to `offset`, or if too much of
+        it is unparsed.
         """
         if offset > self.tapped or self.tapped - self._read > PARSE_BYTES_MAX:
             return False
@@ -80,8 +83,11 @@ class UncommittedKeys:
         return max(self._all_until, self._until.get(key, 0)) <= self._committed
 
     def _parse_unread(self) -> None:
-        """Parse the unread effects and record their keys. Each key waits for the end of all these effects,
-        which may be slightly later than its own change."""
+        """Parse the buffered replication data and record which keys it changes.
+
+        Each of those keys counts as uncommitted until all of this data commits, which may be slightly later
+        than its own change.
+        """
         end = self._read = self.tapped
         reader = self._reader
         for data in self._unread:

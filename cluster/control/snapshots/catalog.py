@@ -190,8 +190,8 @@ def _decode_piece(record: object) -> Piece:
 
 
 def check_pieces(found: SnapshotSet) -> None:
-    """Raise SnapshotInvalid unless all pieces belong to the same cluster and cover every slot exactly
-    once."""
+    """Raise SnapshotInvalid unless the per-shard parts of a snapshot all belong to the same cluster and
+    together cover every slot exactly once."""
     shards = [piece.snapshot.shard for piece in found.pieces]
     for piece in found.pieces:
         snapshot = piece.snapshot
@@ -213,7 +213,7 @@ def check_pieces(found: SnapshotSet) -> None:
 
 
 def new_attempt() -> str:
-    """Return a random directory name for the data files of one command."""
+    """Return a random directory name for the data files of one attempt to create or copy a snapshot."""
     return secrets.token_hex(8)
 
 
@@ -234,7 +234,8 @@ def _is_ours(key: str) -> bool:
 
 
 def check_free(store: SnapshotRepository, name: str) -> None:
-    """Raise ConfigError if a snapshot or any foreign file already exists under `name`."""
+    """Raise ConfigError if the store already has a snapshot called `name`, or has files under that name that
+    are not snapshot files."""
     keys = [each.key for each in store.list(f"{name}/")]
     foreign = next((key for key in keys if not _is_ours(key)), None)
     if foreign is not None:
@@ -281,7 +282,8 @@ def list_sets(store: SnapshotRepository) -> Listing:
 def delete_set(store: SnapshotRepository, name: str) -> bool:
     """Delete a snapshot or the leftovers of an unfinished one, and return whether it was complete.
 
-    Foreign files are kept. Raises ConfigError if there is no snapshot of that name.
+    Files under that name that are not snapshot files are kept. Raises ConfigError if there is no snapshot of
+    that name.
     """
     check_any_name(name)
     keys = [each.key for each in store.list(f"{name}/")]
@@ -293,7 +295,8 @@ def delete_set(store: SnapshotRepository, name: str) -> bool:
 
 
 def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -> None:
-    """Raise ConfigError unless `keys` are a snapshot or the leftovers of one."""
+    """Raise ConfigError unless `keys`, the object keys under `name`, belong to a complete or unfinished
+    snapshot."""
     # A `manifest.json` alone proves nothing, because other programs use that name too.
     if all(map(_is_ours, keys)) and any(key != f"{name}/{MANIFEST}" for key in keys):
         return
@@ -319,8 +322,8 @@ def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
 
 
 def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the data files of other attempts under `name`. The name is taken now, so none of them can
-    complete."""
+    """Delete the data files that other attempts to create snapshot `name` have written. None of those
+    attempts can complete, because `attempt` has taken the name."""
     with suppress(StoreError):  # an attempt that is still running cleans up after itself
         for key, _ in store.list(f"{name}/"):
             if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
@@ -328,8 +331,8 @@ def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) ->
 
 
 def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the manifest if it belongs to `attempt`. A failed `publish` may have written it, and it must not
-    outlive its data."""
+    """Delete the manifest of snapshot `name` if the failed `attempt` wrote it, so that no manifest refers to
+    deleted data files."""
     key = f"{name}/{MANIFEST}"
     with suppress(ObjectMissing):
         if f'"{attempt}/'.encode() in store.read(key):
@@ -338,8 +341,8 @@ def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
 
 @contextmanager
 def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Iterator[None]:
-    """Delete the attempt's files if the block fails or is interrupted. Raises ConfigError if another command
-    took the name first."""
+    """Delete the files of this attempt to create snapshot `name` if the `with` block fails or is interrupted.
+    Raises ConfigError if the block failed because another command created that snapshot first."""
     from azimuth.cluster.control.local.processes import uninterrupted
 
     try:
@@ -364,10 +367,10 @@ def fetched(
     report: Report = no_report,
     keys: FileKeys | None = None,
 ) -> Iterator[DataFile]:
-    """Yield a piece's data file on this machine, downloading it if necessary.
+    """Yield one shard's data file of snapshot `name` as a local file, downloading it if necessary.
 
-    Raises SnapshotInvalid if it is missing or has the wrong size or SHA-256. With `keys` the local file is
-    encrypted too.
+    `keys` are needed to read an encrypted snapshot; the local file stays encrypted. Raises SnapshotInvalid if
+    the file is missing or has the wrong size or SHA-256.
     """
     key, snapshot = f"{name}/{piece.file}", piece.snapshot
     label, done = f"reading shard {snapshot.shard}", 0
@@ -465,8 +468,9 @@ def copy_set(
 ) -> SnapshotSet:
     """Copy a snapshot to `new_name` in the same or another store, verifying all its data.
 
-    `provider` is the trusted key provider (see `open_key`). If `encryption` names a provider, the copy gets a
-    new key from it; otherwise it keeps the original's key.
+    `provider` is the key provider that the caller trusts; a key command named in the manifest is run only if
+    it is that provider. If `encryption` names a provider, the copy is encrypted with a new key that this
+    provider wraps. Otherwise the copy keeps the original's key.
     """
     check_name(new_name)
     found = load_set(source, name)
@@ -511,10 +515,11 @@ def export_set(
     provider: str = "",
     finish: Callable[[Path], None] = lambda path: None,
 ) -> Sequence[Path]:
-    """Write one unencrypted `NAME-SHARD.rdb` per shard into `directory`, and return the paths.
+    """Export a snapshot as one unencrypted `NAME-SHARD.rdb` per shard in `directory`, and return the paths.
 
-    The directory is created if necessary. `provider` is the trusted key provider (see `open_key`). `finish`
-    is called for each file and may rewrite it. Raises ConfigError if one of the files already exists.
+    The directory is created if necessary. `provider` is the key provider that the caller trusts; a key
+    command named in the manifest is run only if it is that provider. `finish` is called with each written
+    file and may rewrite it. Raises ConfigError if one of the files already exists.
     """
     from azimuth.cluster.control.snapshots.store import open_new, write_all
 

@@ -135,8 +135,8 @@ def create_set(
 
 
 def check_whole(found: SnapshotSet) -> None:
-    """Raise SnapshotInvalid unless every slot is in exactly one piece. Shards are captured one after another,
-    so a slot that moved meanwhile may be in two pieces or in none."""
+    """Raise SnapshotInvalid unless every slot is in the snapshot of exactly one shard. Shards are captured
+    one after another, so a slot that moved meanwhile may be in two of them or in none."""
     try:
         check_pieces(found)
     except SnapshotInvalid as error:
@@ -194,9 +194,11 @@ def _ask_committed(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, adm
 
 @contextmanager
 def _receiving_directory(directory: Path) -> Iterator[Path]:
-    """Yield a temporary directory inside the cluster's directory, after removing those of killed commands.
+    """Yield a temporary directory for receiving snapshot data, inside the cluster's directory. First remove
+    any such directories that killed processes left behind.
 
-    It is placed where leftovers cannot block a later `up`. Raises AzimuthError if it cannot be created.
+    The location is chosen so that leftovers cannot make a later `azimuth up` fail. Raises AzimuthError if the
+    directory cannot be created.
     """
     parent = directory / SNAPSHOTS_NAME
     try:
@@ -372,8 +374,8 @@ def create_automatic(
 
 
 def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, now: datetime) -> list[str]:
-    """Delete this cluster's expired automatic snapshots and unfinished ones of earlier days. Return the
-    deleted names."""
+    """Delete this cluster's automatic snapshots that are past their retention period, and unfinished ones
+    from earlier days. Return the deleted names."""
     oldest = now - timedelta(days=config.snapshots.retention_days)
     old = [
         each.name
@@ -394,6 +396,7 @@ def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, no
 
 
 def _named_before(names: Iterable[str], config: ClusterConfig, day: datetime) -> list[str]:
-    """Return those `names` that are automatic snapshots of this cluster's name with a date before `day`."""
+    """Return those of `names` that have the form `automatic.CLUSTER-DATE`, with this cluster's name and a
+    date before `day`."""
     limit = automatic_name(config, day)
     return [name for name in names if name[:-DAY_CHARS] == limit[:-DAY_CHARS] and name < limit]

@@ -26,7 +26,8 @@ NICE = 5  # lower priority than the serving engines
 
 @dataclass(frozen=True, slots=True)
 class ConfiguredCluster:
-    """A `Source` for a cluster of which only the configuration is available locally."""
+    """A cluster to take a snapshot of, for a process that has only the cluster's configuration and a scratch
+    directory. It implements `Source`."""
 
     config: ClusterConfig
     config_path: Path

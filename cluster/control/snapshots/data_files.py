@@ -27,7 +27,8 @@ PIECE_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class WrappedKey:
-    """A wrapped data key and its key provider, as stored in a manifest."""
+    """A snapshot's data key, encrypted (wrapped) with a master key, and the provider of that master key. Both
+    are stored in the snapshot's manifest."""
 
     key: str
     provider: str
@@ -93,14 +94,20 @@ def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
 
 
 def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys | None:
-    """Return the keys of the snapshot `name`, or None if it is not encrypted. `trusted` is the provider of
-    the cluster at hand. Raises SnapshotInvalid."""
+    """Return the keys that decrypt the files of snapshot `name`, or None if it is not encrypted.
+
+    `trusted` is the key provider in the cluster's configuration; a key command named in the manifest is run
+    only if it is that provider. Raises SnapshotInvalid if the key cannot be decrypted.
+    """
     return None if key is None else _keys(unwrap_key(name, key, [trusted]))
 
 
 def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
-    """Return the data key of the snapshot `name`. A manifest may come from anywhere, so a key command is run
-    only if it is among the `trusted` providers. Raises SnapshotInvalid."""
+    """Decrypt and return the data key of snapshot `name`. Raises SnapshotInvalid if that fails.
+
+    A key provider that is a command is run only if it is in `trusted`, because the manifest that names it may
+    come from anywhere.
+    """
     try:
         if key.provider not in trusted and key.provider.startswith("command:"):
             raise KeyUnavailable(f"its key comes from {key.provider!r}, which cluster.toml does not name")
@@ -110,7 +117,7 @@ def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
 
 
 def _keys(key: bytes) -> FileKeys:
-    """Return the file keys for `key`. Also disable core dumps, because this process and its engines will hold
-    decrypted data."""
+    """Return the file encryption keys for the data key `key`. Also disable core dumps, because this process
+    and its engines will hold decrypted data."""
     leave_no_core()
     return FileKeys(key, os.urandom)

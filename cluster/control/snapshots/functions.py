@@ -24,10 +24,10 @@ _NAME: Final = re.compile(rb"\bname=[\"']?(\w+)", re.IGNORECASE)
 
 
 def make_portable(rdb: Path) -> dict[str, bool]:
-    """Rewrite the libraries in `rdb` so that Redis can load them. Raises OSError if the file cannot be
-    rewritten.
+    """Rewrite the function libraries in the file `rdb` so that Redis can load them. Raises OSError if the
+    file cannot be rewritten.
 
-    Returns the names of the Valkey-only libraries, each with whether it could be converted.
+    Returns the name of each library that used Valkey-only Lua API, mapped to whether it could be converted.
     """
     found = {}
     with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:

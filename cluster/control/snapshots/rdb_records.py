@@ -78,8 +78,8 @@ class Reader:
         return at
 
     def _other(self, data: bytes, at: int) -> int:
-        """Parse one record that is not a key, and return its end. Raises IndexError if it is a key or is
-        incomplete."""
+        """Parse the RDB record at `at` that is not a key, such as a database selector or a function library,
+        and return its end position. Raises IndexError if the record is a key or is incomplete."""
         kind = data[at]
         if kind == _SELECT:
             self._database, end = _length(data, at + 1)
@@ -205,7 +205,8 @@ def _fixed(size: int) -> Skip:
 
 
 def _many(*parts: Skip) -> Skip:
-    """Return a function that skips a count followed by that many repetitions of `parts`."""
+    """Return a function that skips a list in RDB data: a count, followed by that many elements. Each of
+    `parts` skips one field of an element."""
 
     def skip(data: bytes, at: int) -> int:
         count, at = _length(data, at)

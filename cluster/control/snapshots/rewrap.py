@@ -18,7 +18,7 @@ from azimuth.cluster.runtime.security.master_keys import provider_of, why_outdat
 
 @dataclass(frozen=True, slots=True)
 class SnapshotKey:
-    """The state of one encrypted snapshot."""
+    """The result of checking whether the cluster's current master key can decrypt one encrypted snapshot."""
 
     store: str
     name: str  # "" if the store cannot be listed
@@ -28,7 +28,8 @@ class SnapshotKey:
 
 
 def check_key(found: SnapshotSet, provider: str) -> str:
-    """Return why the current master key of `provider` does not open an encrypted snapshot, or ""."""
+    """Return the reason why the current master key of `provider` cannot decrypt the snapshot `found`, or ""
+    if it can."""
     assert found.key is not None
     if found.key.provider != provider:
         return f"still needs {found.key.provider}"
@@ -42,9 +43,12 @@ def check_key(found: SnapshotSet, provider: str) -> str:
 def rewrap_set(
     store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Container[str]
 ) -> SnapshotSet:
-    """Wrap the key of an encrypted snapshot with the current master key of `provider`, and read it back.
+    """Re-encrypt a snapshot's data key with the current master key of `provider`, store the new manifest, and
+    read it back to verify it.
 
-    `trusted` is as for `unwrap_key`. Raises AzimuthError."""
+    If the snapshot's old key provider is a command, it is run only if it is in `trusted`. Raises AzimuthError
+    on failure.
+    """
     assert found.key is not None
     key = unwrap_key(found.name, found.key, trusted)
     changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))

@@ -50,7 +50,8 @@ _make_client: Any = partial(redis.Redis, socket_timeout=None, retry=Retry(NoBack
 
 
 class Scratch:
-    """A client for the data in a scratch engine. `loaded` converts its connection errors to EngineError."""
+    """A client of a temporary engine that has loaded a data file for inspection. Inside a `with loaded(...)`
+    block, its connection errors are converted to EngineError."""
 
     def __init__(self, socket_path: Path) -> None:
         self._socket_path = str(socket_path)
@@ -85,16 +86,18 @@ class Scratch:
         return self._raw
 
     def digest(self) -> str:
-        """Return the digest of all data in the file, as 40 hex digits like a manifest's.
+        """Return the DEBUG DIGEST of all data in the loaded file, as 40 hex digits like the digest in a
+        manifest.
 
-        It includes keys and hash fields that have expired since (see `ValkeyEngine.ask_last_digest`).
+        It includes keys and hash fields that have expired since the file was written (see
+        `ValkeyEngine.ask_last_digest`).
         """
         with self._importer() as importer:
             return str(importer.execute_command("DEBUG", "DIGEST").decode())
 
     def everything(self) -> Iterator[tuple[int, list[bytes], list[int], list[bytes]]]:
-        """Yield all keys that the digest covers, in batches of (database, keys, expiry times, DUMP
-        payloads)."""
+        """Yield all keys of all databases in batches of (database, keys, expiry times, DUMP payloads).
+        Expired keys are included if the engine can show them, as in `digest`."""
         count = self.batch_keys()
         with self._importer() as importer:
             for database, (_, expiring) in self.key_counts().items():
@@ -137,8 +140,8 @@ class Scratch:
         return {database: keys for database, (keys, _) in self.key_counts().items()}
 
     def key_counts(self) -> dict[int, tuple[int, int]]:
-        """Return, per database, the number of keys and how many of them may expire, including hashes with
-        expiring fields."""
+        """Return `(keys, keys that may expire)` for each non-empty database. A hash with expiring fields
+        counts as a key that may expire."""
         return {
             int(name.removeprefix("db")): (
                 stats["keys"],

@@ -199,10 +199,11 @@ class DirectoryRepository:
 
 
 def _replace_claimed(temporary: Path, target: Path) -> None:
-    """Create `target` exclusively on a file system without hard links (USB disks, network shares).
+    """Rename `temporary` to `target`, but fail if `target` exists. This is for file systems without hard
+    links, such as USB disks and network shares.
 
-    An empty file claims the name first. If the process is killed before the rename, that file stays and
-    counts as a damaged manifest.
+    An empty `target` is created exclusively first. If the process is killed before the rename, that empty
+    file stays and is reported as a damaged manifest.
     """
     with open_new(target):
         os.replace(temporary, target)

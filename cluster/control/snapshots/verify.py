@@ -22,11 +22,11 @@ class Verified:
 def verify_set(
     store: SnapshotRepository, name: str, engine: str | None, report: Report, provider: str = ""
 ) -> list[Verified]:
-    """Check each data file's size and SHA-256, load it into an engine, and compare its digest with the
-    manifest.
+    """Check each data file's size and SHA-256, load it into an engine, and compare its DEBUG DIGEST with the
+    manifest. Raises SnapshotInvalid at the first mismatch.
 
-    `engine` is the engine binary, or None for the bundled one. `provider` is the trusted key provider (see
-    `open_key`). Raises SnapshotInvalid at the first mismatch.
+    `engine` is the engine binary, or None for the bundled one. `provider` is the key provider that the caller
+    trusts; a key command named in the manifest is run only if it is that provider.
     """
     found = load_set(store, name)
     keys = open_key(name, found.key, provider)

@@ -23,14 +23,16 @@ class Settling(Protocol):
     """A pending wait for in-flight commands to finish and commit."""
 
     def look(self) -> None:
-        """Check whether the commands have finished. Call it on every tick."""
+        """Check whether the awaited in-flight commands have finished and committed. Call this on every
+        tick."""
         ...
 
 
 class SlotsHost(Protocol):
     @property
     def orphans(self) -> frozenset[Slot]:
-        """The initial slots of removed shards, all of which have new owners (routing/member_directory.py)."""
+        """The slots that were first assigned to shards that have since been removed. All of them have moved
+        to other shards (routing/member_directory.py)."""
         ...
 
     def now_us(self) -> int: ...
@@ -45,38 +47,43 @@ class SlotsHost(Protocol):
     def broadcast(self, news: SlotUpdate) -> None: ...
 
     def served_term(self) -> Term | None:
-        """Return the term in which this node serves as primary, or None if it does not or is handing over."""
+        """Return the term in which this node serves as primary. Returns None if it is not primary or is
+        transferring leadership."""
         ...
 
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
-        """Execute a command with all permissions. `on_reply` is called after the commit, or never."""
+        """Execute a command on the local engine with all permissions. `on_reply` gets the reply after the
+        command commits, and may never be called if the node stops serving."""
         ...
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
 
     def propose_slots(self, record: bytes) -> None:
-        """Propose a SLOTS entry. Raises NotLeader if this node does not lead."""
+        """Propose a Raft entry that holds `record`, the shard's encoded state of slot ownership and moves.
+        Raises NotLeader if this node does not lead."""
         ...
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        """Wait until in-flight commands for `slots`, and those that may change any key, have finished and
-        committed.
+        """Start waiting until the in-flight commands for `slots` have finished and committed. Commands that
+        may change any key, such as FLUSHALL, are awaited too.
 
-        `on_settled` is never called synchronously. It gets False if the engine refuses to answer.
+        `on_settled` is called later, never synchronously. It gets True on success, and False if the engine
+        refuses to answer.
         """
         ...
 
     def offsets(self) -> tuple[Offset, Offset]:
-        """Return the committed offset of the effect stream and the offset that the local engine has
-        applied."""
+        """Return two offsets of the replication stream: how far it is committed, and how far the local engine
+        has applied it."""
         ...
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
-        """Handle the commit that gives `slots` to another shard."""
+        """Notify the node that the transfer of `slots` from its shard to another shard has committed."""
         ...
 
     def on_route_changed(self) -> None:
-        """Retry the commands that are waiting for a route."""
+        """Retry the client commands that are held back, because the owner or the availability of some slots
+        has changed."""
         ...
 
 
@@ -90,8 +97,12 @@ class SlotLedger:
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     def change(self, **fields: Any) -> bool:
-        """Propose a slot record with these fields replaced. Returns False if the node is not serving or
-        another change is pending; retry later."""
+        """Propose a Raft entry that changes the given fields of the shard's `SlotRecord`, its state of slot
+        ownership and moves.
+
+        Returns False if the node is not the serving primary or an earlier change is uncommitted. The caller
+        should then retry later.
+        """
         term = self.host.served_term()
         if term is None or (self._proposed[0] == term and self._proposed[1] > self.record.version):
             return False
@@ -104,8 +115,8 @@ class SlotLedger:
         return True
 
     def give(self, slots: frozenset[Slot], to: ShardId) -> bool:
-        """Propose giving `slots` to shard `to`, which owns them once the record commits. Return whether it
-        was proposed."""
+        """Propose a Raft entry that transfers `slots` to shard `to`, which owns them once the entry commits.
+        Return whether the entry was proposed."""
         given = self.record.ownership.merged(self.shard_map.ownership).given(slots, to)
         return self.change(ownership=given, leftovers=self.record.leftovers | slots)
 

@@ -58,9 +58,10 @@ class SlotMoves(SlotLedger):
     # -- the record ------------------------------------------------------------------------------------
 
     def learn(self, data: bytes) -> None:
-        """Apply an encoded slot record from a committed entry or a manifest.
+        """Update slot ownership from an encoded `SlotRecord`, which comes from a committed log entry or a
+        snapshot manifest.
 
-        Raises ValueError, which stops the node, if a newer format wrote the record.
+        Raises ValueError, which stops the node, if the record has a newer format.
         """
         record = decode_record(data)
         if record.version <= self.record.version:
@@ -87,14 +88,17 @@ class SlotMoves(SlotLedger):
             self.host.on_slots_given(given)
 
     def _owned(self, slot: Slot, since: Since | None) -> bool:
-        """Return whether this shard owned `slot` according to `since`. None stands for the initial
-        assignment."""
+        """Return whether `since`, a slot's owner and epoch, names this shard. If `since` is None, the slot
+        has never moved and its initial owner counts."""
         owner = self.shard_map.topology.shard_of_slot(slot).id if since is None else since.shard
         return owner == self.own
 
     def on_committed(self, *, leads: bool) -> None:
-        """Advance the moves, and on the leader broadcast the slot owners. Call it after `learn`, once the
-        other entries of the same commit are processed."""
+        """Continue slot moves after a change of the shard's slot state has committed. If this node leads,
+        also broadcast the slot owners.
+
+        Call this after `learn`, once the other entries of the same commit are processed.
+        """
         if self._behind is not None:
             self._catch_up()
         if leads:
@@ -106,8 +110,8 @@ class SlotMoves(SlotLedger):
     # -- slot owners --
 
     def learn_update(self, ownership: Ownership) -> None:
-        """Merge committed slot ownership received from a peer, and claim slots that were given to this
-        shard."""
+        """Merge the committed slot owners that a peer has sent. If slots were transferred to this shard,
+        propose recording that in its log."""
         if self.shard_map.learn_slots(ownership):
             held = self.held
             self.update_held()
@@ -116,8 +120,8 @@ class SlotMoves(SlotLedger):
         self._claim()
 
     def _claim(self) -> None:
-        """Record newly received slots in this shard's log, unless some of their keys are still being written
-        to the engine."""
+        """Propose a log entry which records that this shard owns the slots transferred to it. Does nothing
+        while received keys are still being written to the engine."""
         if self.unclaimed and not self.incoming.executing:
             self.change(ownership=self.record.ownership.merged(self.shard_map.ownership))
 
@@ -139,25 +143,26 @@ class SlotMoves(SlotLedger):
 
     @property
     def holds_whole(self) -> bool:
-        """Whether commands that may change any key must wait."""
+        """Whether a slot move requires commands that may change any key, such as FLUSHALL, to wait."""
         return (self.export is not None and bool(self.export.step)) or self.incoming.holds_whole
 
     @property
     def shard_numbers_named(self) -> int:
-        """The highest shard number that any ownership record names, including removed shards. The local log
-        may name a shard long after its removal."""
+        """The highest shard number among the known owners of moved slots. Removed shards count too, because
+        the local log may name a shard long after its removal."""
         runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
         return max((int(run.since.shard) for run in runs), default=0)
 
     @property
     def busy(self) -> bool:
-        """Whether a move is in progress, slots are held, or leftovers remain to be deleted."""
+        """Whether slot migration has unfinished work: a move is in progress, commands for some slots must
+        wait, or keys of slots that the shard does not own remain to be deleted."""
         record = self.record
         return bool(self.export or record.incoming or record.leftovers or self.held)
 
     def _catch_up(self) -> None:
-        """Release newly owned slots once the engine has applied all their keys, so that a replica never
-        serves part of a slot."""
+        """Start serving newly received slots once the local engine has applied all their keys, so that a
+        replica never serves part of a slot."""
         assert self._behind is not None
         slots, offset = self._behind
         committed, applied = self.host.offsets()
@@ -200,9 +205,11 @@ class SlotMoves(SlotLedger):
         self.update_held()
 
     def forget(self, *, is_primary: bool) -> None:
-        """Abort migration work after the engine's connections were lost or it stopped serving.
+        """Abort slot migration work, because the engine has stopped serving or the connections to it were
+        lost.
 
-        An outgoing move continues only if this node is still primary and the move's decision may yet commit.
+        An outgoing move continues only if this node is still primary and has proposed an ownership change
+        that may still commit.
         """
         self._sweeping = None
         self.incoming.forget()
@@ -235,8 +242,8 @@ class SlotMoves(SlotLedger):
             self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
-        """Reply to a target's question with `MoveOver` if the move has ended. Only a primary whose term is at
-        least the move's can know that."""
+        """Answer a shard that asks whether a slot move to it has ended: send `MoveOver` if so, and nothing
+        otherwise. Only a primary whose term is at least the move's term can know the answer."""
         term = self.host.served_term()
         if term is None or term < move.term or (self.export is not None and self.export.move == move):
             return
@@ -262,8 +269,11 @@ class SlotMoves(SlotLedger):
     # -- leftovers -------------------------------------------------------------------------------------
 
     def _sweep(self, slots: frozenset[Slot]) -> None:
-        """Delete all keys in `slots`, then remove the slots from the leftovers. No client command for them
-        reaches the engine, so one scan finds every key."""
+        """Delete all keys in `slots`, which this shard does not own, and then record in the log that they are
+        deleted.
+
+        One SCAN pass finds every key, because no client command for these slots reaches the engine.
+        """
         sweep = self._sweeping = object()
 
         def scan(cursor: bytes) -> None:

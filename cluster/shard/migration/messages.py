@@ -21,29 +21,32 @@ class Item(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class MoveOffer:
-    """A request to accept slots. It is answered once the target's log records them as incoming."""
+    """A request that asks another shard to accept slots. That shard answers once its log records the slots as
+    incoming."""
 
     slots: frozenset[Slot]
 
 
 @dataclass(frozen=True, slots=True)
 class MovePiece:
-    """A batch of keys from held slots. It is answered once the target has committed the keys."""
+    """A batch of keys that one shard copies to another during a slot move. The receiving shard answers once
+    it has committed the keys."""
 
     items: tuple[Item, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class MoveGiven:
-    """A notice that the source has committed slots to the target. It is answered once the target's log
-    records that too."""
+    """A notice to the shard that receives slots: the sending shard has committed the change of ownership. The
+    receiver answers once its own log records the change too."""
 
     ownership: bytes  # all moved slots, encoded
 
 
 @dataclass(frozen=True, slots=True)
 class MoveOver:
-    """A notice that the move has ended. Slots that were not given by now stay with the source."""
+    """A notice to the receiving shard that a slot move has ended. Slots whose ownership has not changed by
+    now stay with the sending shard."""
 
     ownership: bytes
 
@@ -64,7 +67,8 @@ class MoveAnswer:
 
 @dataclass(frozen=True, slots=True)
 class MoveQuestion:
-    """The target's question whether a move has ended, sent when the source has been silent for a while."""
+    """A question from the shard that receives slots to the shard that sends them: has this move ended? It is
+    asked when no request has arrived for a while."""
 
     move: MoveId
 

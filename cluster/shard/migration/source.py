@@ -120,7 +120,7 @@ class Export:
 
     @property
     def can_stop(self) -> bool:
-        """Whether the move can be aborted safely, which is the case unless a decision is proposed and may
+        """Whether the slot move can be aborted safely. It cannot while a proposed change of ownership may
         still commit."""
         return not self._proposed
 
@@ -179,14 +179,15 @@ class Export:
                 pass
 
     def give_up(self, why: str) -> None:
-        """Abort the move, resume serving the held slots and notify the target. No decision may be pending."""
+        """Abort the slot move, resume serving the slots that were being copied, and notify the receiving
+        shard. Must not be called while a proposed change of ownership may still commit."""
         assert self.can_stop
         self.trouble, self.gave_up = why, True
         self._release()
         self._end()
 
     def stop(self, why: str) -> None:
-        """End the move at once without notifying the target."""
+        """End the slot move at once, without notifying the receiving shard."""
         self.trouble = self.trouble or why
         self._request = None
         self._proposed = False
@@ -231,7 +232,8 @@ class Export:
                 self._keys.setdefault(slot, {})[key] = None
 
     def on_effects(self, payload: bytes) -> None:
-        """Collect the keys of moving slots from a committed EFFECTS entry of this primary."""
+        """Add the keys that a committed log entry writes to the keys to be copied, if they are in the slots
+        being moved. The entry must come from this primary's engine."""
         if self.phase is Phase.OFFER:
             return
         effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
@@ -245,8 +247,8 @@ class Export:
                     self._abort_if_held_key_written(effect[0].upper(), keys or ())
 
     def _abort_if_held_key_written(self, command: bytes, keys: Sequence[bytes]) -> None:
-        """Abort the move if an effect wrote a key of a held slot. Commands for these slots wait, but a script
-        can write keys that it did not declare."""
+        """Abort the slot move if a replicated command wrote a key in a slot that is being copied. Client
+        commands for such slots are held back, but a script can write keys that it did not declare."""
         if command not in DELETING and any(key_slot(key) in self.step for key in keys):
             self.give_up("a script has written a key of these slots that it did not name")
 
@@ -328,12 +330,14 @@ class Export:
         self._copy()
 
     def _decide(self) -> None:
-        """Propose giving away the step's slots. The target must have committed all their keys."""
+        """Propose the log entry that transfers the copied slots to the receiving shard. That shard must
+        already have committed all their keys."""
         if not self._proposed:
             self._proposed = self._ledger.give(self.step, self.to)
 
     def on_record(self) -> None:
-        """Notify the target if the newly committed slot record gives it the step's slots."""
+        """Check whether the transfer of the copied slots has now committed in this shard's log, and if so,
+        notify the receiving shard."""
         ownership = self._ledger.record.ownership
         owners = {None if (since := ownership.since(slot)) is None else since.shard for slot in self.step}
         if self.phase is not Phase.DECIDE or owners != {self.to}:
@@ -351,7 +355,7 @@ class Export:
         self._next_step()
 
     def _release(self) -> None:
-        """Release the clients that wait for the held slots."""
+        """Stop holding back client commands for the slots that were being copied."""
         if self.step:
             self.step = frozenset()
             self._on_step_changed()

@@ -14,8 +14,8 @@ from azimuth.cluster.types import NodeId, ShardId, Term
 
 
 class ParameterChange(NamedTuple):
-    """A parameter that a client has set (node/parameters.py). Of the changes to one name, the greatest tuple
-    wins."""
+    """A configuration parameter that a client has set (node/parameters.py). Two changes of the same parameter
+    are compared as tuples, and the greater one wins."""
 
     name: str
     version: int
@@ -63,8 +63,8 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class FunctionsRequest:
-    """A client's command that changes functions, forwarded to the sequencer (shard/functions.py). The
-    requesting node assigns `number`."""
+    """A client's command that changes Redis functions, forwarded to the primary of the first shard, which
+    orders all such changes. `number` is assigned by the forwarding node and identifies the reply."""
 
     number: int
     words: tuple[bytes, ...]
@@ -78,7 +78,8 @@ class FunctionsReply:
 
 @dataclass(frozen=True, slots=True)
 class FunctionsChange:
-    """The sequencer's complete set of functions, as a command that replaces the receiver's functions."""
+    """A message from the primary of the first shard that carries all Redis function libraries, as a command
+    that replaces the receiver's libraries."""
 
     term: Term
     number: int
@@ -94,14 +95,16 @@ class FunctionsChanged:
 
 @dataclass(frozen=True, slots=True)
 class AccessRecord:
-    """An encoded access record (shard/acl.py). A leader whose record is older appends this one to its log."""
+    """A message with the cluster's encoded users and ACLs (shard/acl.py). A leader that has an older version
+    appends this one to its log."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class MembersRecord:
-    """The encoded members of a shard, as of its log entry `version` (members.py)."""
+    """A message with the encoded members of a shard (members.py). `version` is the index of the log entry
+    that set them."""
 
     shard: ShardId
     version: int

@@ -44,17 +44,19 @@ class Roster:
         return Membership(voters=frozenset(node.id for node in self._configured if not node.joining))
 
     def members(self, membership: Membership) -> Members:
-        """Return the member details of `membership`, or the configured nodes if it has none.
+        """Return the members, with their addresses, that are stored in a Raft membership. If it stores none,
+        return the shard's nodes from the configuration.
 
-        Nodes that are configured as joining are left out. Otherwise they would seem to join for a second
-        time.
+        Nodes that are configured as joining are left out, because they would otherwise seem to join for a
+        second time.
         """
         if membership.details:
             return decode_nodes(membership.details)
         return members_of(node for node in self._configured if not node.joining)
 
     def follow(self, membership: Membership, index: Index) -> None:
-        """Update the view with the newest membership in the local log, committed or not."""
+        """Update the known members of this node's shard from the newest membership in the local log,
+        committed or not."""
         if membership is self._followed:
             return
         self._followed = membership
@@ -62,9 +64,10 @@ class Roster:
         self._rebuild_topology()
 
     def on_committed(self, index: Index, membership: Membership) -> MembersRecord | None:
-        """Record a committed membership and return the record for the other shards.
+        """Record a committed Raft membership of this node's shard, and return the message that announces it
+        to other shards.
 
-        Returns None for a joint configuration, because the final one follows at once.
+        Returns None for a joint configuration, because the final configuration follows at once.
         """
         if membership.outgoing:
             return None
@@ -75,15 +78,16 @@ class Roster:
         return record
 
     def hear(self, record: MembersRecord) -> None:
-        """Update the view with a shard's committed members, unless a newer record is known."""
+        """Update the known members of a shard from a committed `record`, unless a newer version is already
+        known."""
         known = self._records.get(record.shard)
         if known is None or known.version < record.version:
             self._records[record.shard] = record
             self._rebuild_topology()
 
     def voters(self) -> tuple[Membership, Index] | None:
-        """Return the voters in the newest committed record of this node's shard, and the record's index.
-        Returns None if there is no record."""
+        """Return the voters of this node's shard according to its newest known committed membership, and that
+        membership's log index. Returns None if no committed membership is known."""
         record = self._records.get(self._me.shard)
         if record is None:
             return None
@@ -96,18 +100,21 @@ class Roster:
         return max(int(shard) for shard in {*self._records, *(one.id for one in self.topology.shards)})
 
     def versions(self) -> tuple[tuple[ShardId, int], ...]:
-        """Return `(shard, version)` of each known record, for gossip."""
+        """Return `(shard, version)` for each shard whose committed member list is known, to be sent in
+        gossip."""
         return tuple((shard, self._records[shard].version) for shard in sorted(self._records))
 
     def is_behind(self, versions: tuple[tuple[ShardId, int], ...]) -> bool:
-        """Return whether a peer with these versions has a record that this node lacks."""
+        """Return whether a peer knows a newer member list of any shard than this node does. `versions` holds
+        the peer's `(shard, version)` pairs."""
         return any(
             shard not in self._records or self._records[shard].version < version
             for shard, version in versions
         )
 
     def newer_than(self, versions: tuple[tuple[ShardId, int], ...]) -> list[MembersRecord]:
-        """Return the records that a peer with these versions lacks."""
+        """Return the member lists of shards that this node knows in a newer version than a peer does.
+        `versions` holds the peer's `(shard, version)` pairs."""
         known = dict(versions)
         return [
             self._records[shard]
@@ -135,8 +142,8 @@ class Roster:
                 self._log.warning("members_contradict", reason=str(error))
 
     def _is_without_us(self, members: Members) -> bool:
-        """Return whether `members` shows that this node was removed. A node whose number is higher than any
-        used so far has yet to join."""
+        """Return whether `members` shows that this node was removed from its shard. A missing node does not
+        count as removed if its number is higher than any used so far, because it has yet to join."""
         known = members_of(members.nodes, members.numbers_used).numbers_used
         is_to_come = bool(members.nodes) and number_of(self._me.id) > known
         return not is_to_come and all(node.id != self._me.id for node in members.nodes)

@@ -59,8 +59,8 @@ class Members:
 
 
 def decode_nodes(data: bytes) -> Members:
-    """Decode a members record; b"" is the empty record of a group that never changed. Raises ValueError if
-    the data is malformed."""
+    """Decode the member list of a shard. b"" stands for a shard whose members never changed, and gives an
+    empty list. Raises ValueError if the data is malformed."""
     if not data:
         return Members((), 0)
     try:

@@ -61,7 +61,8 @@ class ShardMap:
         return False
 
     def lose(self, shard: ShardId) -> bool:
-        """Mark the leader of `shard` as lost, and return whether the map changed."""
+        """Stop treating the known leader of `shard` as its current leader, and return whether the map
+        changed. `last_leader` still returns that node."""
         known = self._known.get(shard)
         if known is None or known.lost:
             return False
@@ -69,12 +70,14 @@ class ShardMap:
         return True
 
     def leader(self, shard: ShardId) -> NodeSpec | None:
-        """Return the leader of `shard`, or None if it is unknown or lost."""
+        """Return the current leader of `shard`. Returns None if none is known, or if the last known one is no
+        longer believed to lead."""
         known = self._known.get(shard)
         return None if known is None or known.lost else known.leader
 
     def last_leader(self, shard: ShardId) -> NodeSpec | None:
-        """Return the last known leader of `shard`, even if it is lost. Returns None if none is known."""
+        """Return the last known leader of `shard`, even if it is no longer believed to lead. Returns None if
+        none is known."""
         known = self._known.get(shard)
         return None if known is None else known.leader
 
@@ -132,7 +135,8 @@ class ShardMap:
         return max((known.term for known in self._known.values()), default=0)
 
     def snapshot(self) -> tuple[KnownLeader, ...]:
-        """Return `(shard, term, leader)` for every known leader, sorted by shard, for a peer to `learn`."""
+        """Return `(shard, term, leader)` for every known leader, sorted by shard, to be sent to peers in
+        gossip."""
         return tuple(
             (shard, self._known[shard].term, self._known[shard].leader.id) for shard in sorted(self._known)
         )

@@ -31,7 +31,8 @@ FORMAT_VERSION: Final = 1
 
 
 class Since(NamedTuple):
-    """The owner of a slot and the epoch in which it became the owner. The higher epoch wins."""
+    """The shard that owns a slot, and the slot's epoch, which increases with every move. Of two claims to a
+    slot, the one with the higher epoch wins."""
 
     epoch: int
     shard: ShardId
@@ -54,7 +55,8 @@ class Run(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A range of slots for which one `Ownership` is newer than another."""
+    """A range of slots that have a newer owner in one ownership map than in another, with the new and the
+    previous owner."""
 
     first: Slot
     last: Slot
@@ -67,13 +69,14 @@ class Change(NamedTuple):
 
 
 class Ownership:
-    """An immutable map from moved slots to their owners. Slots move in ranges, so it holds few runs."""
+    """An immutable map from each slot that has ever moved to its owner. It is stored as ranges of slots, and
+    stays small because slots move in ranges."""
 
     __slots__ = ("_data", "_firsts", "runs")
 
     def __init__(self, runs: Iterable[Run] = ()) -> None:
-        """Create the map from `runs`, which must be ascending and must not overlap. Equal neighbours are
-        merged."""
+        """Create the map from `runs`, ranges of slots that must be ascending and must not overlap. Adjacent
+        ranges with the same owner and epoch are merged."""
         joined: list[Run] = []
         for run in runs:
             if joined and joined[-1].last + 1 == run.first and joined[-1].since == run.since:
@@ -96,7 +99,8 @@ class Ownership:
         return self.runs[place].since if place >= 0 and slot <= self.runs[place].last else None
 
     def news(self, before: "Ownership") -> list[Change]:
-        """Return the slot ranges that are missing from `before` or have a lower epoch there."""
+        """Return the slot ranges for which this map has a newer owner than `before`: those that `before`
+        lacks or has with a lower epoch."""
         if self.runs == before.runs:
             return []
         return [
@@ -173,7 +177,8 @@ def decode_ownership(data: bytes) -> Ownership:
 
 @dataclass(frozen=True, slots=True)
 class Incoming:
-    """A move to this shard whose outcome is not known yet."""
+    """A move of slots to this shard that has begun, but is not yet known to have completed or been
+    aborted."""
 
     move: MoveId
     slots: frozenset[Slot]
@@ -197,7 +202,8 @@ class SlotRecord:
 
 
 def decode_record(data: bytes) -> SlotRecord:
-    """Decode a slot record. Raises ValueError if it is malformed or has another format version."""
+    """Decode a shard's state of slot ownership and moves, as its log stores it. Raises ValueError if the data
+    is malformed or has another format version."""
     try:
         format_version, version, ownership, incoming, leftovers = msgpack.unpackb(data)
         if format_version != FORMAT_VERSION:

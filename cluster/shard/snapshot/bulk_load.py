@@ -47,17 +47,26 @@ def load_timeout_us(size: int) -> int:
 
 
 def decode_load(payload: bytes) -> tuple[Index, Snapshot]:
-    """Return the index of the first piece and the manifest from the payload of a LOAD entry."""
+    """Decode the LOAD entry that completes a bulk load. Return the log index of the first entry that holds a
+    piece of the data file, and the file's manifest."""
     return Index(int.from_bytes(payload[:_INDEX_BYTES], "little")), decode(payload[_INDEX_BYTES:])
 
 
 class Upload:
-    """The primary's side of a bulk load. Each step raises ValueError with the reason if the file cannot be
-    accepted, and the shard's data is then unchanged."""
+    """The primary's side of a bulk load, which replaces the shard's data with an RDB file that is sent
+    through the Raft log.
+
+    Each step raises ValueError with the reason if the file cannot be accepted. The shard's data is then
+    unchanged.
+    """
 
     def __init__(self, raft: RaftNode, replica: ShardReplica, manifest: Snapshot, seen: Offset) -> None:
-        """Begin a load at stream offset `seen`. The manifest's offset and stream checksum are assigned
-        here."""
+        """Begin a bulk load of the file that `manifest` describes. The manifest's replication offset and
+        stream checksum are assigned here.
+
+        `seen` is the shard's committed offset as the caller last saw it. Raises ValueError if a client has
+        written since.
+        """
         raft.reclaim_log()
         self.is_proposed = False  # whether the LOAD entry has been proposed
         self._raft = raft
@@ -72,8 +81,8 @@ class Upload:
             raise ValueError("a client has written to the shard")
 
     def _check(self, draining_to: NodeId | None = None) -> None:
-        """Raise ValueError unless this node is still the serving primary and no other entry has been
-        appended."""
+        """Raise ValueError unless this node is still the serving primary and only pieces of the uploaded file
+        have been appended to the log since the upload began."""
         raft, replica = self._raft, self._replica
         raft.reclaim_log()
         serves = replica.serving is Serving.PRIMARY and replica.draining_to == draining_to
@@ -84,8 +93,11 @@ class Upload:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether so many pieces are uncommitted that the next step should wait. After the last piece all
-        must commit, or clients would wait for them during the drain."""
+        """Whether the upload should pause because too many pieces of the file are uncommitted.
+
+        After the last piece it pauses until all are committed. Otherwise clients would have to wait for those
+        commits, because the final step holds back their commands.
+        """
         leads = self._raft.is_leader and self._raft.term == self._term
         allowed = _PIECES_AHEAD if self._size < self._manifest.size else 0
         return leads and self._last - self._raft.commit_index > allowed
@@ -99,10 +111,11 @@ class Upload:
         self._sha256.update(piece)
 
     def finish(self) -> None:
-        """Verify the file and start the drain that ends with proposing the LOAD.
+        """Verify the uploaded file, hold back new commands, and propose the LOAD entry once all in-flight
+        commands have finished.
 
-        After the drain, `is_proposed` shows the result. The load takes effect only if the LOAD commits; the
-        file is then the next primary's snapshot.
+        `is_proposed` later shows whether the entry was proposed. The load takes effect only if the entry
+        commits; the file is then the next primary's snapshot.
         """
         self._check()
         wanted = self._manifest
@@ -123,8 +136,8 @@ class Upload:
 
 
 class Assembly:
-    """A task that writes the pieces in the local log to a snapshot file. A disk error raises WalFailed, which
-    stops the node."""
+    """A task that joins the log entries of a bulk load into a snapshot file. A disk error raises WalFailed,
+    which stops the node."""
 
     def __init__(
         self, load: Entry, raft: RaftNode, files: store.SnapshotFiles, on_done: Callable[[Snapshot], None]
@@ -136,8 +149,8 @@ class Assembly:
         self._on_done = on_done
 
     def start(self) -> None:
-        """Start writing the file. It may use the space reserved for the log, because the node cannot continue
-        without it."""
+        """Start writing the snapshot file. It may use the disk space reserved for the log, because the node
+        cannot continue without this file."""
         self._files.run(partial(store.begin_part, snapshot=self._snapshot), self._go_on)
 
     def _go_on(self, result: object) -> None:

@@ -70,11 +70,14 @@ class Origin:
 
 
 class SnapshotJob(EngineEvents):
-    """A task that creates and verifies one snapshot.
+    """A task that creates one snapshot in a temporary engine and verifies it.
 
-    `read` is `RaftNode.entries`. `members` and `access` provide the manifest's fields of those names.
-    `has_free_space` returns whether a number of bytes fits on the disk besides the log's reserve. `on_done`
-    gets the snapshot, or None and a one-line reason.
+    * `read(first, last, bytes_max)` returns Raft log entries.
+    * `members` is the encoded membership and its log index, and `access` returns the encoded users and ACLs.
+      Both go into the manifest.
+    * `has_free_space(size)` returns whether `size` bytes fit on the disk without using the space reserved for
+      the log.
+    * `on_done` gets the snapshot, or None and a one-line reason.
     """
 
     def __init__(
@@ -153,7 +156,7 @@ class SnapshotJob(EngineEvents):
         self._call_later(STALL_US, check)
 
     def _watch_free_space(self) -> None:
-        """Poll the free disk space, and fail the job if it falls below the log's reserve."""
+        """Poll the free disk space, and fail the job if less is free than is reserved for the Raft log."""
         if self.over:
             return
         if self._has_free_space(0):
@@ -180,8 +183,8 @@ class SnapshotJob(EngineEvents):
         store.sweep(directory)
 
     def _withdraw(self, directory: Directory) -> None:
-        """Remove the snapshot if publishing has begun, because it may be partly or fully published without
-        being reported."""
+        """Delete the job's snapshot if the job had begun to give its files their final names. That step may
+        have succeeded partly or fully although the job failed or was aborted."""
         if self._publishing and self._snapshot is not None:
             store.remove(directory, self._snapshot)
 
@@ -223,7 +226,8 @@ class SnapshotJob(EngineEvents):
         self._pump()
 
     def _pump(self) -> None:
-        """Feed one slice of the log to the engine, and schedule the next slice."""
+        """Send the next batch of log entries to the temporary engine that builds the snapshot, and schedule
+        the following batch."""
         if self.phase is not Phase.FILL or self._pumping or self._engine.feed_full_up():
             return
         if self._stream.index >= self.target.index:

@@ -89,7 +89,7 @@ class SnapshotsHost(Protocol):
     def free_bytes(self) -> int: ...
     @property
     def access_record(self) -> str:
-        """The access record in hex, as a manifest stores it."""
+        """The cluster's encoded users and ACLs in hex, as a snapshot manifest stores them."""
         ...
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
@@ -284,9 +284,10 @@ class ShardSnapshots:
         self.job.start()
 
     def adopt(self, manifest: Snapshot) -> Snapshot:
-        """Return the manifest of an external file with this shard's identity, users, members and slot record.
+        """Return a copy of the manifest of a file to be bulk loaded, filled in with this shard's identity,
+        users, members and state of slot moves.
 
-        Raises ValueError if the file has other slots or does not fit on the disk.
+        Raises ValueError if the file covers other slots than the shard or does not fit on the disk.
         """
         origin = self.origin
         if [*map(parse_slot_range, manifest.slots)] != [*map(parse_slot_range, origin.slots)]:
@@ -304,13 +305,14 @@ class ShardSnapshots:
         return (encode_membership(membership).hex(), since) if since else ("", 0)
 
     def has_free_space(self, size: int = 0) -> bool:
-        """Return whether `size` more bytes fit on the disk without using the log's reserve."""
+        """Return whether `size` more bytes fit on the disk without using the space reserved for the Raft
+        log."""
         return self._host.free_bytes() - size >= self._policy.reserve_bytes
 
     @property
     def load_bytes_max(self) -> int:
-        """The size limit for a bulk load (bulk_load.py). The file is stored twice: in the log and as a
-        snapshot."""
+        """The size of the largest file that a bulk load can accept now. It is half of the usable free disk
+        space, because the file is stored twice: in the log and as a snapshot."""
         return max(0, self._host.free_bytes() - self._policy.reserve_bytes) // 2
 
     def _notify_waiters(self, snapshot: Snapshot | None, reason: str) -> None:
@@ -348,7 +350,8 @@ class ShardSnapshots:
         self.last_failure = reason
 
     def _keep(self, snapshot: Snapshot) -> None:
-        """Add a published snapshot to `kept` and record it in the log."""
+        """Add a complete snapshot to the retained snapshots, rebuild future engines from the newest, and
+        record the snapshot in the log."""
         others = [one for one in self.kept if one.index != snapshot.index]
         self.kept = sorted([*others, snapshot], key=lambda one: one.index)
         mark = SnapshotMark(Index(snapshot.index), Term(snapshot.term))
@@ -369,11 +372,11 @@ class ShardSnapshots:
             self._replica.start_from(usable[-1] if usable else None)
 
     def _prune(self) -> None:
-        """Delete surplus snapshots that are not in use, and compact the log up to the oldest one still
-        needed.
+        """Delete old snapshots that are not in use, and compact the log up to the oldest snapshot that is
+        still needed.
 
-        Only snapshots recorded in the log count. Two are kept, or one if disk space is low and peers could
-        restore this node.
+        The two newest are kept, or only one if disk space is low and this node could recover from its peers.
+        A snapshot counts only once the log durably records it.
         """
         settled = [one for one in self.kept if one.index <= self._marked]
         can_recover = len(self._raft.membership.voters) >= VOTERS_MIN
@@ -394,8 +397,8 @@ class ShardSnapshots:
             self._host.compact(Index(oldest.index))
 
     def _is_in_use(self, snapshot: Snapshot) -> bool:
-        """Return whether a job starts from `snapshot`, or a follower that is not too far behind is fetching
-        it."""
+        """Return whether `snapshot` must be kept: a new snapshot is being built from it, or a follower that
+        is not too far behind is downloading it."""
         if self.job is not None and self.job.base == snapshot:
             return True
         asked_us = self._sending.get(snapshot.name)
@@ -413,11 +416,11 @@ class ShardSnapshots:
             self._files.run(partial(_check, snapshot), partial(self._on_checked, snapshot))
 
     def on_engine_died(self) -> None:
-        """Verify the snapshot that the node's engine was loading when it died. Call this before the replica
-        is notified.
+        """Check whether a damaged snapshot caused the engine's death, by verifying the snapshot that it was
+        loading. Call this before `ShardReplica` is notified of the death.
 
-        Raises WalCorrupt if nothing is left to rebuild the engine from and the node can recover from its
-        peers.
+        Raises WalCorrupt if the local snapshots and log no longer suffice to rebuild the engine and the node
+        can recover from its peers.
         """
         filled_from = self._replica.filled_from
         if filled_from in self.kept:
@@ -454,7 +457,7 @@ class ShardSnapshots:
     def _transfer_if_follower_waits(self) -> None:
         """Transfer leadership if a follower needs a snapshot that this leader can neither send nor create.
 
-        The interval between attempts limits the failovers if the next leader has no snapshot either.
+        Attempts are rate-limited, because the next leader may have no snapshot either.
         """
         now_us = self._host.now_us()
         if self._raft.waits_for_snapshot and now_us >= self._next_transfer_us:

@@ -35,7 +35,8 @@ _HEX = re.compile(r"([0-9a-f]{2})*")
 
 @dataclass(frozen=True, slots=True)
 class StreamPoint:
-    """A position in a shard's log, with the matching offset and checksum of its effect stream."""
+    """A position in a shard's Raft log, with the offset and checksum of the replication stream at that
+    position."""
 
     index: Index
     term: Term

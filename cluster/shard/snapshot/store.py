@@ -57,9 +57,10 @@ class SnapshotFiles(Protocol):
 
 
 def load(directory: Directory, events: Log = _SILENT) -> list[Snapshot]:
-    """Return the published snapshots, oldest first, and remove leftover files and obsolete partial transfers.
+    """Return the complete snapshots in `directory`, oldest first. Also delete leftover temporary files and
+    obsolete partial downloads.
 
-    A snapshot whose manifest is invalid or does not match its data file is quarantined and logged to
+    A snapshot whose manifest is invalid or does not match its data file is renamed to *.bad and logged to
     `events`.
     """
     names = set(directory.list())
@@ -91,7 +92,7 @@ def _report(events: Log, name: str, reason: str) -> None:
 
 
 def _drop_parts(directory: Directory, newest: Snapshot) -> None:
-    """Delete partial transfers of snapshots that are not newer than `newest`."""
+    """Delete the partly downloaded files of snapshots that are not newer than `newest`."""
     for name in directory.list():
         stem = name.removesuffix(PART_SUFFIX).removesuffix(NOTE_SUFFIX)
         if stem != name and stem <= newest.name:
@@ -99,7 +100,8 @@ def _drop_parts(directory: Directory, newest: Snapshot) -> None:
 
 
 def sweep(directory: Directory) -> None:
-    """Delete temporary files and data files without a manifest. Do not call it while an engine is writing."""
+    """Delete all temporary files, and all data files that have no manifest. Do not call this while an engine
+    is writing a snapshot."""
     names = set(directory.list())
     for name in sorted(names):
         half = name.endswith(DATA_SUFFIX) and name.removesuffix(DATA_SUFFIX) + MANIFEST_SUFFIX not in names
@@ -112,8 +114,9 @@ def sweep(directory: Directory) -> None:
 class Opened:
     """The snapshots that a node finds at startup.
 
-    The node starts from `start`, or from the beginning of the log if that is None. `install` means that the
-    log does not contain `start` yet, so it must be marked there first.
+    The node starts from the snapshot `start`, or from the beginning of the log if that is None. `install` is
+    True if the log lacks the last entry that `start` covers. The snapshot must then be recorded in the log
+    first.
     """
 
     snapshots: list[Snapshot]  # oldest first; `start` is the last
@@ -126,9 +129,10 @@ def open_store(
 ) -> Opened:
     """Choose the snapshot that a node starts from: the newest one that passes verification.
 
-    Every published snapshot is a prefix of the committed log. So a snapshot that the local log does not
-    contain (after an interrupted installation or the loss of the log) replaces the log. Quarantined snapshots
-    are logged to `events`. Raises WalCorrupt if no snapshot covers the entries before the start of the log.
+    The local log may lack that snapshot's last entry, after an interrupted installation or the loss of the
+    log. The snapshot then replaces the log, which is safe because snapshots hold only committed data.
+    Unusable snapshots are renamed to *.bad and logged to `events`. Raises WalCorrupt if no snapshot covers
+    the entries before the start of the log.
     """
     snapshots = []
     for snapshot in load(directory, events):
@@ -167,8 +171,8 @@ def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
 
 
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
-    """Publish the synced file `temporary` as the data of `snapshot`, and delete partial transfers that are
-    not newer.
+    """Complete a snapshot: rename the synced file `temporary` to its data file and write its manifest.
+    Partial downloads of snapshots that are not newer are deleted.
 
     After a failure the snapshot may or may not exist, so the caller must `remove` it.
     """
@@ -259,10 +263,11 @@ def read_chunk(directory: Directory, snapshot: Snapshot, position: int, size: in
 
 
 def begin_part(directory: Directory, snapshot: Snapshot, *, has_free_space: bool = True) -> int:
-    """Create or reopen the partial file of `snapshot`, and return the position from which to fetch.
+    """Create or reopen the file into which `snapshot` is downloaded, and return the byte position at which
+    the download continues.
 
-    Partial files of other snapshots are deleted. Raises OSError if a new file is needed and there is no space
-    for it.
+    Partial downloads of other snapshots are deleted. Raises OSError if a new file is needed and there is no
+    space for it.
     """
     part, note = snapshot.name + PART_SUFFIX, snapshot.name + NOTE_SUFFIX
     names = set(directory.list())
@@ -289,8 +294,8 @@ def begin_part(directory: Directory, snapshot: Snapshot, *, has_free_space: bool
 
 
 def write_part(directory: Directory, snapshot: Snapshot, position: int, data: bytes, *, note: bool) -> None:
-    """Write `data` to the partial file. If `note` is set, sync the file and record the position for
-    resuming."""
+    """Write `data` at `position` of a partly downloaded snapshot. If `note` is set, also sync the file and
+    record how far it is written, so that the download can resume there."""
     file = directory.open(snapshot.name + PART_SUFFIX)
     try:
         file.write(position, data)
@@ -304,10 +309,10 @@ def write_part(directory: Directory, snapshot: Snapshot, position: int, data: by
 
 
 def finish_part(directory: Directory, snapshot: Snapshot) -> None:
-    """Verify and publish a completely received file.
+    """Verify a completely downloaded snapshot file, give it its final name and write its manifest.
 
-    Raises SnapshotInvalid, and deletes the file, if it does not match the manifest. After an OSError it is a
-    partial file again if the disk allows, so the transfer can resume.
+    Raises SnapshotInvalid, and deletes the file, if it does not match the manifest. After an OSError the file
+    is turned back into a partial download if possible, so that the transfer can resume.
     """
     part = snapshot.name + PART_SUFFIX
     if checksum_and_sync(directory, part) != (snapshot.size, snapshot.sha256, snapshot.crc32c):
@@ -332,7 +337,7 @@ def _unpublish(directory: Directory, snapshot: Snapshot) -> None:
 
 
 def drop_part(directory: Directory, snapshot: Snapshot) -> None:
-    """Delete the partial file of `snapshot` and its progress note."""
+    """Delete the partly downloaded file of `snapshot`, and the file that records the download's progress."""
     names = directory.list()
     for suffix in (NOTE_SUFFIX, PART_SUFFIX):
         if snapshot.name + suffix in names:
@@ -346,7 +351,8 @@ def temporary_name(index: int) -> str:
 
 
 def _resumed_at(directory: Directory, snapshot: Snapshot) -> int | None:
-    """Return the position at which the partial file can be resumed, or None if it is unusable."""
+    """Return the byte position at which an interrupted download of `snapshot` can resume, or None if its
+    files are unusable."""
     part, note = snapshot.name + PART_SUFFIX, snapshot.name + NOTE_SUFFIX
     try:
         with _unreadable_is_invalid(note):

@@ -52,11 +52,12 @@ class InstallHost(Protocol):
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def send(self, to: NodeId, message: SnapshotMessage) -> None: ...
     def has_free_space(self, size: int = 0) -> bool:
-        """Return whether `size` more bytes fit on the disk without using the log's reserve."""
+        """Return whether `size` more bytes fit on the disk without using the space reserved for the Raft
+        log."""
         ...
 
     def on_received(self, snapshot: Snapshot) -> None:
-        """Handle a snapshot that has been received, verified and published."""
+        """Notify the node that a snapshot from the leader has been received, verified and stored on disk."""
         ...
 
 
@@ -191,8 +192,8 @@ class SnapshotReceiver:
         self._host.call_later(RETRY_US, self._watch(self._transfer))
 
     def _watch(self, transfer: int) -> Callable[[], None]:
-        """Return a periodic timer callback that requests missing chunks again and gives up on a silent
-        source."""
+        """Return a periodic timer callback that requests missing chunks again, and ends the transfer if the
+        leader stays silent. The callback stops once transfer number `transfer` has ended."""
 
         def check() -> None:
             if transfer != self._transfer or self.snapshot is None or self._checking:
@@ -210,7 +211,7 @@ class SnapshotReceiver:
         return check
 
     def _ask_again(self) -> None:
-        """Request again all chunks in the window that have not arrived."""
+        """Request again the outstanding chunks of the snapshot that have not arrived."""
         self._asked = self.position
         self._ask()
 
@@ -233,8 +234,8 @@ class SnapshotReceiver:
             self._asked += size
 
     def _ask_later(self, delay_us: int) -> None:
-        """Schedule the next request unless a timer is pending. Otherwise timers would pile up, one per
-        chunk."""
+        """Schedule the next chunk request after `delay_us`. Does nothing if one is already scheduled, because
+        timers would otherwise pile up, one per chunk."""
 
         def ask() -> None:
             self._pacing = False
@@ -274,8 +275,8 @@ class SnapshotReceiver:
             self._write()
 
     def _fits(self, snapshot: Snapshot, chunk: SnapshotChunk) -> bool:
-        """Return whether `chunk` has a position and size that this transfer requests. A reply to an earlier
-        incarnation may not."""
+        """Return whether `chunk` has a position and size that the current transfer would request. A late
+        reply to a request from before this node restarted may have others."""
         if chunk.position >= snapshot.size or (chunk.position - self._begun_at) % self._chunk_bytes:
             return False
         return len(chunk.data) == self._piece_size(snapshot, chunk.position)

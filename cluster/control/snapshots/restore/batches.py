@@ -63,8 +63,8 @@ class Batch:
         return [(b"MSETNX", *words[2 * some.start : 2 * some.stop]) for some in self._together]
 
     def places_of(self, write: int) -> range:
-        """Return the positions of the keys that command number `write` of `writes` covers. It writes all of
-        them or none."""
+        """Return the positions in `keys` of the keys that one write command sets. `write` is the command's
+        position in `writes()`. A command sets all of its keys or none."""
         return range(write, write + 1) if self.is_dumped or self.expiries else self._together[write]
 
     def reads(self) -> Sequence[Command]:
@@ -73,7 +73,8 @@ class Batch:
         return [(b"MGET", *self.keys[some.start : some.stop]) for some in self._together]
 
     def found(self, replies: list[Any]) -> list[Any]:
-        """Flatten the replies to `reads` into one value per key."""
+        """Convert the replies to the batch's MGET or DUMP commands (`reads`) into a list with one value per
+        key."""
         if self.is_dumped:
             return replies
         values: list[Any] = []
@@ -83,7 +84,8 @@ class Batch:
 
     @cached_property
     def _together(self) -> list[range]:
-        """The ranges of keys that can share a command: at most `STRINGS_TOGETHER` keys of one slot."""
+        """The ranges of positions in `keys` that one MSETNX or MGET can handle. Each range has at most
+        `STRINGS_TOGETHER` keys, all in the same slot."""
         found, end = list[range](), 0
         for _, same in itertools.groupby(key_slots(self.keys)):
             first, end = end, end + len(list(same))
@@ -104,8 +106,8 @@ def in_turn(sources: Sequence[Iterator[Batch]]) -> Iterator[Batch]:
 
 
 class Reading:
-    """A reader that yields the selected database of `scratch` as batches. Reading may change the engine's
-    digest."""
+    """A reader that turns the selected database of a temporary engine into batches of keys to restore.
+    Reading may modify the engine's data, and so its DEBUG DIGEST."""
 
     def __init__(self, scratch: Scratch, shard_of: Sequence[ShardId], command_bytes_max: int) -> None:
         self.scratch = scratch
@@ -158,7 +160,8 @@ class Reading:
 
 
 def _split(batch: Batch, bytes_max: int) -> tuple[Batch, Batch]:
-    """Split a batch into the keys that have a value and fit into `bytes_max` with it, and the rest."""
+    """Split a batch in two. The first has the keys that have a value and whose key and value together take at
+    most `bytes_max` bytes. The second has all other keys."""
     fit, others = list[int](), list[int]()
     for place, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
         (fit if value is not None and len(key) + len(value) <= bytes_max else others).append(place)
@@ -166,8 +169,8 @@ def _split(batch: Batch, bytes_max: int) -> tuple[Batch, Batch]:
 
 
 def _bounded(batch: Batch) -> Iterator[Batch]:
-    """Halve a batch until each part fits into `BATCH_BYTES` or has one key. Its values may be far larger than
-    average."""
+    """Yield the batch in parts that each fit into `BATCH_BYTES` or have only one key. This is needed because
+    batches are sized for average values, and some values are far larger."""
     count = len(batch.keys)
     if count > 1 and batch.size > BATCH_BYTES:
         yield from _bounded(batch.only(range(count // 2)))

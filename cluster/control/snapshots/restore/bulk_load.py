@@ -56,10 +56,10 @@ POLL_S: Final = 0.2  # frequent status requests slow down nodes that are loading
 
 
 def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
-    """Return the status of each shard's primary if a bulk load of `size` bytes in total is possible and
-    worthwhile, or else an empty dict.
+    """Decide whether to restore `size` bytes by sending each shard a whole data file (a bulk load). Return
+    the status of each shard's primary if that is possible and worthwhile, and an empty dict otherwise.
 
-    The caller must check that the cluster is empty after this call.
+    After this call, the caller must check that the cluster is empty.
     """
     if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_space(launcher, size):
         return {}
@@ -87,14 +87,17 @@ def _has_space(launcher: Launcher, size: int) -> bool:
 
 
 class Loading:
-    """A bulk load into a running cluster. `taken` holds the shards that loaded their file, and `left` the
-    files that must be written key by key."""
+    """A restore that sends each shard of a running cluster a whole data file.
+
+    Afterwards `taken` holds the shards that loaded their file. `left` holds the files of the other shards,
+    which must be written key by key.
+    """
 
     def __init__(
         self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
     ) -> None:
-        """Prepare the load. The files are built in `directory`, which must exist until those in `left` are
-        written."""
+        """Prepare a bulk load. The shards' data files are built in `directory`. The caller must keep that
+        directory until any files that were not loaded (`left`) have been written key by key."""
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
         self._launcher = launcher
@@ -140,9 +143,11 @@ class Loading:
         return True
 
     def _nodes_have_space(self, admin: AdminClient) -> bool:
-        """Return whether every node still has disk space for its snapshot; a node that lacks it would stop.
+        """Return whether every node still has disk space to store the uploaded file as a snapshot. A node
+        without that space would stop.
 
-        `load_bytes_max` allows for a second copy in the log, which is already written, so it is doubled here.
+        A node reports half of its usable space as `load_bytes_max`, to allow for a copy in the log. That copy
+        is already written, so the value is doubled here.
         """
         answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
         sizes = {shard: made.manifest.size for shard, made in self._files.items()}
@@ -158,9 +163,10 @@ class Loading:
         return admin.load(NodeId(self._primaries[shard].node), step)
 
     def _await(self, admin: AdminClient, report: Report) -> None:
-        """Wait until the shards serve again, and record which of them loaded their file.
+        """Wait until the shards serve again after a bulk load, and record which of them loaded their file.
 
-        Replicas are awaited only until the timeout. Raises RestoreFailed if a shard has no primary by then.
+        Raises RestoreFailed if a shard has no primary after the timeout. Replicas that are not ready by then
+        are ignored.
         """
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
         deadline = time.monotonic() + 2 * load_timeout_us(size) / 1e6 * slowness()
@@ -187,7 +193,7 @@ class Loading:
             time.sleep(POLL_S if self._awaited else 0)
 
     def _end_of(self, shard: ShardId) -> int:
-        """Return the shard's stream offset after its file is loaded."""
+        """Return the replication offset that the shard will have once it has loaded its data file."""
         return self._primaries[shard].commit_offset + self._files[shard].manifest.size
 
     def _is_loaded(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
@@ -212,8 +218,8 @@ class Loading:
 
 
 def _source(made: ShardFile) -> Source:
-    """Return a shard's file as a `Source`. It was verified when it was built, so opening it only rechecks the
-    checksum."""
+    """Wrap a shard's data file as a `Source`, so that it can be restored key by key. The file was verified
+    when it was built, so opening it only rechecks the checksum."""
 
     def opened(report: Report) -> AbstractContextManager[DataFile]:
         for _ in checked_pieces(made.file, made.manifest.crc32c):

@@ -53,5 +53,5 @@ class DiskSpace:
             )
 
     def note_written(self, keys: Collection[bytes]) -> None:
-        """Reserve the log space that deleting `keys` in an undo would need."""
+        """Reserve the log space needed to delete `keys` again if the restore fails."""
         self._undo += sum(map(len, keys)) + UNDO_BYTES * len(keys)

@@ -138,7 +138,8 @@ class Target:
         self.shard_of = shards_of_slots(known_owners(launcher))
 
     def check_empty(self) -> None:
-        """Start counting write commands, and raise ConfigError if the cluster holds any key."""
+        """Raise ConfigError if the cluster holds any key. Also record each shard's number of executed write
+        commands, so that later writes by clients can be detected."""
         for shard in self._links:
             # Read first, so that it cannot include a write that created a key
             count = self._read_count(shard)
@@ -154,8 +155,9 @@ class Target:
             self._libraries_before |= functions
 
     def check_libraries(self, functions: dict[str, bytes]) -> None:
-        """Raise ConfigError if the cluster had a library that is not among `functions`. Equal libraries are
-        accepted, because an earlier attempt may have left them."""
+        """Raise ConfigError if the cluster had a function library before the restore that is not among
+        `functions`, the libraries to restore. Identical libraries are accepted, because an earlier attempt
+        may have left them."""
         if others := sorted(self._libraries_before.items() - functions.items()):
             raise ConfigError(
                 f"the cluster is not empty: it holds the function library {others[0][0]!r}; "
@@ -175,7 +177,8 @@ class Target:
         return not stats.get("maxmemory") or size <= int(stats["maxmemory"])
 
     def load_functions(self, functions: dict[str, bytes]) -> None:
-        """Load libraries on every shard. Raises RestoreFailed if a client has taken the name of one."""
+        """Load the function libraries on every shard. Raises RestoreFailed if one is refused, for example
+        because a client has loaded another library with the same name."""
         for shard, link in self._links.items():
             for name, code in sorted(functions.items()):
                 (reply,) = self._threads[shard].submit(link.run, [("FUNCTION", "LOAD", code)]).result()
@@ -183,7 +186,8 @@ class Target:
                     raise RestoreFailed(f"shard {shard} refused the function library {name!r}: {reply}")
 
     def await_equal_functions(self) -> None:
-        """Wait until every shard has the libraries of the first. Raises RestoreFailed after a timeout."""
+        """Wait until every shard has the same function libraries as the first shard. Raises RestoreFailed
+        after a timeout."""
         first, *others = self._links
         deadline = time.monotonic() + LIBRARIES_SPREAD_S * slowness()
         for shard in others:
@@ -232,10 +236,12 @@ class Target:
             )
 
     def _resolve(self, batch: Batch, outcomes: Sequence[Any]) -> None:
-        """Resend the writes that were lost. Raises RestoreFailed if one was refused or found its key taken.
+        """Resend those writes of `batch` that got no definite reply and were not executed. `outcomes` has one
+        reply per write. Raises RestoreFailed if a write was refused or its key already existed.
 
-        A shard executes the writes in order. So every write in doubt up to the last one whose key exists was
-        executed. It is not sent again, because a client may have deleted its key since."""
+        A shard executes the writes in order. So if the key of one write exists, all earlier writes were
+        executed too. They are not sent again, because a client may have deleted their keys since.
+        """
         link, writes = self._links[batch.shard], batch.writes()
         replies = dict(enumerate(outcomes))
         for _ in range(ATTEMPTS_MAX):
@@ -254,7 +260,8 @@ class Target:
         raise ShardSilent(f"shard {batch.shard} does not take writes: their replies keep getting lost")
 
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
-        """Return the error for the one write of `batch`, which got `reply`."""
+        """Build the error for a write that failed with `reply`: either the shard refused it, or a key already
+        existed. `batch` holds only the keys of that write."""
         if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
             return RestoreFailed(f"key {printable(batch.keys[0])} was refused: {reply}")
         found = self._links[batch.shard].run([("EXISTS", key) for key in batch.keys])
@@ -262,8 +269,8 @@ class Target:
         return RestoreFailed(f"key {printable(key)} is there already: another client writes, too")
 
     def _lacking(self, batch: Batch) -> list[bytes]:
-        """Return the keys of `batch` that are missing or have another value, except those that have
-        expired."""
+        """Read `batch` back from its shard, and return the keys that are missing or have a wrong value. Keys
+        that are missing because they expired are not returned."""
         replies = self._read(batch)
         found, now_ms = batch.found(replies), time.time() * 1000
         gone = {
@@ -275,8 +282,8 @@ class Target:
         return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
 
     def _differing(self, batch: Batch, replies: list[Any]) -> list[int]:
-        """Return the positions in `batch` for which the `replies` to its reads differ from the written
-        value."""
+        """Return the positions of the keys in `batch` whose value was read back differently from how it was
+        written. `replies` are the replies to the batch's read commands."""
         found = batch.found(replies)
         if found == batch.values:
             return []
@@ -310,7 +317,8 @@ class Target:
         return size
 
     def _write_part(self, shard: ShardId, writes: Sequence[Words]) -> None:
-        """Send idempotent commands that each execute one write. Raises RestoreFailed if one is refused."""
+        """Send the commands that write one part of a large value. Each must be idempotent and execute exactly
+        one write. Raises RestoreFailed if one is refused."""
         doubtful: set[int] = set()
         replies = self._links[shard].run(writes, doubtful, raw=True) if writes else []
         certain = [(writes[at], reply) for at, reply in enumerate(replies) if at not in doubtful]
@@ -345,20 +353,26 @@ class Target:
         return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
 
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
-        """Record that a shard has loaded a file. `counts_from_file`: its primary's engine started from that
-        file, so every write command that the engine has executed is a client's."""
+        """Record that a shard has loaded a whole data file, and restart the count of its write commands,
+        which is used to detect writes by clients.
+
+        `counts_from_file` means that the primary's engine started from that file, so every write that it has
+        executed came from a client. Otherwise writes by clients cannot be ruled out.
+        """
         self._changed.add(shard)
         self._counts.pop(shard, None)
         if counts_from_file and (count := self._read_count(shard)) is not None:
             self._counts[shard] = undo.WriteCount(count.primary, 0)
 
     def has_client_writes(self, shard: ShardId) -> bool:
-        """Return whether a client may have written to the shard. Raises ShardSilent."""
+        """Return whether a client may have written to the shard during the restore. Raises ShardSilent if the
+        shard does not answer."""
         found = self._read_count(shard)  # waits for the pending batches
         return found is None or found != self._counts.get(shard)
 
     def may_have_client_writes(self) -> bool:
-        """Return whether a client has written to any shard, or that cannot be ruled out."""
+        """Cancel the queued writes, and return whether a client may have written to any shard during the
+        restore. Returns True if that cannot be determined."""
         self.cancel_writes()
         try:
             return any(map(self.has_client_writes, self._links))
@@ -366,12 +380,14 @@ class Target:
             return True
 
     def _count(self, shard: ShardId, writes: int) -> None:
-        """Add `writes` commands that the restore has certainly executed to the shard's expected count."""
+        """Add `writes` to the number of write commands that the restore has certainly executed on `shard`. If
+        the engine reports another number, a client may have written."""
         if shard in self._counts:
             self._counts[shard].writes += writes
 
     def _read_count(self, shard: ShardId) -> undo.WriteCount | None:
-        """Return the shard's current write count, or None if the shard has no slot or refuses the script."""
+        """Ask the shard's engine how many write commands it has executed. Returns None if the shard owns no
+        slot or refuses the script that counts them."""
         if shard not in self.shard_of:
             return None
         command = undo.read_count(self._key_of(shard))
@@ -390,10 +406,10 @@ class Target:
             pending.clear()
 
     def take_back(self, report: Report) -> list[ShardId]:
-        """Remove the restored keys from the shards that no client has written to, and return the shards that
-        keep some.
+        """Undo a failed restore by removing its keys from each shard that no client has written to. Return
+        the shards on which restored keys may remain.
 
-        Raises ShardSilent or RestoreFailed if a shard does not answer or refuses.
+        Raises ShardSilent if a shard does not answer, and RestoreFailed if it refuses a command.
         """
         self.undoes = False  # the undo is attempted only once
         self.cancel_writes()
@@ -433,13 +449,14 @@ class Target:
                 pending.popleft().result()
 
     def expect(self, database: int, shard: ShardId, keys: int, expiring: int) -> None:
-        """Record that a database of a shard was loaded with `keys` keys, of which `expiring` may expire."""
+        """Record the key count that `check_counts` should find in a database of a shard: `keys` keys, of
+        which `expiring` may expire."""
         given = self._given.setdefault(database, Given())
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
 
     def check_counts(self, but: Container[ShardId] = ()) -> None:
-        """Raise RestoreFailed unless each shard not in `but` holds as many keys as it was given, allowing for
-        expiries."""
+        """Raise RestoreFailed unless every shard holds as many keys as were restored to it, allowing for keys
+        that expire. The shards in `but` are not checked."""
         for database in sorted(self._given):
             self.select(database)
             self._check_count([shard for shard in self._links if shard not in but])

@@ -36,8 +36,9 @@ class Part(NamedTuple):
 
 
 def parts(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
-    """Yield the parts of the value that `client` holds under `key`, in order. The writes build the value
-    under `name`."""
+    """Split the large value of `key`, read through `client`, into parts and yield them in order. Each part
+    has commands that write it to the temporary key `name`, and commands that read it from `key` for
+    comparison."""
     kind = client.type(key).decode()
     make = {"string": _string, "list": _list, "set": _set, "zset": _sorted_set, "hash": _hash}
     yield from make.get(kind, _stream)(client, key, name)
@@ -101,8 +102,8 @@ def _hash(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
 
 
 def _expiries(client: Any, key: bytes, fields: Sequence[bytes]) -> dict[bytes, int]:
-    """Return the expiry time of each of `fields` that has one. Older engines do not support field expiry and
-    yield none."""
+    """Return the expiry time of each of the hash's `fields` that has one. Returns an empty dict if the engine
+    is too old to support field expiry."""
     try:
         times = client.execute_command("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
     except redis.exceptions.ResponseError:
@@ -149,13 +150,15 @@ def _groups(client: Any, key: bytes, name: bytes) -> Iterator[Words]:
 
 
 def _step(client: Any, key: bytes, count: int) -> int:
-    """Return how many of the key's `count` elements take about `PART_BYTES`."""
+    """Return how many elements of the collection at `key` to read at a time, so that they take about
+    `PART_BYTES`. `count` is its total number of elements."""
     size = client.memory_usage(key, samples=0) or 1
     return max(1, min(PART_ELEMENTS, count * PART_BYTES // size))
 
 
 def _split(names: Sequence[bytes], values: dict[bytes, bytes] | None = None) -> Iterator[list[bytes]]:
-    """Split `names` into groups that each fit into a command, counting their `values` if given."""
+    """Split the elements or hash fields in `names` into groups that are small enough for one command. For
+    hash fields, the sizes of their `values` count too."""
     some: list[bytes] = []
     size = 0
     for name in names:

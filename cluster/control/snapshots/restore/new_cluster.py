@@ -89,7 +89,7 @@ class ShardFile(NamedTuple):
 
 
 class _Share(NamedTuple):
-    """The key count and checksum of the records that one shard gets from one source."""
+    """The key count and checksum of the RDB records that one shard gets from one source file of a restore."""
 
     keys: int = 0  # in database 0
     crc: int = 0
@@ -114,7 +114,12 @@ class Seeding:
         places: Mapping[ShardId, Sequence[DataFile]],
         inspect: Inspect,
     ) -> None:
-        """Prepare the build. `places` lists the paths at which to write the copies of each shard's file."""
+        """Prepare to build one data file per shard. `places` lists, for each shard, the files to which copies
+        of its data are written.
+
+        `inspect` is called with each temporary engine that has loaded a file. It checks the data and collects
+        the function libraries.
+        """
         self.functions: dict[str, bytes] = {}
         self._launcher = launcher
         self._inspect = inspect
@@ -187,7 +192,8 @@ class Seeding:
             threads.shutdown(cancel_futures=True)
 
     def _take(self, source: Source, shard: ShardId, report: Report) -> None:
-        """Use a source that has exactly the shard's slots as the shard's file, and verify it."""
+        """Copy a source file unchanged to be the shard's data file, and verify it. The source must cover
+        exactly the shard's slots."""
         manifest = source.manifest
         assert manifest is not None
         known = manifest.digest if self._has_rehearsed(source) else ""
@@ -201,8 +207,8 @@ class Seeding:
         return source.manifest is not None and source.manifest.engine_version == self._engine_version
 
     def _split(self, source: Source, number: int, report: Report) -> None:
-        """Distribute a source's records to the shards, using the RDB parser if possible and an engine
-        otherwise."""
+        """Split a source file by slot into one temporary file per shard. The RDB parser is used if possible;
+        otherwise an engine loads the file and dumps its keys."""
         with source.open(_part(report, 0, 5)) as file:
             digest = "" if source.manifest is None else source.manifest.digest
             counts = self._cut(source, file, number, report) if digest else None
@@ -216,8 +222,8 @@ class Seeding:
                 self._counts = None
 
     def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> Counter[int] | None:
-        """Distribute a file's records with the RDB parser, and return its key counts per database. Returns
-        None if the parser does not support the file."""
+        """Split a source file into one temporary file per shard with the RDB parser, and return its key count
+        per database. Returns None if the parser does not support the file."""
 
         def pieces() -> Iterator[bytes]:
             for count, piece in enumerate(file.pieces()):
@@ -240,8 +246,8 @@ class Seeding:
         return reader.counts
 
     def _dump(self, source: Source, file: DataFile, number: int, report: Report) -> str:
-        """Distribute a file's records by loading it into an engine and dumping every key. Return the file's
-        digest."""
+        """Split a source file into one temporary file per shard by loading it into an engine and dumping
+        every key. Return the source's DEBUG DIGEST."""
 
         def dumped(scratch: Scratch) -> Iterator[Records]:
             done, total = 0, sum(scratch.keys_of_databases().values())
@@ -309,8 +315,11 @@ class Seeding:
     def _seed(
         self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
     ) -> ShardFile:
-        """Write `pieces` as the shard's file and load it into an engine. The digest is computed only if
-        `digest` is empty."""
+        """Write the bytes in `pieces` as the shard's data file, verify that an engine loads it, and return it
+        with a new manifest.
+
+        `digest` is the data's DEBUG DIGEST for the manifest. If it is empty, the engine computes it.
+        """
         files = self._places[shard]
         size, sha256, crc = _write(pieces, files, DiskSpace(self._launcher))
         with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
@@ -392,14 +401,17 @@ def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:
 
 
 def _of_keys(digest: str) -> int:
-    """Return the part of a digest that comes from its keys, which can be combined across shards with XOR.
+    """Remove the contribution of the database number from a DEBUG DIGEST. The result depends only on the
+    keys, so the results of several shards can be combined with XOR.
 
-    Only database 0 needs this: a cluster with other databases has a single shard before and after.
+    Only database 0 is handled, because a cluster that uses other databases has a single shard both before and
+    after a restore.
     """
     number = int(digest, 16)
     return number ^ _DATABASE_0 if number else 0
 
 
 def _part(report: Report, first: int, last: int) -> Report:
-    """Return a progress callback that maps a step to the range from `first` to `last` percent of its job."""
+    """Return a progress callback for one step of a job. It reports the step's progress to `report` as `first`
+    to `last` percent of the whole job."""
     return lambda what, done, total: report(what, first + (last - first) * done // (total or 1), 100)

@@ -84,8 +84,8 @@ class Restored:
 def copy_files(
     sources: Sequence[Source], target: Target, functions: dict[str, bytes], done: Restored, report: Report
 ) -> None:
-    """Load `sources` into one engine each and write their keys to the cluster. Their libraries are added to
-    `functions`."""
+    """Load each source file into its own temporary engine, and write its keys to the target cluster. The
+    files' function libraries are added to `functions`, and the statistics to `done`."""
     binary = find_engine(target.config.engine_path)
     label = sources[0].label + (f" and {len(sources) - 1} more" if sources[1:] else "")
     read = partial(
@@ -118,8 +118,8 @@ def copy_files(
 
 
 def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[Source]]:
-    """Yield groups of sources that fit into `free_bytes` of memory together. Each group has at least one
-    source."""
+    """Yield groups of source files that can be loaded into engines at the same time within `free_bytes` of
+    memory. Each group has at least one file."""
     some: list[Source] = []
     for source in sources:
         size = source.size + sum(other.size for other in some)
@@ -170,7 +170,8 @@ def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
 
 
 def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
-    """Raise RestoreFailed unless every unexpired key that was written in parts has the right value."""
+    """Compare each value that was too large for one command with its restored copy. Raises RestoreFailed if
+    they differ, unless the key has expired."""
     for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
         if not target.holds_large(reading.scratch.client, key) and not 0 < expire_ms <= time.time() * 1000:
             raise RestoreFailed(f"after the restore key {printable(key)} has another value")
@@ -204,9 +205,11 @@ def new_cluster(
     begin: Seed = lambda: None,
     has_writes: Callable[[], bool] | None = None,
 ) -> Iterator[None]:
-    """Start a new cluster, and remove it as `removed_on_error` does if the block fails.
+    """Start a new cluster for a restore. If the `with` block fails, stop and delete the cluster, unless a
+    client has written to it.
 
-    Until the block ends the cluster is marked as incomplete, in case this process is killed.
+    `begin` writes the nodes' initial data before they start. `has_writes` returns whether a client has
+    written. Until the block ends the cluster is marked as incomplete, in case this process is killed.
     """
     check_vacant(launcher)
     made_directory = not launcher.directory.exists()
@@ -226,11 +229,12 @@ def restore_set(
     *,
     may_pause: bool = True,
 ) -> Restored:
-    """Restore snapshot `name` into a new cluster, or into the launcher's empty running cluster if `options`
-    is None.
+    """Restore snapshot `name` into a new cluster that is created with `options`. If `options` is None,
+    restore into the launcher's running cluster, which must be empty.
 
-    `may_pause` allows a bulk load, during which clients wait. Raises AzimuthError on failure. A new cluster
-    is then removed and an existing one emptied again, unless a client has written to it.
+    `may_pause` allows sending the shards whole files, which is faster but makes clients wait. Raises
+    AzimuthError on failure. A new cluster is then removed and an existing one is emptied again, unless a
+    client has written to it.
     """
     begin = time.monotonic()
     if options is None:
@@ -324,7 +328,8 @@ def _restore_to_new_cluster(
 def _check_seeded(
     target: Target, files: dict[ShardId, ShardFile], functions: dict[str, bytes], done: Restored
 ) -> None:
-    """Compare the shards of a new cluster with their files, except where clients have changed them."""
+    """Check that the shards of a new cluster hold the key counts and function libraries of the files that
+    they started from. A wrong key count is accepted if a client may have written to that shard."""
     begin = time.monotonic()
     for shard, file in files.items():
         target.note_loaded(shard, counts_from_file=True)
@@ -363,8 +368,8 @@ def _count(files: dict[ShardId, ShardFile], done: Restored, begin: float) -> Non
 def fill(
     target: Target, sources: Sequence[Source], done: Restored, report: Report, loading: Loading | None = None
 ) -> None:
-    """Fill an empty running cluster, by bulk load where `loading` succeeds and with ordinary writes
-    otherwise."""
+    """Restore `sources` into an empty running cluster. If `loading` is given, first try to send each shard a
+    whole data file. Any data that was not loaded that way is written with ordinary commands."""
     begin = time.monotonic()
     target.check_empty()
     target.disk_space.check(sum(source.size for source in sources))
@@ -382,8 +387,8 @@ def fill(
 def _finish(
     target: Target, functions: dict[str, bytes], done: Restored, serving: Collection[ShardId] = ()
 ) -> None:
-    """Check the key counts and load the function libraries. Shards in `serving` are not counted, because
-    clients may already have changed them."""
+    """Finish a restore: check each shard's key count and load the function libraries. The count is not
+    checked for the shards in `serving`, because clients may already have changed their data."""
     begin = time.monotonic()
     target.check_counts(but=serving)
     # Libraries come last, because an undo cannot remove them. The first shard keeps them for all shards.
@@ -397,7 +402,8 @@ def _finish(
 
 
 def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
-    """Check that the cluster can accept a loaded file, and add the file's libraries to `functions`."""
+    """Check that the cluster can accept the data that the temporary engine `scratch` has loaded, and add the
+    data's function libraries to `functions`."""
     check_databases(scratch, label, plain=plain)
     for library, code in sorted(scratch.functions().items()):
         if functions.setdefault(library, code) != code:
@@ -438,7 +444,8 @@ def file_source(rdb: Path) -> Source:
 
 @contextmanager
 def _undone_on_error(target: Target, report: Report) -> Iterator[None]:
-    """Remove the restored keys if the block fails or is interrupted, and add to the error what is left."""
+    """Remove the restored keys if the `with` block fails or is interrupted. If some keys must stay, add a
+    note to the exception that names their shards."""
 
     def report_if_possible(what: str, done: int, total: int) -> None:
         with suppress(BaseException):  # reporting may be the failure: a closed terminal, a cancelled task

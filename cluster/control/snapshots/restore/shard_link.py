@@ -40,7 +40,7 @@ class Login(NamedTuple):
 
 
 class ShardSilent(AzimuthError):
-    """A shard did not take a command for RETRY_S seconds."""
+    """A shard has not accepted a command although it was retried for `RETRY_S` seconds."""
 
 
 class ShardLink:
@@ -152,7 +152,8 @@ class ShardLink:
         return last_error, still
 
     def _switch_node(self, address: tuple[str, int] | None = None) -> None:
-        """Switch to `address`, or to the shard's next node."""
+        """Close the connection, so that the next attempt connects to `address`, or to the shard's next node
+        if `address` is None."""
         place = self._addresses.index(self._address) if self._address in self._addresses else -1
         self._address = address or self._addresses[(place + 1) % len(self._addresses)]
         self.close()

@@ -40,20 +40,24 @@ return {page[1], #page[2]}
 
 @dataclass(slots=True)
 class WriteCount:
-    """The number of write commands that a shard's engine has executed if no client has written."""
+    """The number of write commands that a shard's engine has executed. A restore compares the actual number
+    with the expected one to detect writes by clients."""
 
     primary: bytes  # identifies one engine process during one period as primary
     writes: int
 
 
 def read_count(key: bytes) -> Words:
-    """Return a command whose reply has the fields of a WriteCount. `key` selects the shard."""
+    """Return an EVAL command that replies with the engine's identity and the number of write commands that it
+    has executed. `key` only routes the command to a shard."""
     return ("EVAL", _READ, 1, key)
 
 
 def remove_batch(key: bytes, expected: WriteCount, cursor: bytes, keys_max: int) -> Words:
-    """Return a command that removes the next keys of a SCAN. `key` selects the shard.
+    """Return an EVAL command that deletes the next batch of keys of a SCAN from `cursor`. `key` only routes
+    the command to a shard.
 
-    Its reply is the next cursor and the number of write commands executed, or empty if the engine's count is
-    not the expected one."""
+    The command replies with the next cursor and the number of deletions. If the engine's number of executed
+    writes is not `expected`, a client may have written, so it deletes nothing and replies with an empty list.
+    """
     return ("EVAL", _REMOVE, 1, key, expected.primary, expected.writes, cursor, keys_max)
