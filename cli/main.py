@@ -44,14 +44,15 @@ class Ending:
                 signal.signal(number, self.on_signal)
 
     def ready(self) -> None:
-        """Let signals raise from now on, and raise at once for one that arrived earlier."""
+        """Allow signals to raise exceptions from now on. If a signal has already arrived, raise its exception
+        at once."""
         self._ready = True
         if self._came is not None:
             self.on_signal(self._came, None)
 
     def over(self) -> None:
-        """Ignore further signals if one has arrived, so that they cannot change the exit code after the
-        cleanup."""
+        """Ignore all further signals if the command was interrupted by one. A late signal must not change the
+        exit code after the cleanup."""
         if self._came is not None:
             for number in SIGNALS:
                 signal.signal(number, signal.SIG_IGN)
@@ -72,7 +73,8 @@ def complain(text: str) -> None:
 
 
 def notes_of(error: BaseException | None) -> str:
-    """Return the notes that a command has added to an error, such as the data that it has left behind."""
+    """Return the notes (`add_note`) of an exception as one string. Commands use notes to report, for example,
+    data that they left behind."""
     return " ".join(getattr(error, "__notes__", ()))
 
 

@@ -33,7 +33,8 @@ class GivenPath(click.Path):
 
 
 class GivenFile(click.File):
-    """An input file option whose path is expanded like `GivenPath`. `-` is standard input."""
+    """A command line option type for an input file. It expands `~` and `$HOME` in the path, and `-` means
+    standard input."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         return super().convert(expanded(value), param, ctx)
@@ -51,8 +52,8 @@ dir_option = click.option(
 
 
 def complete(names: Callable[[Topology], Iterable[str]]) -> Callable[..., list[str]]:
-    """Return a shell completion callback that offers `names(topology)`. It reads only cluster.toml and never
-    fails."""
+    """Return a shell completion callback. `names` gets the cluster's topology and returns the candidates,
+    such as node ids. The callback reads only cluster.toml and never fails."""
 
     def matching(context: click.Context, parameter: click.Parameter, begun: str) -> list[str]:
         try:

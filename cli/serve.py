@@ -128,8 +128,8 @@ def serve(
 
 
 def clusters_of_up() -> list[Path]:
-    """Return the directories of clusters created by `azimuth up`: the default directory's, and all that are
-    running."""
+    """Return the directories of clusters that `azimuth up` created: the cluster in the default directory, and
+    all running clusters of this user."""
     from azimuth.cluster.service.registry import running_clusters
 
     directory = Path(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY)
@@ -138,10 +138,10 @@ def clusters_of_up() -> list[Path]:
 
 
 def host_of_clusters(host: str, names: tuple[str, ...]) -> str:
-    """Return the address on which new clusters listen when the service is reachable from other machines.
+    """Return the address on which new clusters listen when `azimuth serve` is reachable from other machines.
 
-    Clients cannot connect to a wildcard address, so one of `names` is used in its place. Raises ConfigError
-    if none is local.
+    This is `host`, unless that is a wildcard address, to which clients cannot connect. Then it is the first
+    of `names` that is an address of this machine. Raises ConfigError if there is no such address.
     """
     from azimuth.cluster.control.local.ports import is_here
 

@@ -25,7 +25,8 @@ def dash(value: object) -> str:
 
 
 def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType:
-    """Render the cluster's verdict and one row per node, dropping columns if the console is too narrow."""
+    """Render the output of `azimuth status`: the cluster's health, and one row per node. Some columns are
+    dropped if the console is too narrow."""
     verdict = Text(f"{overview['verdict']}: {overview['reason']}", style=VERDICT_STYLES[overview["verdict"]])
     table = status_table(overview, STATUS_COLUMNS)
     if console.measure(table, options=console.options.update(width=WIDE)).maximum > console.width:

@@ -47,7 +47,8 @@ def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
 
 
 def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
-    """Record a joining node as supervised, pack its files, and print how to start it on its host."""
+    """Prepare a new node that the operator must start on another host, and print the commands that start it.
+    Records that a supervisor such as systemd runs the node, and collects the files to copy to its host."""
     launcher.mark_supervised(node.id)
     packed = pack(launcher.config_path, node.host)
     start = f"{PREPARE}; systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
@@ -62,8 +63,8 @@ def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
 
 
 def last_steps(launcher: Launcher, gone: Iterable[NodeSpec]) -> list[str]:
-    """Return the shell commands that disable the removed nodes and distribute cluster.toml, for nodes under
-    systemd."""
+    """Return the shell commands that the operator must run after a membership change under systemd. They stop
+    the removed nodes `gone`, and copy the new cluster.toml to all hosts."""
     described = quote(str(launcher.config_path))
     hosts = sorted({node.host for node in launcher.topology.nodes})
     return [
@@ -196,7 +197,8 @@ def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) ->
 
 
 def _record_supervised(config: Path, node: NodeId, data: Path) -> None:
-    """Keep other commands from starting this node on the default data directory, which is not its own."""
+    """Record that a supervisor runs `node`, if `data` is not the node's default data directory. The record
+    keeps other commands from starting the node on the default directory, which lacks its data."""
     launcher = Launcher(config.parent)
     if config.name == launcher.config_path.name and data.resolve() != launcher.node_directory(node).resolve():
         with suppress(OSError):  # no command can start a node in a read-only directory either

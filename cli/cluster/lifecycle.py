@@ -236,9 +236,9 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
 
 
 def wait_until_healthy(poll: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
-    """Poll the status until the cluster is healthy or `wait_s` has passed. Returns the last status and
-    whether it is healthy, which includes that every replica has applied what was committed at the first
-    poll."""
+    """Call `poll` for the cluster's status until the cluster is healthy or `wait_s` seconds have passed.
+    Returns the last status, and whether the cluster is healthy. Healthy also requires that every replica has
+    applied what was committed at the first poll."""
     deadline, targets = time.monotonic() + wait_s, dict[str, int]()
     with progress("waiting") as on_progress:
         while True:

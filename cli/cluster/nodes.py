@@ -46,8 +46,8 @@ def node() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Acted:
-    """The result of an action on nodes. If a node in `not_ours` is supervised, the command fails after
-    printing the result."""
+    """The result of killing, starting, pausing or resuming nodes. `not_ours` lists nodes to check after the
+    result is printed: the command fails if a supervisor such as systemd runs one of them."""
 
     did: str
     nodes: Sequence[NodeId]

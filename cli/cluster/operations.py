@@ -132,8 +132,9 @@ def undrain(zone: str, directory: Path, as_json: bool) -> None:
 
 
 class Since(click.ParamType[str]):
-    """An option type for an age such as `15m` or a time such as `2026-05-04T10:00` (local if it has no
-    offset). The value is converted to UTC, as events use."""
+    """A command line option type for an age such as `15m` or a time such as `2026-05-04T10:00`. A time
+    without a UTC offset is local. The value is converted to an ISO 8601 time in UTC, like the timestamps of
+    events."""
 
     name = "time"
     _ago = re.compile(r"(\d+)([smhd])")

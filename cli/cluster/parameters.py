@@ -64,7 +64,8 @@ def parameters_list(directory: Path, as_json: bool) -> None:
 
 
 def _maxmemory_by_shard(launcher: Launcher) -> dict[str, int]:
-    """Returns the `maxmemory` of each shard's primary. Shards whose primary does not answer are left out."""
+    """Return the `maxmemory` of each shard's primary, in bytes. Shards whose primary does not answer are left
+    out."""
     found: dict[str, int] = {}
     with suppress(AzimuthError), launcher.admin(allow_expired_certificate=True) as admin:
         statuses = admin.statuses(launcher.node_ids())

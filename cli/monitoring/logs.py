@@ -152,7 +152,8 @@ def warn_about_silent_nodes(reader: "Reader", known: "set[NodeId]") -> None:
 
 
 class Sent:
-    """The persistent positions up to which the logs have been sent to one destination."""
+    """A file-backed record of how far each log has been sent to one destination, so that the next run
+    continues from there."""
 
     def __init__(self, path: Path, place: str) -> None:
         self._path = path
@@ -176,7 +177,8 @@ class Sent:
 def deliver(
     reader: "Reader", send: "Callable[[list[dict[str, object]]], None]", sent: Sent, *, follow: bool
 ) -> None:
-    """Send the unsent log lines and save the positions. With `follow`, keep sending new lines.
+    """Pass the new log lines from `reader` to `send`, and save in `sent` how far the logs were sent. With
+    `follow`, keep sending new lines.
 
     A failure of the first send is raised, because it suggests wrong options. Later failures are retried.
     """

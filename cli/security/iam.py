@@ -120,8 +120,8 @@ def delete_key(key: str, directory: Path, as_json: bool) -> None:
 
 
 def _update_clusters(directory: Path, name: str, key: IamKey | None) -> None:
-    """Propagate a new or deleted access key to the service's clusters, if `directory` belongs to `azimuth
-    serve`."""
+    """Copy a new access key to the clusters that `azimuth serve` manages, or remove the key from them if
+    `key` is None. Does nothing unless `directory` is the root directory of `azimuth serve`."""
     if (directory / RECORDS_NAME).is_file():
         from azimuth.cluster.service.access import pass_key_on
 

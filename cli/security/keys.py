@@ -135,7 +135,8 @@ def _print_remaining_steps(launcher: Launcher, packed: list[Path], *, as_json: b
 
 
 def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
-    """Print the report, and exit with code 1 unless it is complete."""
+    """Print the encryption key state of all nodes and snapshots. Exit with code 1 unless all of the cluster's
+    own are verified to need only the current master key."""
     provider = launcher.config.encryption
     if as_json:
         nodes = [{"node": each.node, "key": each.provider, "trouble": each.trouble} for each in found.nodes]

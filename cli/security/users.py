@@ -51,8 +51,8 @@ def hashes_of(passwords: list[str]) -> list[str]:
 
 
 def ask_passwords(file: Any, no_password: bool, iam: bool) -> list[str]:
-    """Return the password hashes that the options select, prompting for a password if none of them is
-    given."""
+    """Return a user's password hashes according to `--password-file`, `--no-password` or `--iam`. Prompts for
+    a password if none of these options was given."""
     if no_password + iam + (file is not None) > 1:
         raise click.UsageError("--no-password, --password-file and --iam exclude each other")
     if iam:

@@ -175,8 +175,8 @@ def run(
 
 
 def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> tuple[RunChoice, str]:
-    """Return the run that the options select, and its default subject. A replay file names its own
-    subject."""
+    """Return the simulation that the options select, and the name of the system to simulate by default
+    (subject). That name is "azimuth", unless a replay file gives another."""
     if replay is not None:
         if seed is not None or scenario is not None:
             raise click.UsageError("--replay cannot be used with --seed or --scenario")
@@ -236,8 +236,8 @@ def write_report(wanted: RunChoice, done: dict[str, Done], directory: Path, cons
 
 
 def make_sink(console: Console) -> "Sink":
-    """Return a trace sink that prints each event. Times count from the start of the run during boot, and then
-    from the start of the workloads."""
+    """Return a callback that prints each simulator event to `console`. While the cluster boots, the printed
+    times count from the start of the run. Afterwards they count from the start of the workloads."""
     from azimuth.cli.sim.views import trace_line
 
     origin = first = 1_000_000  # the simulated clock's initial value

@@ -45,8 +45,8 @@ class Worker:
             raise self._ended() from None
 
     def finish(self) -> Summary:
-        """Wait for the current task's summary and return it. Raises AzimuthError if the process has
-        exited."""
+        """Wait for the worker process to finish its simulation, and return the summary of that run. Raises
+        AzimuthError if the process has exited."""
         assert self.process.stdout is not None
         try:
             answer: Summary = pickle.load(self.process.stdout)
@@ -89,8 +89,9 @@ class Pool:
         self._workers.clear()
 
     def run(self, tasks: Iterable[Task]) -> Iterator[Summary]:
-        """Run `tasks` and yield their summaries as they finish, which is in task order if there is one job. A
-        worker gets its next task before its summary is yielded."""
+        """Run the simulations `tasks` in the worker processes, and yield the summary of each as it finishes.
+        With a single worker the summaries come in task order. A worker gets its next task before its summary
+        is yielded."""
         waiting = iter(tasks)
         with selectors.DefaultSelector() as selector:
             for task in waiting:

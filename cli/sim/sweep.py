@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Tally:
-    """The running totals of a sweep."""
+    """The running totals of `azimuth sim sweep`, which simulates many seeds."""
 
     asked: int
     seeds: int = 0
@@ -160,8 +160,8 @@ def sweep(
 def sweeping(
     seeds: Sequence[int], jobs: int, subject: str, scenario: Scenario | None, tally: Tally
 ) -> "Generator[Summary]":
-    """Run `seeds` in worker processes under a progress bar, and yield each summary. Closing the generator
-    kills the workers."""
+    """Simulate each of `seeds` in worker processes, add the summary of each run to `tally`, and yield the
+    summary. Shows a progress bar. Closing the generator kills the workers."""
     from azimuth.cli.sim.pool import Pool
 
     tasks = ((seed, subject, scenario) for seed in seeds)
@@ -327,8 +327,8 @@ def determinism(
 def comparing(
     seeds: Sequence[int], subject: str, scenario: Scenario | None
 ) -> "Iterator[list[dict[str, Any]]]":
-    """Run each seed under two hash seeds, and yield a list with the runs' difference, which is empty if they
-    agree."""
+    """Simulate each seed twice, with different values of PYTHONHASHSEED, to check determinism. For each seed,
+    yield an empty list if the two runs agree, or else a list with one dict of the differing fields."""
     from azimuth.cli.sim.pool import Pool
 
     tasks = [(seed, subject, scenario) for seed in seeds]
@@ -338,6 +338,7 @@ def comparing(
 
 
 def difference(first: "Summary", second: "Summary") -> dict[str, Any]:
-    """Return the seed, and both values of each field in which two of its runs differ."""
+    """Compare the summaries of two runs of the same seed. Returns a dict with the seed, and with both values
+    of each field that differs."""
     one, two = asdict(first), asdict(second)
     return {"seed": first.seed, **{key: [one[key], two[key]] for key in one if one[key] != two[key]}}

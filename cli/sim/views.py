@@ -24,7 +24,7 @@ REPLY_CHARS_MAX = 100
 
 
 def config_view(title: str, config: SimConfig) -> RenderableType:
-    """Render a run's configuration, whether it was drawn from the seed or given."""
+    """Render the configuration of a simulation as a table under `title`."""
     facts = two_columns()
     for name, value in config.summary().items():
         if isinstance(value, dict):
@@ -52,7 +52,8 @@ def trace_line(when_us: int, source: str, what: str) -> Text:
 
 
 def outcome_view(outcome: Outcome, wall_s: float) -> RenderableType:
-    """Render a run's verdict, the operations that prove each violation, and its statistics."""
+    """Render the result of a simulation: whether it passed, each violated guarantee with the client
+    operations that show it, and statistics."""
     parts: list[RenderableType] = [verdict_text(outcome)]
     for violation in outcome.violations[:VIOLATIONS_SHOWN_MAX]:
         parts.append(violation_text(violation))
@@ -128,7 +129,7 @@ def op_json(op: Op, origin_us: int) -> dict[str, Any]:
 
 
 def subjects_table(outcomes: Sequence[Outcome]) -> Table:
-    """Render a table that compares the outcomes of the same run on several subjects."""
+    """Render a table that compares how several simulated systems (subjects) did in the same run."""
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("subject", no_wrap=True, style="bold")
     for name in ("acknowledged", "lost", "stale reads", "unavailable", "in doubt"):
@@ -156,7 +157,8 @@ def zero_text(count: int) -> Text:
 
 
 def shrunk_view(shrunk: Shrunk, outcome: Outcome, history: Sequence[Op]) -> RenderableType:
-    """Render a shrunk run: its configuration, and its remaining faults and operations."""
+    """Render a failing simulation after it was minimized: its configuration, and the faults and client
+    operations that remain."""
     config = shrunk.config
     clients = [op for op in history if not op.final]
     parts: list[RenderableType] = [
@@ -175,7 +177,8 @@ def shrunk_view(shrunk: Shrunk, outcome: Outcome, history: Sequence[Op]) -> Rend
 
 
 def planned_view(config: SimConfig) -> RenderableType:
-    """Render the faults as planned in the configuration. Their targets are chosen only when they start."""
+    """Render the faults that a simulation's configuration schedules. The table names no targets, because a
+    fault's target is chosen only when the fault starts."""
     table = Table(box=None, padding=(0, 2, 0, 2), header_style="dim")
     for name in ("at", "lasts", "pick", "amount"):
         table.add_column(name, justify="right", no_wrap=True)

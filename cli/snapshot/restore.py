@@ -142,8 +142,8 @@ def restore(
 
 
 def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
-    """Return the options for a new cluster, or None if the cluster exists. Raises UsageError if it exists and
-    such options were given."""
+    """Return the options with which to create the cluster to restore into, or None if that cluster already
+    exists. Raises UsageError if options for a new cluster were given for an existing one."""
     if not launcher.exists():
         return UpOptions(**options)
     if any(value not in (None, False) for value in options.values()):

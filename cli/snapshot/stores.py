@@ -26,14 +26,15 @@ store_option = click.option(
 
 
 def key_provider(directory: Path) -> str:
-    """Return the key provider of the cluster in `directory`, or "" if there is no encrypted cluster."""
+    """Return where the cluster in `directory` keeps its master encryption key, such as `file:PATH` or
+    `kms:KEY`. Returns "" if there is no encrypted cluster."""
     launcher = Launcher(directory)
     return launcher.config.encryption if launcher.exists() else ""
 
 
 def open_store(store: str | None, directory: Path) -> SnapshotRepository:
-    """Open `store`, or by default the store of the cluster in `directory`. The cluster itself may have been
-    deleted."""
+    """Open the snapshot store at the location `store`. If that is None, open the snapshot store of the
+    cluster in `directory`, which works even after the cluster was deleted."""
     if store is None:
         launcher = Launcher(directory)
         settings = launcher.config.snapshots if launcher.exists() else SnapshotSettings()

@@ -50,8 +50,8 @@ def folders() -> list[Path]:
 
 
 def known_files() -> list[Path]:
-    """Return the file for every scenario name, sorted by name. If a name is in two directories, the first
-    wins."""
+    """Return the paths of all scenario files that can be selected by name, sorted by name. If two directories
+    have a file of the same name, the directory that is searched first wins."""
     found: dict[str, Path] = {}
     for folder in folders():
         for path in sorted(folder.glob("*.toml")):
@@ -287,7 +287,8 @@ def begins(step: Step) -> str:
 
 
 def doing(step: Step) -> str:
-    """Return the step's target, options and timing as text, to follow its action's name."""
+    """Describe a scenario step's target, options and timing in one line. The line is printed after the name
+    of the step's action."""
     parts = [str(step.target)] if step.target is not None else []
     times: list[str] = []
     for key, option in ACTIONS[step.action].options.items():

@@ -260,8 +260,8 @@ def make_report_directory(report: Path | None) -> None:
 
 
 def run_one(each: Run, how: RunSettings) -> dict[str, Any]:
-    """Execute one run, print its summary and return its JSON result. With `--compare`, the result has one
-    entry per subject."""
+    """Run one scenario with one seed, print a summary, and return the result as a JSON object. With
+    `--compare`, the object has two results, under "azimuth" and "async"."""
     scenario, seed = each.scenario, each.seed
     if how.on == "sim":
         row = run_in_simulator(scenario, seed)
@@ -337,8 +337,8 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
 
 @contextmanager
 def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
-    """Show the progress of `live` on stderr during the block: a line per event, and a progress bar on a
-    terminal."""
+    """Show the progress of the scenario run `live` on stderr during the block: a line per event, and a
+    progress bar on a terminal."""
     console = Console(stderr=True)
     printed = 0
 

@@ -145,15 +145,16 @@ class AdminClient:
     def logs(
         self, log: str, after: Mapping[NodeId, str], timeout_s: float = 5.0
     ) -> dict[NodeId, admin_pb2.LogsReply]:
-        """Return the lines of `log` that follow each node's position in `after`. Omits unreachable nodes."""
+        """Fetch new lines of the log named `log` from several nodes. `after` maps each node to the position
+        up to which its log was already read. Unreachable nodes are left out of the result."""
         requests = {node: admin_pb2.LogsRequest(log=log, after=position) for node, position in after.items()}
         return self._ask_each(requests, lambda stub: stub.Logs, timeout_s)
 
     def keys(
         self, nodes: Sequence[NodeId], provider: str = "", timeout_s: float = 60.0
     ) -> dict[NodeId, admin_pb2.KeysReply]:
-        """Return the encryption key state of each node that answers. With `provider`, the nodes first wrap
-        their keys again with that provider."""
+        """Return the encryption key state of each node that answers. If `provider` names a source of a master
+        key, the nodes first re-encrypt (wrap) their own keys with that master key."""
         request = admin_pb2.KeysRequest(provider=provider)
         return self._ask_all(nodes, lambda stub: stub.Keys, request, timeout_s)
 
@@ -181,8 +182,8 @@ class AdminClient:
     def access(
         self, node: NodeId, action: str = "", fields: dict[str, Any] | None = None, timeout_s: float = 15.0
     ) -> admin_pb2.AccessReply:
-        """Return the users and ACLs that `node` knows, after applying `action` if one is given. Raises
-        Unreachable."""
+        """Return the users and ACLs that `node` knows. If `action` is given, such as "user create", the node
+        first applies that change with the arguments `fields`. Raises Unreachable."""
         request = admin_pb2.AccessRequest(action=action, fields=json.dumps(fields or {}).encode())
         reply: admin_pb2.AccessReply = self._ask(node, lambda stub: stub.Access, request, timeout_s)
         return reply
@@ -196,7 +197,8 @@ class AdminClient:
         can_serve: bool,
         timeout_s: float = 5.0,
     ) -> admin_pb2.ChangeMembersReply:
-        """Ask the leader `node` to advance the membership change that adds `comes` and removes `goes`. Raises
+        """Ask the leader `node` to take the next step of a membership change that adds the nodes `comes` and
+        removes the nodes `goes`. `can_serve` states that the new nodes are ready to become voters. Raises
         Unreachable."""
         request = admin_pb2.ChangeMembersRequest(
             comes=members_of(comes).encode() if comes else b"", goes=goes, can_serve=can_serve
@@ -212,7 +214,8 @@ class AdminClient:
         self._ask(node, lambda stub: stub.Introduce, request, timeout_s)
 
     def accept_loss(self, node: NodeId, timeout_s: float = 5.0) -> None:
-        """Allow a node without a log to form its shard again. Raises Unreachable."""
+        """Allow `node`, whose shard has lost all its disks, to bootstrap that shard again without data.
+        Raises Unreachable."""
         self._ask(node, lambda stub: stub.AcceptLoss, admin_pb2.AcceptLossRequest(), timeout_s)
 
     def move_slots(
@@ -228,8 +231,8 @@ class AdminClient:
         return self._ask_all(nodes, lambda stub: stub.Slots, admin_pb2.SlotsRequest(), timeout_s)
 
     def load(self, node: NodeId, step: Mapping[str, Any], timeout_s: float = 15.0) -> bool:
-        """Send one step of a data file import to the primary `node`. Returns False if the node refuses or
-        does not answer."""
+        """Send one request of a bulk load, which uploads a data file to a shard, to the primary `node`.
+        `step` holds the fields of the `LoadRequest`. Returns False if the node refuses or does not answer."""
         answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
         return node in answers and answers[node].accepted
 
@@ -248,8 +251,12 @@ class AdminClient:
     def check(
         self, node: NodeId, on_reply: Callable[[admin_pb2.CheckReply], None], silent_s: float = 30.0
     ) -> None:
-        """Ask the primary `node` to compare its shard's members. Calls `on_reply` and raises like
-        `snapshot`."""
+        """Ask the primary `node` to compare its keys with those of its replicas, and pass each streamed reply
+        to `on_reply`.
+
+        `on_reply` runs in the client's thread. Raises Unreachable if the node is down, refuses, or sends
+        nothing for `silent_s` seconds.
+        """
         request = admin_pb2.CheckRequest()
         self._stream(node, lambda stub: stub.Check, request, on_reply, silent_s, "did not finish the check")
 
@@ -262,8 +269,9 @@ class AdminClient:
         silent_s: float,
         failure: str,
     ) -> None:
-        """Pass each reply of a streaming call to `on_reply`. Raises Unreachable with `failure` in its
-        text."""
+        """Make a streaming gRPC call to `node`, and pass each reply to `on_reply`. `method` selects the RPC
+        from the node's stub. Raises Unreachable, with `failure` in the message, if the call fails or no reply
+        comes for `silent_s` seconds."""
         calls: list[Any] = []
         last_reply_at = time.monotonic()
 
@@ -289,8 +297,8 @@ class AdminClient:
                 call.cancel()
 
     def _call_watched(self, function: Callable[[], None], alive: Callable[[], bool]) -> None:
-        """Run `function` in the call thread and wait for it. Raises TimeoutError once `alive` returns
-        False."""
+        """Run `function` in the client's gRPC thread and wait for it to end. `alive` is called periodically
+        meanwhile; if it returns False, TimeoutError is raised."""
         if self._thread is None:
             self._thread = _CallThread()
         answer = self._thread.begin(function)

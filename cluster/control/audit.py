@@ -57,7 +57,8 @@ def user() -> str:
 
 
 def asker() -> Asker:
-    """Return the acting user, so that work can continue for them in another thread or after a restart."""
+    """Return the user to whom the audit log attributes the current operation. The caller can save the result,
+    to continue the operation for that user in another thread or after a restart."""
     return _current_asker.get()
 
 
@@ -80,10 +81,11 @@ def metadata() -> tuple[tuple[str, str | bytes], ...]:
 
 @contextmanager
 def act(directory: Path, what: str, given: Mapping[str, object]) -> Iterator[None]:
-    """Log the block as the audit event `what`, with the user's arguments `given`, however the block ends.
+    """Write an audit log line for the command `what` and its arguments `given` when the block ends, even if
+    the block fails.
 
-    A nested block shares the event id of the outer one. Nothing is written unless `directory` holds a cluster
-    or a service.
+    A nested block shares the event id of the outer one. Nothing is written unless `directory` belongs to a
+    cluster or to `azimuth serve`.
     """
     now = _current_asker.get()
     with on_behalf(replace(now, act=now.act or secrets.token_hex(8))):

@@ -11,7 +11,8 @@ from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
 
 
 class NotSent(AzimuthError):
-    """The service did not accept the data. The message is one line."""
+    """An error raised when an external service, such as CloudWatch, did not accept metrics or log lines. The
+    message is one line."""
 
 
 def aws_client(service: str, endpoint_url: str | None) -> Any:

@@ -100,9 +100,10 @@ def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bo
 
 
 def ensure_authority(directory: Path, name: str) -> None:
-    """Create a certificate authority in `directory` unless it has one. Raises ConfigError.
+    """Create a certificate authority in `directory` unless there is one already. Raises ConfigError.
 
-    The authority signs for several clusters, each of which gets a copy before it is created.
+    Several clusters share this authority. Each cluster gets a copy of its files before the cluster is
+    created.
     """
     make_directories(directory)
     try:
@@ -210,8 +211,8 @@ def _builder(
 def _write_pair(
     directory: Path, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey
 ) -> None:
-    """Write a key and its certificate, each atomically. The key comes first, so a certificate always has
-    one."""
+    """Write a private key and its certificate, each atomically. The key is written first, so that a crash
+    cannot leave a certificate without a key."""
     private = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

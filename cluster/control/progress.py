@@ -19,9 +19,11 @@ class Part(str):
 
 
 def within(on_progress: Progress, name: str, done: int, total: int) -> Progress:
-    """Return the progress callback for the step `name`, which follows `done` of `total` steps.
+    """Return a progress callback for one step of a longer operation. The step is called `name`, and `done` of
+    the `total` steps are already finished.
 
-    The callback prefixes the step's text with its name, and passes the overall progress to `on_progress`.
+    The callback prefixes each text with the step's name, and passes it to `on_progress` together with the
+    overall progress.
     """
     share = 0.01  # non-zero at the start, because a time estimate needs a first data point
 

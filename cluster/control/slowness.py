@@ -23,7 +23,8 @@ MEASURED_MOST = 20.0
 
 
 def slowness() -> float:
-    """Return the factor for timeouts, at least 1. Raises ConfigError if AZIMUTH_SLOWNESS is invalid."""
+    """Return the factor by which to multiply timeouts on this machine, at least 1. It comes from
+    AZIMUTH_SLOWNESS, or else is measured. Raises ConfigError if AZIMUTH_SLOWNESS is invalid."""
     return given() or measured()
 
 
@@ -43,8 +44,8 @@ def given() -> float | None:
 
 @cache
 def measured() -> float:
-    """Measure the slowness factor by timing process starts, which need CPU, scheduler and disk as nodes
-    do."""
+    """Measure how many times slower this machine is than an idle laptop. The measurement times a few process
+    starts, because those depend on CPU, scheduler and disk as nodes do."""
     begin = time.monotonic()
     for _ in range(STARTS):
         subprocess.run([sys.executable, "-I", "-S", "-c", ""], stdin=subprocess.DEVNULL, check=False)

@@ -22,7 +22,8 @@ from azimuth.cluster.shard.acl import OPEN_ACCESS
 
 
 def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[str]) -> None:
-    """Put the service's ACL `acl` in force in a cluster, and delete the users in `gone`. Idempotent."""
+    """Copy the ACL named `acl` and its users from the service's database into a cluster, and make it the
+    cluster's active ACL. Also delete the users in `gone` from the cluster. Idempotent."""
     known = read_access(launcher)
     if acl == OPEN_ACCESS:
         if not known.is_open:
@@ -46,14 +47,15 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
 
 
 def _let_tokens_in(registry: Registry, launcher: Launcher) -> None:
-    """Copy the service's access keys to a cluster, so that they can also sign its identity tokens."""
+    """Copy the service's IAM access keys to a cluster, so that clients can log in to the cluster with tokens
+    signed by those keys."""
     with iam_keys.changing(registry.root) as ours, iam_keys.changing(launcher.directory) as theirs:
         theirs.update(ours)
 
 
 def pass_key_on(root: Path, name: str, key: IamKey | None) -> None:
-    """Add the access key `name` to the clusters of the service in `root` that use an ACL. If `key` is None,
-    remove it from all of them."""
+    """Copy the IAM access key `name` to every cluster of the service that uses an ACL. If `key` is None,
+    remove the key from all its clusters instead. `root` is the service's root directory."""
     with closing(Records(root / RECORDS_NAME)) as records:
         clusters = [each for each in records.clusters() if Launcher(each.directory).exists()]
     for cluster in clusters:

@@ -28,7 +28,8 @@ _READS: Final = ("GET", "HEAD", "OPTIONS")
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """The credentials that a request needs."""
+    """The requirements that an HTTP request to the service must meet: the allowed host names, the console's
+    token, and the password if there is one."""
 
     token: str
     names: Collection[str] = LOOPBACK_NAMES

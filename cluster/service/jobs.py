@@ -44,8 +44,8 @@ class Jobs:
         return number
 
     def wait(self, number: int, timeout_s: float) -> Job | None:
-        """Wait up to `timeout_s` for job `number` to end and return it, finished or not. Returns None if its
-        cluster was deleted."""
+        """Wait up to `timeout_s` for job `number` to end, and return the job even if it is still unfinished.
+        Returns None if the job's cluster was deleted."""
         deadline = time.monotonic() + timeout_s
         with self._over:
             while True:

@@ -18,7 +18,8 @@ _PREFIX: Final = "kms-"
 
 
 def provider_for_key(key_id: str) -> str:
-    """Return the key provider for a KMS key id, creating its key file if needed. Raises ConfigError."""
+    """Return the local master key file that stands in for an AWS KMS key id, as `file:PATH`. Creates the file
+    if needed. Raises ConfigError."""
     path = default_path(_PREFIX + quote(key_id, safe=""))
     if len(path.name) > FILE_NAME_CHARS_MAX:
         raise ConfigError(f"KmsKeyId: {key_id[:80]!r}… is too long.")
@@ -28,7 +29,8 @@ def provider_for_key(key_id: str) -> str:
 
 
 def key_of(provider: str) -> str | None:
-    """Return the KMS key id that `provider` stands for, or None if it has none."""
+    """Return the AWS KMS key id for the master key source `provider`, which is `kms:KEY` or a key file that
+    stands in for a KMS key. Returns None for any other source."""
     kind, _, rest = provider.partition(":")
     if kind == "kms":
         return rest

@@ -68,8 +68,9 @@ def options_of(arguments_given: Mapping[str, Any]) -> UpOptions:
 
 
 def create(task: Task) -> None:
-    """Create a cluster with the `options` of `azimuth up`, restoring `snapshot` if given. Then apply `days`,
-    `parameters` and `acl` as their own jobs do."""
+    """Create the task's cluster. The task argument `options` holds the options of `azimuth up`, and
+    `snapshot` may name a snapshot to restore. Afterwards set the snapshot retention (`days`), the engine
+    `parameters` and the `acl`, if these arguments are given."""
     launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
     if launcher.exists() and launcher.half_restored:  # the service was killed during the restore
@@ -95,8 +96,8 @@ def create(task: Task) -> None:
 
 
 def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
-    """Return `options` with the shard count and encryption defaulting to the snapshot's, so encrypted data
-    stay encrypted."""
+    """Return the `options` for a new cluster, with a missing shard count or encryption setting taken from
+    `snapshot`. Data restored from an encrypted snapshot thus stay encrypted."""
     encrypt = options.encrypt or (snapshot.key.provider if snapshot.key else None)
     return replace(options, shards=options.shards or len(snapshot.pieces), encrypt=encrypt)
 
@@ -114,8 +115,8 @@ def stop(task: Task) -> None:
 
 
 def delete(task: Task) -> None:
-    """Delete a cluster and its daily snapshots. If `snapshot` names a final snapshot, nothing is deleted
-    unless that succeeds."""
+    """Delete the task's cluster and its daily snapshots. If the task argument `snapshot` is given, first take
+    a final snapshot of that name, and delete nothing if that fails."""
     cluster = task.registry.cluster(task.target)
     launcher = cluster.launcher()
     if launcher.exists():
@@ -143,14 +144,16 @@ def delete_daily_snapshots(registry: Registry, cluster_id: str) -> None:
 
 
 def failover(task: Task) -> None:
-    """Fail over `shard`, to the node `to` if given."""
+    """Fail over the shard named by the task argument `shard`. The optional argument `to` names the new
+    primary."""
     launcher = task.launcher()
     with launcher.admin() as admin:
         fail_over(launcher, admin, task.arguments["shard"], task.on_progress, task.arguments.get("to"))
 
 
 def shards(task: Task) -> None:
-    """Add or remove shards until there are `count`, and balance the slots over them."""
+    """Add or remove shards until their number equals the task argument `count`, and balance the slots over
+    them."""
     launcher, count = task.launcher(), task.arguments["count"]
     while len(launcher.topology.shards) < count or is_half_added(launcher):
         add_shard(launcher, task.on_progress)
@@ -175,12 +178,13 @@ def rebalance(launcher: Launcher, without: list[ShardId], task: Task) -> None:
 
 
 def balance(task: Task) -> None:
-    """Balance the slots over all shards except those in `without`."""
+    """Balance the slots over all shards, except those listed in the task argument `without`."""
     rebalance(task.launcher(), [ShardId(shard) for shard in task.arguments.get("without", ())], task)
 
 
 def move(task: Task) -> None:
-    """Move the slots from `first` to `last` to the shard `to`."""
+    """Move a range of slots to another shard. The task arguments `first` and `last` give the range, and `to`
+    names the shard."""
     launcher = task.launcher()
     wanted = [Slot(slot) for slot in range(task.arguments["first"], task.arguments["last"] + 1)]
     with launcher.admin() as admin:
@@ -195,7 +199,8 @@ def move(task: Task) -> None:
 
 
 def replicas(task: Task) -> None:
-    """Add or remove replicas until each shard, or only `shard` if given, has `count`."""
+    """Add or remove replicas until each shard has as many as the task argument `count` says. The optional
+    argument `shard` limits the change to one shard."""
     launcher, count = task.launcher(), task.arguments["count"]
     only = task.arguments.get("shard")
     for shard in [only] if only else [shard.id for shard in launcher.topology.shards]:
@@ -229,20 +234,22 @@ def undrain_zone(task: Task) -> None:
 
 
 def set_parameters(task: Task) -> None:
-    """Save `parameters`, the complete set of non-default engine parameters. The nodes apply them within a few
-    seconds."""
+    """Save the task argument `parameters` in cluster.toml as the complete set of non-default engine
+    parameters. The nodes apply them within a few seconds."""
     launcher = task.launcher()
     with launcher.locked(task.on_progress):
         launcher.change(replace(launcher.config, engine_parameters=dict(task.arguments["parameters"])))
 
 
 def set_access(task: Task) -> None:
-    """Apply the service's ACL `acl` to the cluster, and delete the users in `gone`."""
+    """Make the ACL named by the task argument `acl` the cluster's active ACL, and delete the users listed in
+    the argument `gone`."""
     apply_acl(task.registry, task.launcher(), task.arguments["acl"], task.arguments.get("gone", ()))
 
 
 def set_retention(task: Task) -> None:
-    """Configure daily snapshots, taken from `daily_at` and kept for `days`."""
+    """Configure the cluster's daily snapshots. The task argument `daily_at` is the time of day from which one
+    is due, and `days` is how long each is kept."""
     launcher, arguments_given = task.launcher(), task.arguments
     with launcher.locked(task.on_progress):
         settings = replace(
@@ -258,7 +265,8 @@ def set_retention(task: Task) -> None:
 
 
 def make_snapshot(task: Task) -> None:
-    """Take a snapshot named `snapshot`. `encryption` selects a key provider other than the cluster's."""
+    """Take a snapshot of the cluster, named by the task argument `snapshot`. The optional argument
+    `encryption` names a master key to use instead of the cluster's."""
     launcher, name = task.launcher(), task.arguments["snapshot"]
     store = open_repository(str(task.registry.snapshots))
     made = next((each for each in list_sets(store).sets if each.name == name), None)
@@ -271,8 +279,8 @@ def make_snapshot(task: Task) -> None:
 
 
 def copy_snapshot(task: Task) -> None:
-    """Copy the snapshot `source` to the name `snapshot`, in the same store or in the store `to`. `encryption`
-    gives the copy its own key."""
+    """Copy a snapshot. The task argument `source` names the original, and `snapshot` names the copy. The
+    optional argument `to` names another store for the copy, and `encryption` a master key for it."""
     store = open_repository(str(task.registry.snapshots))
     target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
     source = load_set(store, task.arguments["source"])

@@ -184,7 +184,8 @@ class Records:
     # -- jobs ----------------------------------------------------------------------------------------------
 
     def jobs(self, cluster: str | None = None, *, unfinished: bool = False, last: int = 100) -> list[Job]:
-        """Return the newest `last` jobs (-1 for all) of `cluster` or of all clusters, oldest first."""
+        """Return the most recent jobs of `cluster`, or of all clusters if it is None, oldest first. `last`
+        limits their number, and -1 means no limit. With `unfinished`, only waiting and running jobs count."""
         rows = self._read(
             "SELECT number, cluster, work, arguments, state, said, begun_ms, ended_ms FROM jobs "
             "WHERE (? IS NULL OR cluster = ?) AND (NOT ? OR state IN ('waiting', 'running')) "
@@ -219,7 +220,7 @@ class Records:
     # -- resources: users, ACLs, groups, tags --------------------------------------------------------------
 
     def resources(self, kind: str) -> dict[str, dict[str, Any]]:
-        """Return all resources of `kind`, by name."""
+        """Return a dict of all stored API resources of one `kind`, such as "user" or "acl", keyed by name."""
         rows = self._read("SELECT name, body FROM things WHERE kind = ? ORDER BY name", kind)
         return {name: json.loads(body) for name, body in rows}
 

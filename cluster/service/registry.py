@@ -60,7 +60,8 @@ class NoSuchCluster(AzimuthError):
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """One cluster as it was at the time of the request."""
+    """A cluster that the service manages: its database record as read for the current request, and its cached
+    status."""
 
     record: ClusterRecord
     cache: CachedStatus
@@ -75,13 +76,15 @@ class Cluster:
 
     @property
     def status(self) -> str:
-        """The status of the current job if there is one, otherwise "available" or "stopped"."""
+        """The cluster's status for API clients. While a job runs it is, for example, "creating" or
+        "updating". Otherwise it is "available", "stopped" or "create-failed"."""
         if self.record.status != "available":
             return self.record.status
         return "available" if self.cache.runs() else "stopped"
 
     def launcher(self) -> Launcher:
-        """Return a new launcher for use by one thread, as the functions of cluster/control/ need."""
+        """Return a new `Launcher`, the object through which the functions of cluster/control/ manage this
+        cluster. A launcher must be used by only one thread."""
         return Launcher(self.directory)
 
     def overview(self) -> dict[str, Any]:
@@ -94,12 +97,13 @@ class Cluster:
 
 
 class Registry:
-    """The clusters under one root directory. The constructor raises AzimuthError if the directory is unusable
-    or another service holds its lock."""
+    """The set of clusters that `azimuth serve` manages, with its records in one root directory. The
+    constructor raises AzimuthError if the directory is unusable or another service is using it."""
 
     def __init__(self, root: Path, adopted: list[Path] | None = None, host: str = "") -> None:
-        """Open `root` and register its clusters and those in `adopted`. New clusters listen on the local
-        address `host`, or on loopback if it is empty."""
+        """Open the service's directory `root`. Register the clusters in it, and the clusters in the
+        directories `adopted`. New clusters listen on the local address `host`, or on loopback if `host` is
+        empty."""
         self.root = root.absolute()
         self.host = host
         try:
@@ -152,7 +156,8 @@ class Registry:
         return Cluster(record, cache)
 
     def take_in(self, directories: Iterable[Path]) -> None:
-        """Adopt the clusters in `directories`, skipping any whose cluster.toml cannot be read."""
+        """Register the existing clusters in `directories` with the service, skipping any whose cluster.toml
+        cannot be read."""
         for directory in sorted(directories):
             try:
                 self.adopt(directory)
@@ -183,7 +188,8 @@ class Registry:
         return name
 
     def is_ours(self, directory: Path) -> bool:
-        """Return whether the service created `directory`, which is then deleted with its cluster."""
+        """Return whether the service itself created the cluster directory `directory`. Only such a directory
+        is removed when its cluster is deleted."""
         return directory.parent == self.root / "clusters"
 
     def forget(self, cluster: Cluster) -> None:
@@ -211,8 +217,8 @@ class Registry:
                 shutil.copy2(self.root / TLS_NAME / f"{AUTHORITY}.{kind}", directory / TLS_NAME)
 
     def free_port(self, options: UpOptions) -> int:
-        """Reserve ports for a new cluster, with some spare for growth, and return the first. They overlap no
-        other cluster's ports, even if that cluster is stopped. Raises ConfigError."""
+        """Reserve a range of ports for a new cluster, with some spare for growth, and return the first port.
+        The range does not overlap the ports of any other cluster, even a stopped one. Raises ConfigError."""
         with self._port_lock:
             taken = [*self._ports.values(), *(_ports_of(cluster) for cluster in self.clusters())]
             wide = (options.shards or 1) * ((options.replicas or 0) + 3) + SPARE_PORTS
@@ -228,8 +234,8 @@ class Registry:
 
 
 def _is_gone(record: ClusterRecord) -> bool:
-    """Return whether a cluster was deleted externally: its parent directory exists, but its cluster.toml does
-    not."""
+    """Return whether a cluster was deleted outside the service, for example by `azimuth down --wipe`. That is
+    assumed if its cluster.toml is missing although the parent of its directory exists."""
     return (
         record.status == "available"
         and record.directory.parent.is_dir()
@@ -238,7 +244,8 @@ def _is_gone(record: ClusterRecord) -> bool:
 
 
 def running_clusters() -> list[Path]:
-    """Return the directories of this user's clusters that have running nodes started by a launcher."""
+    """Return the directories of this user's clusters that have running nodes, found by scanning the process
+    table. Clusters that only a supervisor such as systemd has started are left out."""
     found: set[Path] = set()
     for process in psutil.process_iter():
         with suppress(psutil.Error, ValueError):
@@ -291,8 +298,8 @@ def _take_lock(path: Path) -> int:
 
 
 def _token(path: Path) -> str:
-    """Read the console's token from `path`, or create it. The token persists so that open pages survive a
-    restart."""
+    """Read the web console's CSRF token from `path`, or create it. The token is kept in a file so that open
+    pages keep working after the service restarts."""
     with open(path, "a+", encoding="ascii", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.seek(0)
         token = file.read().strip()

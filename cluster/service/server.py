@@ -24,8 +24,8 @@ class Server(uvicorn.Server):
         self._on_ready = on_ready
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Start the server, then call `on_ready`. A caller may send a signal as soon as it is notified, so
-        uvicorn must be able to handle it by then."""
+        """Start the server, then call `on_ready` to announce that it is listening. The order matters: whoever
+        sees the announcement may send a signal at once, and uvicorn must be ready to handle it."""
         await super().startup(sockets)
         self._on_ready()
 

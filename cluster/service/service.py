@@ -36,7 +36,7 @@ class Service(Registry):
         super().close()
 
     def take_leave(self) -> None:
-        """Stop all updates to open pages."""
+        """Run the shutdown callbacks, which end the update streams to open web console pages."""
         while self.on_shutdown:
             self.on_shutdown.pop()()
 
@@ -47,10 +47,11 @@ class Service(Registry):
         details: Mapping[str, Any] | None = None,
         **begin_with: Any,
     ) -> Cluster:
-        """Start creating a cluster in the background, and return it.
+        """Register a new cluster, queue the background job that creates it, and return the cluster.
 
-        `details` are stored in its record, and `begin_with` holds further arguments for `operations.create`.
-        A cluster that other machines can reach always has TLS. Raises ConfigError or NameTaken.
+        `details` are settings to store for API clients. `begin_with` holds further arguments for the job,
+        such as a snapshot to restore. A cluster that other machines can reach always has TLS. Raises
+        ConfigError or NameTaken.
         """
         name = check_name(name)
         with self.records.changing():
@@ -69,8 +70,9 @@ class Service(Registry):
     def begin(
         self, name: str, work: str, arguments: Mapping[str, Any] | None = None, *, alone: bool = False
     ) -> int:
-        """Queue the job `work` (operations.py) for the cluster `name`, and return the job's number. Raises
-        NoSuchCluster, or Busy if `alone` is set and the cluster is not available."""
+        """Queue a background job of the kind `work` (see operations.py) for the cluster `name`, and return
+        the job's number. Raises NoSuchCluster. With `alone`, raises Busy if the cluster is not available, for
+        example because another job is running."""
         with self.records.changing():
             if name != SNAPSHOTS:
                 cluster = self.cluster(name)
@@ -95,8 +97,9 @@ class Service(Registry):
                 self._cluster(record).cache.renew()
 
     def _on_over(self, job: Job, trouble: str) -> None:
-        """Record an event for the finished job, and set the cluster's status to that of its next job or else
-        to available."""
+        """Add a service event for the finished `job`, and update the cluster's status. `trouble` is the job's
+        error message, or "". The new status is that of the next queued job, or else "available" or
+        "create-failed"."""
         title = WORK[job.work].title
         message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
         if job.cluster == SNAPSHOTS:  # the API has no snapshot events, only cluster events

@@ -23,7 +23,7 @@ Value = TypeVar("Value")
 
 
 class _Kept(Generic[Value]):
-    """The result of `read`, cached for `lasts_s` seconds."""
+    """A cached value that is refreshed by calling `read` when it is older than `lasts_s` seconds."""
 
     def __init__(self, read: Callable[[], Value], lasts_s: float) -> None:
         self._read = read
@@ -57,8 +57,8 @@ class CachedStatus:
         self._acl = _Kept(self._read_acl, ACL_S)
 
     def launcher(self) -> Launcher:
-        """Return a shared launcher for reading the configuration only. It is reloaded when cluster.toml
-        changes. Raises ConfigError."""
+        """Return the cluster's shared `Launcher`, which callers may use only to read the configuration. The
+        configuration is reloaded when cluster.toml changes. Raises ConfigError."""
         with self._reading:
             try:
                 found = self._launcher.config_path.stat()
@@ -131,6 +131,6 @@ class CachedStatus:
 
 
 def _is_supervised(launcher: Launcher) -> bool:
-    """Return whether no launcher has started the cluster's nodes, so that only polling them shows whether
-    they run."""
+    """Return whether the cluster's nodes were never started by an `azimuth` command, as when systemd runs
+    them. Their pids are then unknown, so only a status request shows whether they run."""
     return not (launcher.directory / STATE_NAME).exists()

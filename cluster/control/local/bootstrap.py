@@ -30,7 +30,8 @@ FORM_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class FormationProblem:
-    """The reason why a shard without data does not serve, or should not be trusted."""
+    """A problem with a shard's bootstrap: either the shard has not started yet, or it has lost all its
+    disks."""
 
     text: str
     is_loss: bool  # the shard's data are gone, and only the operator can resolve that
@@ -39,7 +40,9 @@ class FormationProblem:
 def formation_problem(
     directory: ClusterDirectory, shard: ShardSpec, answers: Answers
 ) -> FormationProblem | None:
-    """Return what is wrong with the forming of `shard`, or None. Also records its founder ids."""
+    """Return why `shard` cannot bootstrap, or that it has restarted empty after losing all its disks. Returns
+    None if neither is the case. Also saves the nodes' bootstrap ids (founder ids), so that a later call can
+    detect such a restart."""
     if _has_formed_again(directory, shard, answers):
         return FormationProblem(
             f"shard {shard.id} lost all its disks and has started again empty: check that its volumes are "
@@ -50,7 +53,8 @@ def formation_problem(
 
 
 def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
-    """Return why `shard` has not formed. Returns None if a voter has a log, or if none answers."""
+    """Return why `shard` has not bootstrapped yet, judging by the status replies `answers` of its nodes.
+    Returns None if a voter has a log, or if no voter answers."""
     voters = _voters(shard)
     phases = {_phase(answers[node]) for node in voters if node in answers}
     if not phases or BootstrapPhase.NONE in phases:
@@ -74,10 +78,12 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
 
 
 def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progress) -> bool:
-    """Let a shard that lost all its disks serve again, empty, and wait until it has a primary.
+    """Let a shard that lost all its disks serve again without data, and wait until it has a primary.
 
-    Returns False if the shard had already formed again, so that only the warning was cleared. Raises
-    ConfigError unless every voter answers and has no log, and LaunchError if no primary is elected."""
+    Returns False if the shard had already restarted empty by itself; then only the warning in `azimuth
+    status` is cleared. Raises ConfigError unless every voter answers and has no log. Raises LaunchError if no
+    primary is elected.
+    """
     shard = next((one for one in directory.topology.shards if one.id == shard_id), None)
     if shard is None:
         known = ", ".join(one.id for one in directory.topology.shards)
@@ -118,9 +124,11 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
 
 
 def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
-    """Return whether the shard has formed again since its founder ids were recorded, and update the record.
+    """Return whether the shard has lost all its disks and bootstrapped again without data.
 
-    A loss stays recorded until a majority of the nodes runs on the original disks again.
+    Each node reports a bootstrap id (founder id), which changes when the node bootstraps its shard. This
+    function compares the ids in `answers` with those saved in the cluster's directory, and updates that file.
+    A detected loss stays recorded until a majority of the nodes runs on the original disks again.
     """
     path = _record_path(directory, shard)
     recorded = _read_record(path)
@@ -137,8 +145,8 @@ def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: An
 
 
 def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
-    """Return a node's founder id, or None if it is not known yet. A node of version 0.2.0 has none, and gets
-    0 when it is upgraded."""
+    """Return the id that a node got when it bootstrapped its shard (founder id), or None if the id is not
+    known yet. Returns 0 for a node of version 0.2.0, which has no such id and gets 0 when it is upgraded."""
     if answer is None:
         return None
     if "bootstrap_phase" not in answer.counters and answer.commit_offset:

@@ -72,7 +72,8 @@ class LaunchError(AzimuthError):
 
 @dataclass(slots=True)
 class State:
-    """The contents of state.json."""
+    """The contents of a cluster's state.json: the process of each node, the isolated zones, and what
+    interrupted commands need in order to resume."""
 
     nodes: dict[NodeId, ProcessRef] = field(default_factory=dict)
     isolated: list[Az] = field(default_factory=list)  # AZs whose links to all others are cut
@@ -81,8 +82,8 @@ class State:
 
     @classmethod
     def read(cls, path: Path) -> "State":
-        """Read the state from `path`. A missing or damaged file gives an empty state, because commands that
-        change something also search for running processes."""
+        """Read the state from `path`. A missing or damaged file gives an empty state. That is safe, because
+        commands that change the cluster also search the process table for running nodes."""
         try:
             raw = json.loads(path.read_text(encoding="utf-8"))
             nodes = {
@@ -119,15 +120,16 @@ def unit_name(node: NodeId) -> str:
 
 
 def ensure_certificates(directory: Path, topology: Topology) -> None:
-    """Issue missing or expiring certificates. The import is deferred, because it is slow and most clusters
-    have no TLS."""
+    """Issue the cluster's missing or expiring TLS certificates. The certificate module is imported only here,
+    because the import is slow and most clusters have no TLS."""
     from azimuth.cluster.control import certificates
 
     certificates.ensure_certificates(directory, topology)
 
 
 class ClusterDirectory:
-    """The directory of one cluster. Methods that change something take the lock."""
+    """The files of one cluster on this machine: its configuration, state and node data. Methods that change
+    something take the directory's file lock."""
 
     lock_timeout_s = LOCK_TIMEOUT_S
 
@@ -235,7 +237,8 @@ class ClusterDirectory:
             raise ConfigError(f"--dir {path}: {error.strerror}") from None
 
     def _only_marked(self) -> bool:
-        """Return whether `nodes/` holds no data, only what an interrupted `up` has left."""
+        """Return whether `nodes/` holds no data, but at most the directories and marker files that an
+        interrupted `azimuth up` leaves behind."""
         return all(path.name == NEW_NAME or path.is_dir() for path in (self.directory / "nodes").rglob("*"))
 
     def node_ids(self) -> list[NodeId]:
@@ -259,7 +262,8 @@ class ClusterDirectory:
     # -- supervised nodes ------------------------------------------------------------------------------------
 
     def is_supervised(self, node: NodeId) -> bool:
-        """Return whether the directory records that a supervisor runs this node, even if it is down now."""
+        """Return whether the cluster's files record that a supervisor such as systemd runs this node. The
+        node need not be running now."""
         if self.config.supervised or self.config.new_until or os.path.exists(self._marker(node, SUPERVISED)):
             return True
         # Version 0.2.0 left only a unit file for restored clusters and for nodes added with --host.
@@ -270,7 +274,8 @@ class ClusterDirectory:
         return any((path / unit_name(node)).exists() for path in packed) and not self.log_path(node).exists()
 
     def mark_supervised(self, node: NodeId) -> None:
-        """Record that a supervisor runs this node. Raises OSError."""
+        """Record that a supervisor such as systemd runs this node, so that commands do not start the node
+        themselves. Raises OSError."""
         if not self.config.supervised:
             mark_shared(self._marker(node, SUPERVISED))
 
@@ -339,11 +344,12 @@ class ClusterDirectory:
         state.write(self.directory / STATE_NAME)
 
     def note_begun(self, command: str, found: dict[str, int]) -> None:
-        """Record the initial values `found` of `command` in `State.begun`, so that it can resume if
-        interrupted.
+        """Save in state.json that `command` has begun, so that it can resume after an interruption. `found`
+        holds a value for each node or shard that the command changes, such as the replica count before the
+        change.
 
-        An empty `found` marks the command as finished. Records of commands with the same first word are
-        dropped, because the user has abandoned them.
+        An empty `found` marks the command as finished. Saved commands with the same first word are dropped,
+        because the user has abandoned them.
         """
         with self.locked():
             state, kind = self.state(), command.split()[0]
@@ -365,10 +371,10 @@ class ClusterDirectory:
     # -- configuration ------------------------------------------------------------------------------------
 
     def create(self, config: ClusterConfig, *, restoring: bool = False) -> bool:
-        """Create the directory and its cluster.toml. Returns whether the directory itself is new, for
-        rollback.
+        """Create the cluster's directory and its cluster.toml. Returns whether the directory had to be
+        created, so that a rollback knows whether to remove it.
 
-        With `restoring`, the cluster is `half_restored` until the marker file is removed.
+        With `restoring`, also create the marker file that shows that a restore is incomplete.
         """
         self.check_usable()
         made = not self.directory.exists()
@@ -409,8 +415,9 @@ class ClusterDirectory:
         self._save_topology(replace(self.topology, shards=(*self.topology.shards, shard)))
 
     def _save_topology(self, topology: Topology) -> None:
-        """Issue certificates for `topology`, then save it. Saving comes last, because a resumed command
-        assumes that every configured node is ready to start."""
+        """Issue certificates for the nodes of `topology`, then save the topology in cluster.toml. The order
+        matters, because a command that resumes after an interruption assumes that every node in cluster.toml
+        is ready to start."""
         if self.config.tls:
             ensure_certificates(self.config.tls_in(self.directory), topology)
         self.change_shards(topology.shards)

@@ -81,11 +81,13 @@ SERVE_S = 60.0
 
 
 class ShardLost(LaunchError):
-    """A shard that lost all its disks. Its nodes run, and wait for the operator."""
+    """An error raised when a shard has lost all its disks. The shard's nodes keep running, and wait for the
+    operator."""
 
 
 class Launcher(ClusterDirectory):
-    """The processes of the cluster in `directory`. Methods that change something take the lock."""
+    """A manager that starts, stops and pauses the node processes of one cluster on this machine. Methods that
+    change something take the file lock of the cluster's directory."""
 
     def __init__(
         self,
@@ -110,17 +112,20 @@ class Launcher(ClusterDirectory):
         return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
 
     def supervised(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return those of `nodes` (default all) that a supervisor runs, here or on another machine.
+        """Return the nodes among `nodes` (default all) that a supervisor such as systemd runs, on any
+        machine.
 
-        These are the nodes that are recorded as supervised, and any others that answer although we did not
-        start them. Only the supervisor may start and stop them."""
+        A node counts if the cluster's files record it as supervised, or if it answers although no launcher
+        started it. Only the supervisor may start and stop these nodes.
+        """
         running = self.running()
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
         recorded = {node for node in others if self.is_supervised(node)}
         return sorted(recorded.union(self.answering_elsewhere(set(others) - recorded)))
 
     def answering_elsewhere(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return those of `nodes` (default all) that answer although we did not start them."""
+        """Return the nodes among `nodes` (default all) that answer a status request although no launcher
+        started them, for example because systemd did."""
         running, ours = self.running(), self.topology.cluster_id
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
         if not others:
@@ -134,7 +139,8 @@ class Launcher(ClusterDirectory):
         self._refuse(self.supervised(nodes))
 
     def startable(self) -> list[NodeId]:
-        """Return the nodes that commands may start. Raises ConfigError if a supervisor runs all nodes."""
+        """Return the nodes that the launcher may start, which are those that no supervisor such as systemd
+        runs. Raises ConfigError if there are none."""
         ours = [node for node in self.node_ids() if not self.is_supervised(node)]
         self._refuse([] if ours else self.node_ids())
         return ours
@@ -242,8 +248,8 @@ class Launcher(ClusterDirectory):
         return [*command, "--config", str(self.config_path), "--node", node, "--data", data]
 
     def _adopt(self, state: State) -> None:
-        """Add running nodes to `state` that are missing from it because the command that started them was
-        killed."""
+        """Find running node processes that `state` does not list, and add them to it. A process can be
+        missing because the command that started it was killed before saving state.json."""
         wanted = {tuple(self._argv(node)): node for node in self.node_ids()}
         for command, released in RELEASED_COMMANDS.items():
             wanted |= {
@@ -276,12 +282,13 @@ class Launcher(ClusterDirectory):
         *,
         spare_the_rest: bool = False,
     ) -> dict[NodeId, str]:
-        """Wait until `nodes` answer and every shard with a running majority has a serving primary.
+        """Wait until `nodes` answer, and every shard with a running majority has a serving primary.
 
-        `nodes` defaults to all unsupervised nodes. Raises LaunchError as soon as one of them exits, if the
-        engines of a shard without a primary crash repeatedly, or at the timeout. With `spare_the_rest`, an
-        exited node is no error as long as every shard has a majority without it. Returns the last output line
-        of each such node.
+        `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if one of `nodes` exits, if
+        the engines of a shard without a primary crash repeatedly, or at the timeout.
+
+        With `spare_the_rest`, exited nodes are tolerated as long as every shard keeps a majority. The result
+        then maps each exited node to its last line of output.
         """
         wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
         timeout_s *= slowness()
@@ -347,11 +354,11 @@ class Launcher(ClusterDirectory):
     # -- stopping and pausing --------------------------------------------------------------------------------
 
     def stop(self, nodes: Sequence[NodeId]) -> list[NodeId]:
-        """Stop `nodes` gracefully, then SIGKILL what remains, including engines. Returns the nodes that were
-        running.
+        """Stop `nodes` gracefully, then SIGKILL any process that remains, including engines. Returns the
+        nodes that were running.
 
-        The signal is SIGTERM, or SIGINT if the whole cluster stops, so that no node drains its clients first
-        (runtime/shutdown.py).
+        The nodes normally get SIGTERM. If the whole cluster stops they get SIGINT, which makes them exit
+        without first draining their clients (runtime/shutdown.py).
         """
         with self.locked():
             state = self.state()
@@ -462,7 +469,8 @@ class Launcher(ClusterDirectory):
             return changes
 
     def apply_isolation(self, timeout_s: float = 5.0) -> None:
-        """Send every running node the AZs from which it is isolated. Must be repeated after a node starts."""
+        """Send every running node the list of availability zones to which it must cut its links, as `azimuth
+        az isolate` requested. Call this again after a node starts, because a new process has no links cut."""
         isolated = self.state().isolated
         # Paused nodes are updated when they resume
         awake = {*self.running(), *self.answering_elsewhere()} - self.paused()

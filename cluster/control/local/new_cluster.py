@@ -21,8 +21,10 @@ def removed_on_error(
 ) -> Iterator[None]:
     """Stop and delete the new cluster if the block fails or is interrupted.
 
-    If `has_writes` returns True the data are kept, and the error gets a note that says so. The default is
-    `freeze_and_find_writes`."""
+    The data are kept if a client may have written to the cluster, and the error then gets a note that says
+    so. The callback `has_writes` decides that. Without a callback, the nodes are asked whether a write has
+    committed.
+    """
     try:
         yield
     except BaseException as error:
@@ -47,9 +49,12 @@ def removed_on_error(
 
 
 def freeze_and_find_writes(launcher: Launcher) -> bool:
-    """Stop all commits by isolating the zones, and return whether a shard has committed a write.
+    """Stop all commits by cutting the links between zones, and return whether any shard has committed a
+    write.
 
-    The data file that a restore gave a node before its start is no write. The caller must end the nodes."""
+    Data that a restore put on the nodes before they started do not count as a write. The caller must kill the
+    nodes afterwards.
+    """
     running = sorted(launcher.running())
     if not running:
         return False

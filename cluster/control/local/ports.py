@@ -23,12 +23,14 @@ _T = TypeVar("_T")
 
 
 class PortsLinger(ConfigError):
-    """The ports are held only by closed connections in TIME_WAIT."""
+    """An error raised when the ports that nodes need are held only by closed connections in TIME_WAIT, and so
+    will soon be free."""
 
 
 def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] | None) -> _T:
-    """Call `action` and return its result. If `on_progress` is given, retry on `PortsLinger` for up to
-    RELEASED_WITHIN_S."""
+    """Call `action` and return its result, retrying while it fails because closed connections in TIME_WAIT
+    hold a port (`PortsLinger`). Retries last up to RELEASED_WITHIN_S and are reported to `on_progress`. If
+    `on_progress` is None, there are no retries."""
     deadline = time.monotonic() + RELEASED_WITHIN_S
     while True:
         try:

@@ -72,8 +72,9 @@ def identify(pid: int) -> ProcessRef | None:
 
 
 def command_line(process: psutil.Process) -> list[str]:
-    """Return the arguments of `process`, without the empty padding that remains after the fork server
-    overwrites them (runtime/fork_server.py). Raises psutil.Error."""
+    """Return the command line arguments of `process`, without trailing empty strings. Those appear in nodes
+    that the fork server started, because it overwrites their arguments in place (runtime/fork_server.py).
+    Raises psutil.Error."""
     words: list[str] = process.cmdline()
     while words and not words[-1]:
         words.pop()
@@ -91,7 +92,8 @@ def is_stopped(ref: ProcessRef) -> bool:
 
 
 def send_signal(ref: ProcessRef, number: signal.Signals) -> bool:
-    """Send a signal to exactly this process. Returns False if the process is gone."""
+    """Send a signal to the process `ref`, and never to a later process that reuses its pid. Returns False if
+    the process is gone."""
     if not is_alive(ref):
         return False
     try:
@@ -147,17 +149,19 @@ def wait_gone(refs: Sequence[ProcessRef], timeout_s: float) -> list[ProcessRef]:
 
 
 def wait_held(refs: Sequence[ProcessRef], held: bool, timeout_s: float = 5.0) -> None:
-    """Wait until every live process in `refs` is stopped (if `held`) or running. Signals can take a while on
-    a busy machine."""
+    """Wait up to `timeout_s` until every live process in `refs` is suspended (if `held` is True) or running
+    (if False). SIGSTOP and SIGCONT can take a while on a busy machine."""
     deadline = time.monotonic() + timeout_s
     while any(is_alive(ref) and is_stopped(ref) != held for ref in refs) and time.monotonic() < deadline:
         time.sleep(POLL_S / 10)
 
 
 def kill_families(leaders: Sequence[ProcessRef], timeout_s: float = 10.0) -> list[ProcessRef]:
-    """SIGKILL `leaders` and their families at once, and return the processes that survive the timeout.
+    """SIGKILL the processes `leaders` together with their descendants and the members of their sessions.
+    Returns the processes that are still alive after `timeout_s`.
 
-    All leaders are stopped first, so that a zone fails as a unit and no engine is restarted meanwhile.
+    All leaders are suspended first, so that the nodes of a zone fail at the same moment and none can restart
+    its engine.
     """
     with uninterrupted():  # between stopping and killing, a Ctrl-C would leave them stopped
         signal_all(leaders, signal.SIGSTOP)

@@ -12,8 +12,8 @@ from azimuth.cluster.types import NodeId
 def await_serving(
     launcher: Launcher, nodes: Sequence[NodeId] | None = None, on_progress: Progress | None = None
 ) -> None:
-    """Wait until started `nodes` (default all) serve, then apply any AZ isolation. Raises like
-    `Launcher.wait_serving`."""
+    """Wait until the newly started `nodes` (default all) serve, then make them cut their links to any
+    isolated zones. Raises LaunchError if a node exits, if engines crash repeatedly, or at the timeout."""
     launcher.wait_serving(nodes, on_progress=on_progress)
     if launcher.state().isolated:
         launcher.apply_isolation()
@@ -28,7 +28,8 @@ def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | N
 
 
 def resume(launcher: Launcher, nodes: Sequence[NodeId]) -> list[NodeId]:
-    """Resume `nodes`, apply the current AZ isolation, and return those that were paused."""
+    """Resume the paused ones among `nodes` and return them. Also send the nodes the current list of isolated
+    zones, which may have changed during the pause."""
     resumed = launcher.resume(nodes)
     if resumed and launcher.config.durability != "async":
         launcher.apply_isolation()

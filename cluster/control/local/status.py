@@ -100,7 +100,8 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
 def shard_problem(
     launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId, admin_pb2.StatusReply]
 ) -> str | None:
-    """Describe why `shard` has not formed, or that too many of its disks are lost. Return None otherwise."""
+    """Return a message if `shard` has not bootstrapped or has lost too many of its disks, otherwise None.
+    `answers` holds the nodes' status replies."""
     if launcher.config.durability == "async":
         return None
     if (problem := formation_problem(launcher, shard, answers)) is not None:
@@ -118,8 +119,8 @@ def shard_problem(
 
 
 def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple[str, str]:
-    """Return the cluster's verdict (ok, degraded or down) and its reason, given the results of
-    `describe_shard`."""
+    """Return the cluster's health ("ok", "degraded" or "down") and a text with the reason. `shards` holds
+    each shard's status as in `azimuth status --json`, and `isolated` the zones whose links are cut."""
     unserved = [shard["id"] for shard in shards if not shard["primary"]]
     nodes = [node for shard in shards for node in shard["nodes"]]
     lacking = [node for node in nodes if node["role"] not in SERVING_ROLES]
@@ -144,7 +145,7 @@ def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple
 
 
 def _node_problems(nodes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return each problem once, after the names of the nodes that have it."""
+    """Return one line for each distinct problem that `nodes` report, in the form "node, node: problem"."""
     affected: dict[str, list[str]] = {}
     for node in nodes:
         for problem in node.get("problems", ()):
@@ -159,9 +160,10 @@ def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
 
 
 def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) -> bool:
-    """Return whether all nodes serve and every replica has applied its shard's offset in `targets`.
+    """Return whether all nodes serve and every replica has applied its shard's log up to a target offset.
 
-    A shard that is missing from `targets` is added, with its primary's current commit offset.
+    `targets` maps shard ids to those offsets. A shard that is missing from `targets` is added with its
+    primary's current commit offset, so repeated calls wait for a fixed point.
     """
     for shard in shards:
         offsets = {node["id"]: node["commit_offset"] for node in shard["nodes"]}
@@ -179,8 +181,8 @@ def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) 
 def ask(
     topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]
 ) -> dict[NodeId, admin_pb2.StatusReply]:
-    """Return the status of each of `nodes` that answers with the expected identity. Another cluster may be
-    using the ports of a dead node."""
+    """Return the status of each of `nodes` that answers with the right cluster id and node id. The ids are
+    checked because another cluster may be using the ports of a dead node."""
     found = admin.statuses(nodes)
     ours = topology.cluster_id
     return {node: it for node, it in found.items() if it.cluster_id == ours and it.node == node}
@@ -283,7 +285,8 @@ def describe_node(
 
 
 def describe_storage(counters: Mapping[str, int]) -> dict[str, Any]:
-    """Return the storage fields of a node's status. They are empty for stock Valkey, which has no such
+    """Return the fields of `azimuth status --json` that describe a node's log and snapshot, taken from its
+    `counters`. The values are None or False for a node of an asynchronous cluster, which has no such
     counters."""
     total = counters.get("installing_total", 0)
     return {

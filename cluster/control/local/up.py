@@ -91,9 +91,11 @@ class UpResult:
 def up(
     launcher: Launcher, options: UpOptions, on_progress: Progress | None = None, *, seed: Seed | None = None
 ) -> UpResult:
-    """Create and start the cluster, or start the nodes of an existing cluster that are not running.
+    """Create and start the cluster, or start the stopped nodes of an existing cluster.
 
-    With `seed`, a new cluster is marked as half restored. Raises AzimuthError after rolling back.
+    `seed` is a callback that writes restored data into the directories of a new cluster's nodes before they
+    start. With `seed`, the cluster is marked as incompletely restored. Raises AzimuthError after rolling
+    back.
     """
     begin = time.monotonic()
     launcher.check_usable()
@@ -111,7 +113,11 @@ def make(
     *,
     seed: Seed | None = None,
 ) -> UpResult:
-    """Create and start a new cluster from `config`. Handles `seed` and errors like `up`."""
+    """Create and start a new cluster from `config`.
+
+    `seed` is a callback that writes restored data into the nodes' directories before they start. With `seed`,
+    the cluster is marked as incompletely restored. Raises AzimuthError after rolling back.
+    """
     begin = time.monotonic()
     warnings = check_survives_a_zone(config, launcher.config_path)
     check_provider(config.encryption)
@@ -153,8 +159,9 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
 
 
 def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
-    """Wait until a cluster whose nodes all run is serving, since an earlier `up` may have been killed before
-    that. Raises LaunchError if paused nodes prevent it."""
+    """Wait until the cluster serves, for an `azimuth up` that finds all nodes already running. An earlier
+    `up` may have been killed before the cluster served. Raises LaunchError if a shard cannot serve because
+    nodes are paused."""
     paused = launcher.paused()
     awake = [node for node in launcher.node_ids() if node not in paused]
     launcher.wait_serving(awake, on_progress=on_progress)
@@ -169,8 +176,8 @@ def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
 def _start_all(
     launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False, timeout_s: float = SERVE_S
 ) -> tuple[list[NodeId], dict[NodeId, str]]:
-    """Start all stopped nodes and wait until the shards serve. Returns the nodes that started, and those that
-    exited, with the reason."""
+    """Start all stopped nodes and wait until the shards serve. Returns the list of started nodes, and a dict
+    that maps each node that exited again to the reason."""
     started = launcher.start(launcher.startable(), on_progress)
     if on_progress is not None:
         on_progress(f"started {counted(len(started), 'node')}")
@@ -231,8 +238,9 @@ def plan(options: UpOptions) -> ClusterConfig:
 
 
 def provider_for(asked: str, cluster_id: str) -> str:
-    """Return the key provider `asked` in the form that cluster.toml stores. A file path is made absolute,
-    because nodes run in other directories."""
+    """Convert the user's choice of master key, such as `file:PATH` or `kms:KEY`, to the form that
+    cluster.toml stores. A bare `--encrypt` gives the cluster's default key file. A file path is made
+    absolute, because nodes run in other directories."""
     if asked == NEW_KEY_FILE:
         return f"file:{default_path(cluster_id)}"
     kind, _, rest = checked_provider(asked).partition(":")
@@ -240,8 +248,8 @@ def provider_for(asked: str, cluster_id: str) -> str:
 
 
 def check_provider(provider: str) -> None:
-    """Check that `provider` can wrap and unwrap a key, before anything is encrypted. Creates a missing key
-    file."""
+    """Check that the master key named by `provider` works, by encrypting and decrypting a random key with it.
+    If `provider` names a key file that does not exist, create the file."""
     if not provider:
         return
     found = provider_of(provider)
@@ -253,7 +261,8 @@ def check_provider(provider: str) -> None:
 
 
 def without_journals(topology: Topology) -> Topology:
-    """Return `topology` without its journal-only nodes, which an asynchronous cluster does not use."""
+    """Return `topology` without the nodes that only store the log (journal-only nodes). An asynchronous
+    cluster does not use them."""
     shards = tuple(
         replace(shard, nodes=tuple(node for node in shard.nodes if not node.journal_only))
         for shard in topology.shards
@@ -281,7 +290,8 @@ def scaled_raft(election_timeout_ms: tuple[int, int] | None) -> RaftConfig:
 
 
 def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
-    """Raise ConfigError if a given option contradicts the saved configuration."""
+    """Raise ConfigError if an option given to `azimuth up` contradicts the existing cluster's
+    configuration."""
     if options.encrypt and not config.encryption:
         raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it while it runs")
     topology = config.topology
@@ -317,8 +327,9 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
 
 
 def asked_provider(asked: str, config: ClusterConfig) -> str:
-    """Return the key provider that the option value `asked` stands for. A bare `--encrypt` accepts the
-    configured provider."""
+    """Convert the user's choice of master key, such as the value of `--encrypt`, to the form that
+    cluster.toml stores. If the option has no value and the cluster is already encrypted, return the
+    configured key provider."""
     if asked == NEW_KEY_FILE and config.encryption:
         return config.encryption
     return provider_for(asked, config.topology.cluster_id)
@@ -327,10 +338,11 @@ def asked_provider(asked: str, config: ClusterConfig) -> str:
 def free_base_port(
     shards: int, replicas: int, azs: Sequence[str], within: Sequence[int] = BASE_PORTS, host: str = HOST
 ) -> int:
-    """Return a base port from `within` at which all ports of such a cluster are free, with either durability.
+    """Return a first client port at which all ports of a new cluster of this size are free, whether the
+    cluster is durable or asynchronous.
 
-    No port is in the ephemeral range, so a stopped zone finds its ports free when it restarts. `within` is
-    the range for the client ports. Raises ConfigError if no base port is found.
+    The client ports are chosen from `within`. No port is in the kernel's ephemeral range, so outgoing
+    connections cannot take the ports of stopped nodes. Raises ConfigError if no such port is found.
     """
     chance = random.Random()
     for _ in range(100):
@@ -347,9 +359,10 @@ def free_base_port(
 
 
 def ports_apart(clusters: int) -> list[range]:
-    """Return disjoint port ranges for `clusters` parallel clusters, to pass to `free_base_port`.
+    """Return `clusters` disjoint port ranges, one for each of several clusters that run at the same time.
 
-    Probing alone cannot keep the clusters apart, because the ports of a stopped zone look free.
+    Checking for free ports is not enough to keep clusters apart, because the ports of stopped nodes look
+    free.
     """
     width = BUS_PORT_OFFSET // clusters
     first = BASE_PORT_LEAST

@@ -177,8 +177,8 @@ def usage_between(launcher: Launcher, before: _Reading, after: _Reading) -> Usag
     seconds = max(after.at - before.at, 1e-3)
 
     def rate(old: Mapping[str, int], new: Mapping[str, int]) -> float:
-        """Return the total increase per second of the counters. A counter that was reset by a restart counts
-        as zero."""
+        """Return the combined rate per second of several counters, given their `old` and `new` values. A
+        counter that a restart has reset contributes zero."""
         return sum(max(0, new[key] - old[key]) for key in new if key in old) / seconds
 
     topology = launcher.topology
@@ -211,7 +211,8 @@ def snapshot_bytes(launcher: Launcher) -> int:
 
 
 def bills(usage: Usage, prices: Prices) -> list[Bill]:
-    """Return the estimated monthly bill for each service. Raises ConfigError if a price is missing."""
+    """Return the estimated monthly bill for `usage` on each AWS service (MemoryDB and ElastiCache). Raises
+    ConfigError if a price is missing."""
     found = [_memorydb(usage, prices), _elasticache(usage, prices)]
     return [*found, _elasticache_nodes(usage, prices)] if prices.has_nodes("elasticache") else found
 
@@ -221,7 +222,8 @@ def _line(what: str, quantity: float, unit: str, price: float) -> Line:
 
 
 def _nodes(usage: Usage, prices: Prices, table: str) -> tuple[Line, str]:
-    """Return the bill line for the smallest node type that fits a shard, and a warning if none fits."""
+    """Return the bill item for node hours, using the smallest AWS node type with enough memory for the
+    largest shard. Also return a warning if no type is large enough, otherwise ""."""
     nodes = prices.nodes(table)
     needed = usage.shard_memory_bytes / GB
     name, memory, hour = next((node for node in nodes if node[1] >= needed), nodes[-1])

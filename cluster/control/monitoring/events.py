@@ -79,8 +79,8 @@ def merge_events(lines: Iterable[Line], topology: Topology) -> list[Event]:
 
 
 def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
-    """Sort `lines` and pair each with its effective time. A role change never precedes the primary of its
-    term."""
+    """Sort the nodes' event `lines` by time, and return (time, line) pairs. Clocks differ between nodes, so a
+    role change that seems to precede the promotion of its term's primary gets the time of that promotion."""
     primaries = {
         (line["shard"], line.get("term")): line["timestamp"] for line in lines if line.get("new") == "primary"
     }
@@ -176,8 +176,9 @@ class _History:
             self.events.append(Event(at, "node_recovered", message, shard, node))
 
     def _on_missed(self, at: str, shard: str, node: str, *, is_lost: bool) -> None:
-        """Record that `node` was lost or found, and its zone too if that follows. Ignores the repeated
-        reports of each new leader."""
+        """Add a history event when `node` stops answering (`is_lost`) or answers again. Add another event if
+        its whole zone is thereby lost or back. Repeated reports are ignored, because each new leader reports
+        the same lost nodes again."""
         if (node in self._lost) == is_lost:
             return
         spec = self._topology.find(NodeId(node))

@@ -30,7 +30,8 @@ class ClusterLogs:
         nodes: Sequence[NodeId] | None = None,
         positions: Positions | None = None,
     ) -> None:
-        """Create a reader of `logs` on `nodes`. The default is all nodes, including those that join later."""
+        """Create a reader of the logs named in `logs` ("slow", "engine" or "audit") on `nodes`. By default it
+        reads all nodes, including those that join later. `positions` says where an earlier reader stopped."""
         self._launcher = launcher
         self._logs = logs
         self._nodes = nodes
@@ -81,7 +82,7 @@ class ClusterLogs:
 
 
 class ServiceLogs:
-    """The audit log of `azimuth serve`, which is in its directory."""
+    """A reader of the audit log of `azimuth serve`, including refused logins."""
 
     def __init__(self, root: Path, positions: Positions | None = None) -> None:
         self._root = root
@@ -116,7 +117,9 @@ def _parsed(data: bytes) -> Iterator[Line]:
 
 
 def _once(lines: Iterable[Line]) -> list[Line]:
-    """Drop the nodes' lines for audit events that the command line has logged itself."""
+    """Return the audit log `lines` without duplicates. An operation is logged both by the `azimuth` command
+    and by each node that the command calls; if the command's line is present, the nodes' lines are
+    dropped."""
     lines = list(lines)
     logged = {line["act"] for line in lines if "node" not in line and "act" in line}
     return [line for line in lines if "node" not in line or line.get("act") not in logged]

@@ -50,7 +50,8 @@ class NodeSample:
     calls: tuple[Calls, ...] = ()
 
     def asked(self, *, is_replica: bool) -> "NodeSample":
-        """Return the sample with client commands only. On a replica, that excludes the replicated writes."""
+        """Return a copy of the sample that counts only commands sent by clients. For a replica, this drops
+        the write commands, because they came from the primary."""
         if not is_replica:
             return self
         calls = tuple(each for each in self.calls if "@write" not in each.categories)
@@ -141,8 +142,8 @@ def _lag(sample: NodeSample) -> float:
 
 
 def _written_us(sample: NodeSample) -> float:
-    """Return the microseconds spent on writes, including the time that replies waited for a commit. Reads
-    rarely wait."""
+    """Return the total microseconds that a node spent on write commands, including the time that replies
+    waited for a commit. All such waiting is attributed to writes, because reads rarely wait."""
     return _us("@write")(sample) + sample.counters["replies_waited_us"]
 
 
@@ -211,7 +212,8 @@ METRICS: Final = (
 
 
 class _Part(NamedTuple):
-    """One node's contribution to a metric."""
+    """One node's contribution to a cluster-wide metric: its value for the period, the denominator if the
+    metric is a ratio, and its total since the start."""
 
     value: float
     per: float
@@ -236,8 +238,9 @@ def in_databases(info: Mapping[str, str], name: str) -> float:
 
 
 def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Calls, ...]:
-    """Return the per-command statistics in `info`. Returns nothing, rather than zeros, for a node of version
-    0.1, which reports no categories."""
+    """Return the call count and time of each command in the engine's INFO fields `info`. `categories` maps
+    commands to their ACL categories. The result is empty for a node of version 0.1, which reports no
+    categories."""
     found = []
     for name, value in info.items():
         command = name.removeprefix("cmdstat_")
@@ -251,10 +254,11 @@ def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Ca
 def measure(
     topology: Topology, before: Mapping[NodeId, NodeSample], now: Mapping[NodeId, NodeSample]
 ) -> Iterator[Datum]:
-    """Yield every metric for each node that has it, and for the cluster.
+    """Yield the value of every MemoryDB metric over one period, for each node that reports it and for the
+    whole cluster.
 
-    `before` holds the samples from the start of the period. For a node without one, the period begins at the
-    node's start.
+    `before` and `now` hold the nodes' samples from the start and the end of the period. For a node that is
+    missing from `before`, the period begins when the node started.
     """
     pairs = {node.id: (before.get(node.id), now[node.id]) for node in topology.nodes if node.id in now}
     asked = {node: _asked(*pair) for node, pair in pairs.items()}

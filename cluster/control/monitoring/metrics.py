@@ -75,7 +75,7 @@ ENGINE = (
 
 @dataclass(slots=True)
 class _Families:
-    """The metric families by name, shared by all nodes."""
+    """A collection of Prometheus metric families by name, to which the samples of all nodes are added."""
 
     found: dict[str, Metric] = field(default_factory=dict)
 
@@ -85,7 +85,8 @@ class _Families:
         family.add_metric(list(labels), value)
 
     def counter(self, name: str, text: str, labels: Iterable[str], value: float, *more: str) -> None:
-        """Add a counter sample. `more` names the labels that follow `LABELS`."""
+        """Add a sample to the Prometheus counter `name`, whose help text is `text`. `labels` holds the label
+        values. `more` names any labels besides node, shard and zone."""
         family = self.found.setdefault(
             name, CounterMetricFamily(f"azimuth_{name}", text, labels=[*LABELS, *more])
         )
@@ -132,8 +133,8 @@ def _voters(shard: ShardSpec, answers: Answers) -> Collection[str]:
 
 
 def _memorydb(sample: ClusterSample) -> Iterator[Metric]:
-    """Yield the metrics that have MemoryDB's names. Cumulative ones are totals since the start, for use with
-    `rate`."""
+    """Yield the Prometheus metrics that mirror Amazon MemoryDB's CloudWatch metrics. Cumulative metrics are
+    exported as totals since the start, for use with Prometheus' `rate`."""
     found: dict[str, Metric] = {}
     for metric, value, total, node in measure(sample.topology, sample.before, sample.now):
         name = f"memorydb_{metric.name}" if node else f"memorydb_cluster_{metric.name}"

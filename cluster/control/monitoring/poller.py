@@ -81,8 +81,8 @@ class ClusterPoller:
             return ClusterSample(topology, answers, reports, before, now)
 
     def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
-        """Return the status of all nodes. Polls twice if a replica seems to lag, because a node reports the
-        applied offset that it fetched on the previous request."""
+        """Return the status of each node that answers. If a replica seems to lag, poll a second time, because
+        a node reports the applied offset that it fetched from its engine during the previous request."""
         nodes = [node.id for node in topology.nodes]
         answers = ask(topology, admin, nodes)
         self._mark(topology, answers)
@@ -119,8 +119,8 @@ class ClusterPoller:
         )
 
     def _engine_age_s(self, node: NodeId, info: Mapping[str, str], at_s: float) -> float:
-        """Return the engine's uptime. INFO has only whole seconds, so the time between polls is measured
-        locally."""
+        """Return the engine's uptime in seconds. INFO reports only whole seconds, so after the first poll the
+        uptime is advanced by the local clock."""
         before = self._before.get(node)
         if before is not None and info and before.info.get("run_id") == info.get("run_id"):
             return before.age_s + at_s - before.at_s

@@ -24,7 +24,7 @@ POLL_S: Final = 0.2
 
 @dataclass(frozen=True, slots=True)
 class ShardCheck:
-    """The outcome of one shard's check."""
+    """The result of comparing the keys of one shard's primary with those of its replicas."""
 
     shard: ShardId
     primary: NodeId | None = None
@@ -42,7 +42,8 @@ class ShardCheck:
 
 
 def check_cluster(launcher: Launcher, shard_ids: Sequence[str], on_progress: Progress) -> list[ShardCheck]:
-    """Check these shards, or all if none is given, one after another. Raises ConfigError."""
+    """Compare the keys of each primary with those of its replicas, one shard after another. An empty
+    `shard_ids` means all shards. Raises ConfigError."""
     if launcher.config.durability == "async":
         raise ConfigError(
             "an asynchronous cluster has no log, so its members cannot be compared at one offset"

@@ -34,7 +34,8 @@ POLL_S = 0.05
 
 @dataclass(slots=True)
 class Change:
-    """The changes that a drain or undrain made, which may be none."""
+    """The result of draining or undraining a zone: the failovers, and the nodes that were stopped or
+    started."""
 
     moved: list[FailedOver] = field(default_factory=list)
     nodes: list[NodeId] = field(default_factory=list)  # stopped, or started
@@ -42,8 +43,8 @@ class Change:
 
 
 def drain(launcher: Launcher, az: str, on_progress: Progress) -> Change:
-    """Move all primaries out of `az` and stop its unsupervised nodes. Raises ConfigError or LaunchError;
-    every shard keeps serving."""
+    """Move all primaries out of the zone `az` and stop its nodes, except those that a supervisor runs. Raises
+    ConfigError or LaunchError. Every shard keeps serving even after an error."""
     zone, change = launcher.nodes_of_az(az), Change()
     _check_has_log(launcher)
     with launcher.locked(on_progress), launcher.admin() as admin:
@@ -89,8 +90,9 @@ def stands_without(
     gone: Collection[NodeId],
     on_progress: Progress,
 ) -> None:
-    """Wait until the shard has a voting majority and a caught-up engine without the nodes in `gone`. Raises
-    LaunchError, naming the missing nodes, if it does not."""
+    """Wait until the shard could keep serving without the nodes in `gone`. The other nodes must form a voting
+    majority, and one of them must have an up-to-date engine. Raises LaunchError, naming the missing nodes, if
+    that does not happen."""
     check_has_successor(launcher, shard_id, gone)
     voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
@@ -136,8 +138,8 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: flo
 
 
 def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
-    """Sleep until clients have had time to reconnect to the restarted nodes. `away_s` holds each node's
-    downtime, which bounds a client's backoff."""
+    """Sleep until clients have had time to reconnect to restarted nodes. `away_s` maps each such node to the
+    seconds that it was down, which is an upper bound for a client's reconnect backoff."""
     answers = admin.statuses(list(away_s)).items()
     left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)
     if left_s > 0:
@@ -180,8 +182,9 @@ def await_caught_up(
 
 
 def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progress) -> list[FailedOver]:
-    """Balance primaries over the zones now, by the rule that nodes apply after a zone loss. Returns the
-    failovers."""
+    """Fail over shards so that the primaries are spread evenly over the zones, and return the failovers. The
+    new primaries are chosen in the same way as when nodes rebalance by themselves after a zone has
+    returned."""
     moved: list[FailedOver] = []
     topology = launcher.topology
     for shard in topology.shards:

@@ -103,8 +103,12 @@ def _wait_ready(
     avoid: Collection[NodeId],
     on_progress: Progress,
 ) -> NodeId:
-    """Wait until a candidate serves as a replica and has applied what was committed at the time of the call,
-    and return it. An earlier transfer would make writes wait for the candidate."""
+    """Wait until a replica is ready to take over from the primary `old`, and return that replica. Only `to`
+    is considered if it is given, otherwise any replica not in `avoid`.
+
+    The replica must have applied everything that was committed at the time of the call. Otherwise writes
+    would have to wait for it during the failover.
+    """
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
     able = [to] if to else [node for node in engines if node != old and node not in avoid]
@@ -131,10 +135,11 @@ def _wait_ready(
 
 
 def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float) -> float | None:
-    """Wait for `new` to serve as primary, and return the local monotonic time at which it began.
+    """Wait for the node `new` to serve as primary, and return the local monotonic time at which it began to
+    serve.
 
-    Returns None if `old` stays primary or the deadline passes. The two are polled separately, so that a
-    silent node does not delay the other's reply.
+    Returns None if the node `old` stays primary or the deadline passes. The two nodes are polled separately,
+    so that one that does not answer cannot delay the other's reply.
     """
     while time.monotonic() < deadline:
         status = admin.statuses([new]).get(new)

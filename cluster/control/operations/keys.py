@@ -36,7 +36,8 @@ class NodeKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """The state of everything that the master key wraps."""
+    """The encryption key state of a cluster's nodes and snapshots, whose own keys are encrypted (wrapped)
+    with the master key."""
 
     nodes: list[NodeKey]
     snapshots: list[SnapshotKey]
@@ -49,12 +50,14 @@ class KeyReport:
 
 
 def check_keys(launcher: Launcher, stores: Sequence[str] = ()) -> KeyReport:
-    """Check the keys of all nodes, and of the snapshots in the cluster's store and in `stores`."""
+    """Check that all nodes and snapshots can be decrypted with the current master key. This covers the
+    snapshots in the cluster's own store and in `stores`."""
     return KeyReport(ask_keys(launcher), _check_snapshots(launcher, stores))
 
 
 def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
-    """Return the state of every node's key. With `provider` the nodes first wrap their keys again."""
+    """Return the encryption key state of every node. If `provider` names a source of a master key, the nodes
+    first re-encrypt (wrap) their own keys with that master key."""
     with launcher.admin() as admin:
         answers = admin.keys(launcher.node_ids(), provider)
     current = _current_master_key(launcher.config.encryption) if launcher.config.encryption else ""
@@ -62,9 +65,13 @@ def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
 
 
 def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, current: str) -> NodeKey:
-    """Combine a node's answer with its key file, if that is on this machine. The file also shows the key of a
-    node that is down, and version 0.2 may name the wrong provider in its answer. `current` is the name of the
-    cluster's master key, or "" if this machine cannot determine it."""
+    """Return one node's encryption key state, with any reason why it could not restart with only the current
+    master key.
+
+    `current` is the name of that master key, or "" if this machine cannot determine it. Besides the node's
+    `answer`, its key file is read if it is on this machine. The file is needed because the node may be down,
+    and because version 0.2 may name the wrong key provider in its answer.
+    """
     wanted = launcher.config.encryption
     provider, problems = "", ["does not answer, or is of a version without encryption"]
     if answer is not None:
@@ -86,8 +93,9 @@ def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, curr
 
 
 def _local_key(launcher: Launcher, node: NodeId) -> tuple[str, str] | None:
-    """Return a node's wrapped key and its provider from the local key file. Returns None if there is none, or
-    if the node is supervised and its data are elsewhere."""
+    """Read a node's key file on this machine, and return the encrypted (wrapped) key and the provider of its
+    master key. Returns None if there is no such file, or if a supervisor runs the node, because its data are
+    then elsewhere."""
     return None if launcher.is_supervised(node) else read_wrapped(launcher.node_directory(node))
 
 
@@ -99,10 +107,13 @@ def rotate(
     *,
     all_snapshots: bool = False,
 ) -> KeyReport:
-    """Wrap the keys of all nodes and snapshots with a new master key, or with that of the provider `to`.
+    """Rotate the master key: re-encrypt (wrap) the keys of all nodes and snapshots with a new master key, or
+    with the master key that `to` names.
 
-    No node stops. One that does not answer keeps its old key, and the report is not complete. `all_snapshots`
-    includes those of other clusters in the same stores. Raises ConfigError."""
+    No node stops. A node that does not answer keeps its old key, and the returned report is then not
+    complete. With `all_snapshots`, snapshots of other clusters in the same stores are included. Raises
+    ConfigError.
+    """
     with launcher.locked(on_progress):
         config = launcher.config
         if not config.encryption:
@@ -143,7 +154,8 @@ def _current_master_key(provider: str) -> str:
 def _check_snapshots(
     launcher: Launcher, stores: Sequence[str], rotation: _Rotation | None = None
 ) -> list[SnapshotKey]:
-    """Return the state of all encrypted snapshots. With `rotation` their keys are first wrapped again."""
+    """Return the key state of all encrypted snapshots in the cluster's store and in `stores`. With
+    `rotation`, first re-encrypt the snapshots' keys with the new master key."""
     config, checked = launcher.config, list[SnapshotKey]()
     if not config.encryption:
         return []
@@ -178,8 +190,9 @@ def _check_snapshot(
 
 
 def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:
-    """Enable encryption in cluster.toml for supervised nodes, which cannot be restarted from here. Returns
-    one directory per host for the operator to copy. Raises ConfigError."""
+    """Enable encryption in cluster.toml for a cluster whose nodes a supervisor runs. `asked` names the master
+    key. The operator must restart the nodes. Returns one directory per host for the operator to copy there.
+    Raises ConfigError."""
     if asked == NEW_KEY_FILE and not launcher.config.encryption:
         raise ConfigError(
             "a supervisor runs the nodes: name a key that all their hosts have, such as "
@@ -197,7 +210,8 @@ def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> li
 
 
 def check_other(config: ClusterConfig, provider: str) -> None:
-    """Raise ConfigError if the cluster is already encrypted with a different provider."""
+    """Raise ConfigError if the cluster is already encrypted, and its master key comes from another source
+    than `provider`."""
     if config.encryption not in ("", provider):
         raise ConfigError(
             f"this cluster is encrypted with {config.encryption}; `azimuth keys rotate --to` changes that"

@@ -60,7 +60,8 @@ def _newest(launcher: Launcher, answers: Iterable[admin_pb2.SlotsReply]) -> Shar
 
 
 def known_owners(launcher: Launcher) -> ShardMap:
-    """Return the newest slot ownership that any node knows, falling back to the configured ownership."""
+    """Return the newest map of slots to shards that any node knows. If no node answers, return the map from
+    cluster.toml."""
     with launcher.admin() as client:
         return _newest(launcher, client.slots(launcher.node_ids()).values())
 
@@ -111,8 +112,12 @@ def _move(
     hold_ms: int,
     on_given: Callable[[int], None],
 ) -> tuple[str, bool]:
-    """Run a single move and wait for its end. Returns the error, or "" if there was none, and whether it was
-    a refusal that a retry is likely to meet again."""
+    """Ask the primary of shard `source` to move `slots` to shard `to`, and wait until the move ends.
+    `on_given` is called repeatedly with the number of slots moved so far.
+
+    Returns an error message ("" on success), and whether the error is a refusal that a retry would probably
+    get too.
+    """
     primaries = {shard: find_primary(client, launcher, shard) for shard in (to, source)}
     node = primaries[source]
     if node is None or primaries[to] is None:
@@ -137,8 +142,8 @@ def _move(
 
 
 def find_primary(client: AdminClient, launcher: Launcher, shard: ShardId) -> NodeId | None:
-    """Wait up to FIND_S for the shard's confirmed primary and return it. Returns None at the timeout, or at
-    once if too few nodes run to elect one."""
+    """Wait up to FIND_S for the shard to have a primary whose leadership is confirmed, and return that node.
+    Returns None at the timeout, or at once if too few nodes run to elect a primary."""
     members = [node.id for node in launcher.topology.shard(shard).nodes]
     deadline = time.monotonic() + FIND_S * slowness()
     while True:

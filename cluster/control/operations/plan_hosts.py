@@ -90,8 +90,8 @@ def plan_hosts(
 
 
 def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
-    """Write the configuration, certificates and units of a new cluster. Returns one directory per host for
-    the operator to copy. Raises ConfigError."""
+    """Write the configuration, certificates and systemd units of a new cluster into `directory`. Returns one
+    subdirectory per host, for the operator to copy there. Raises ConfigError."""
     described = directory / CONFIG_NAME
     if described.exists():
         raise ConfigError(f"{described} describes another cluster: choose a new directory")
@@ -108,11 +108,12 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
 def write_out_seeded(
     config: ClusterConfig, directory: Path, seed: Callable[[Launcher], object]
 ) -> tuple[list[Path], list[Path]]:
-    """Write a new cluster like `write_out`, plus the node data that `seed` creates. Returns the configuration
-    directories and the data directories, one of each per host.
+    """Write the files for a new cluster on several hosts into `directory`, including initial data for its
+    nodes. The callback `seed` creates these data, for example from a snapshot. Returns a list of
+    configuration directories and a list of data directories, each with one entry per host.
 
-    On failure, `directory` is removed. A node whose data were not copied gets them from the other members. If
-    all copies of a shard are missing, the shard does not form.
+    On failure, `directory` is removed. If the operator does not copy a node's data, the node gets them from
+    the other members. If no node of a shard has its data, the shard does not bootstrap.
     """
     if directory.exists():
         raise ConfigError(f"--out {directory}: exists already; choose a new directory")
@@ -129,8 +130,9 @@ def write_out_seeded(
 
 
 def pack(described: Path, host: str) -> Path:
-    """Write the configuration, certificates and systemd units of `host` to a directory next to the
-    cluster.toml at `described`, and return that directory. Raises OSError."""
+    """Collect the configuration, certificates and systemd units that `host` needs in one directory, and
+    return that directory. `described` is the path of cluster.toml, next to which the directory is created.
+    Raises OSError."""
     config, directory = load(described), described.absolute().parent
     packed = directory / HOSTS_NAME / host
     make_directories(packed)

@@ -54,10 +54,11 @@ def replace_node(
     host: str | None = None,
     on_added: Callable[[NodeSpec], None] = lambda node: None,
 ) -> Replaced:
-    """Replace a node, and return after the change has committed and the old node is removed.
+    """Replace a node with a new one, and return after the membership change has committed and the old node is
+    removed.
 
-    With `host`, the caller must have the new node started there when `on_added` is called. Raises
-    ConfigError or LaunchError.
+    Without `host`, the new node is started on this machine. With `host`, `on_added` is called with the new
+    node's spec, and the caller must get the node started on that host. Raises ConfigError or LaunchError.
     """
     begin = time.monotonic()
     with launcher.locked(on_progress):
@@ -103,11 +104,12 @@ def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tupl
 
 
 def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | None, NodeSpec | None]) -> None:
-    """Save committed membership `changes`, given as (added, removed) pairs, and delete the removed nodes.
+    """Save committed membership changes in cluster.toml, and kill and delete the removed nodes. Each change
+    is a pair (added node, removed node).
 
     All changes are saved in one write, because a partial configuration may have too many voters in one zone,
-    and no node would start with it. Idempotent, because a concurrent run of the same command may have been
-    faster.
+    and no node would start with it. The function is idempotent, because a concurrent run of the same command
+    may have saved the changes first.
     """
     came = {comes.id for comes, _ in changes if comes is not None}
     gone = sorted(node.id for _, node in changes if node is not None)
@@ -147,8 +149,9 @@ def undo_replacement(launcher: Launcher, node_id: str, on_progress: Progress) ->
 def _revert_change(
     launcher: Launcher, admin: AdminClient, stays: NodeSpec, coming: NodeSpec, on_progress: Progress
 ) -> None:
-    """Ask the leader to remove `coming` and keep `stays`. Raises ConfigError if `stays` was already removed,
-    and LaunchError if there is no primary."""
+    """Ask the shard's leader to cancel a node replacement: remove the new node `coming`, and keep the old
+    node `stays`. Raises ConfigError if `stays` was already removed, and LaunchError if there is no
+    primary."""
     deadline = time.monotonic() + FIND_S * slowness()
     while time.monotonic() < deadline:
         primary = find_primary(admin, launcher, stays.shard)
@@ -228,9 +231,11 @@ def change_members(
     *,
     ours: bool = True,
 ) -> None:
-    """Drive the membership change that adds `comes` and removes `goes` until it has committed.
+    """Add the nodes `comes` to the shard and remove the nodes `goes`, by sending requests to its leader until
+    the change has committed.
 
-    `ours` means that this launcher started the new nodes, so LaunchError is raised if one of them exits.
+    `ours` means that this launcher started the new nodes. In that case LaunchError is raised if one of them
+    exits.
     """
     members = [node.id for node in launcher.topology.shard(shard).nodes]
     waits_for, last_reply_at = "a leader", time.monotonic()
@@ -267,16 +272,21 @@ def change_members(
 
 
 def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
-    """Return whether a joining node serves and has stopped recovering.
+    """Return whether a joining node is ready to vote, judging by its status `answer`: it must serve, and must
+    have finished recovering its log.
 
-    A voter that recovers needs an answer from every other voter, which may include a node that is gone."""
+    Recovery must finish first, because a recovering voter needs an answer from every other voter, and one of
+    those may be gone for good.
+    """
     return answer.serving in SERVING_ROLES and not answer.counters.get("recovering")
 
 
 def _how_far(
     text: str, newcomer: admin_pb2.StatusReply | None, answers: Iterable[admin_pb2.StatusReply]
 ) -> str:
-    """Return `text` with the progress of `newcomer`: first its snapshot download, then its applied offset."""
+    """Return the progress message `text`, annotated with how far the joining node has caught up. `newcomer`
+    is that node's status. Progress is measured by its snapshot download while there is one, and otherwise by
+    its applied offset."""
     if newcomer is None:
         return text
     if total := newcomer.counters["installing_total"]:

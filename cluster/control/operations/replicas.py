@@ -38,8 +38,8 @@ class Changed:
 
 @dataclass(frozen=True, slots=True)
 class Supervised:
-    """The settings for a supervised cluster, where the operator starts new members and the command waits for
-    them."""
+    """The settings for adding replicas to a cluster whose nodes a supervisor such as systemd runs. The
+    operator starts the new nodes, and the command waits for them."""
 
     hosts: Mapping[Az, Sequence[str]]  # for new members; other zones use the hosts that they have
     on_added: Callable[[NodeSpec], None]
@@ -120,8 +120,8 @@ def change_replicas(
 
 
 def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str | None) -> Plan:
-    """Return the members to add and remove, after updating cluster.toml to the shard's committed
-    membership."""
+    """Plan which members to add and remove so that the shard gains (`by` = 1) or loses (-1) one replica.
+    First update cluster.toml to the shard's committed membership."""
     if launcher.config.durability == "async":
         raise ConfigError("the replicas of an asynchronous cluster cannot change")
     shard = check_shard(launcher, shard_id)
@@ -151,7 +151,8 @@ def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:
 
 
 def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) -> None:
-    """Save a membership change that had committed when an earlier command was interrupted."""
+    """Update cluster.toml if the shard's members there differ from its committed `voters`. That happens when
+    an earlier command was interrupted after its membership change had committed."""
     came = [(node, None) for node in shard.nodes if node.joining and node.id in voters]
     gone = [(None, node) for node in shard.nodes if not node.joining and node.id not in voters]
     if came or gone:
@@ -159,8 +160,12 @@ def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) ->
 
 
 def _node_for_place(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
-    """Return the node that fills `place`, adding a new one to cluster.toml if needed. A new node gets the
-    host with the fewest nodes among `hosts`, or else in its zone."""
+    """Return the node for the planned shard member `place`. If an interrupted command has not already added
+    that node to cluster.toml, add a new one.
+
+    A new node goes to the host with the fewest nodes. The candidates are `hosts`, or if that is empty, the
+    hosts in the member's zone.
+    """
     if place.taken is not None:
         return place.taken
     shard, nodes = launcher.topology.shard(shard_id), launcher.topology.nodes

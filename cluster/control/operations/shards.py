@@ -69,7 +69,8 @@ def add_shard(launcher: Launcher, on_progress: Progress) -> Added:
 
 
 def is_half_added(launcher: Launcher) -> bool:
-    """Return whether adding the last shard was interrupted. `add_shard` finishes such a shard."""
+    """Return whether an attempt to add the cluster's newest shard was interrupted. Calling `add_shard` again
+    finishes that attempt."""
     with launcher.admin() as admin:
         return _begun(launcher, admin) is not None
 
@@ -86,8 +87,8 @@ def _check_can_change(launcher: Launcher) -> None:
 
 
 def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
-    """Raise ConfigError if a former plain cluster has keys outside database 0. Cluster clients cannot reach
-    these keys, and slots would move without them."""
+    """Raise ConfigError if any node has keys outside database 0, left from when the cluster acted as a single
+    Redis (plain mode). Cluster clients cannot reach these keys, and moving slots would leave them behind."""
     for node, report in sorted(admin.engine_reports(launcher.node_ids()).items()):
         others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}
         if left := int(in_databases(others, "keys")):
@@ -98,8 +99,9 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
 
 
 def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
-    """Return the last shard if adding it was interrupted, which shows in some node not knowing its id. After
-    an interrupted removal all nodes know the id."""
+    """Return the cluster's newest shard if the attempt to add it was interrupted, otherwise None. The sign of
+    this is that some node does not know the shard's id. An interrupted removal is not mistaken for it,
+    because all nodes know the id then."""
     last = launcher.topology.shards[-1]
     others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
     known = [answer.counters["shards_numbers_used"] for answer in admin.statuses(others).values()]
@@ -107,8 +109,8 @@ def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
 
 
 def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
-    """Return the spec of a new shard with an unused id, and with as many full and journal-only nodes as the
-    first shard."""
+    """Return the spec of a new shard with an unused id. It has as many nodes with an engine, and as many
+    nodes that only store the log, as the first shard."""
     topology = launcher.topology
     for shard in topology.shards:
         if find_primary(admin, launcher, shard.id) is None:
@@ -133,7 +135,8 @@ def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
 
 
 def _free_ports(topology: Topology, host: str, count: int) -> int:
-    """Return the first of `count` consecutive free ports whose peer ports are free too."""
+    """Find `count` consecutive free client ports whose matching node-to-node ports are free too, and return
+    the first."""
     port = max(node.port for node in topology.nodes) + 1
     while port + count - 1 + PEER_PORT_OFFSET <= PORT_MAX:
         wanted = [port + offset + place for offset in (0, PEER_PORT_OFFSET) for place in range(count)]
@@ -177,9 +180,11 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
 
 
 def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
-    """Return the slot ownership, or raise ConfigError unless shard `gone` certainly owns no slots.
+    """Check that the shard `gone` owns no slots, and return the current map of slots to shards. Raises
+    ConfigError if the shard owns slots, or if that cannot be ruled out.
 
-    A shard that gave it slots may be the only one to know, so the primaries of all other shards must answer.
+    The primaries of all other shards must answer, because a shard that has just moved slots to `gone` may be
+    the only one that knows it.
     """
     others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
     for other in others:
@@ -197,8 +202,8 @@ def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> Sh
 
 
 def _notify_nodes(launcher: Launcher, admin: AdminClient, record: MembersRecord, nodes: list[NodeId]) -> None:
-    """Send `record` to those of `nodes` that answer. Raises LaunchError if none receives it; one is enough,
-    because gossip spreads it."""
+    """Send the news that a shard was added or removed (`record`) to each of `nodes` that answers. Raises
+    LaunchError if no node receives it. One node is enough, because gossip spreads the news."""
     notified = 0
     for node in sorted(admin.statuses(nodes)):
         try:

@@ -111,8 +111,11 @@ def restart_each(
     on_progress: Progress,
     restart: str | None = None,
 ) -> None:
-    """Restart the nodes in `due` one at a time, primaries last, while the cluster serves. `answers` holds
-    their recent statuses."""
+    """Restart the nodes in `due` one at a time, primaries last, while the cluster serves.
+
+    `answers` holds the nodes' recent statuses. The restarts and failovers are recorded in `done`. `restart`
+    is the shell command that restarts a node under a supervisor.
+    """
     away_s: dict[NodeId, float] = {}
     for number, node in enumerate(sorted(due, key=lambda node: (answers[node].serving == "primary", node))):
         step_progress = within(on_progress, node, number, len(due))
@@ -159,8 +162,8 @@ def _restart_nodes(
 
 
 def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: NodeId) -> None:
-    """Run the operator's `restart` command for `node`, and wait until a process that started after it
-    answers. The command may return before the old process exits."""
+    """Run the operator's shell command `restart` for `node`, and wait until the node answers from a new
+    process. The node's uptime is checked, because the command may return before the old process exits."""
     command = restart.replace("{node}", quote(node)).replace("{host}", quote(launcher.node(node).host))
     begin = time.monotonic()
     ended = subprocess.run(command, shell=True, capture_output=True, text=True, errors="replace")
@@ -177,14 +180,14 @@ def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: Node
 
 
 def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
-    """Return whether a node runs a different version or engine than `wanted`. Journal-only nodes report no
-    engine."""
+    """Return whether the status `answer` shows another Azimuth version or engine version than `wanted`. For a
+    node without an engine, only the Azimuth version counts."""
     return answer.version != wanted.version or answer.engine_version not in ("", wanted.engine)
 
 
 def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, engine: str) -> None:
-    """Raise ConfigError if a node runs a newer version than `version`, or an engine whose writes `engine`
-    cannot apply."""
+    """Raise ConfigError if installing `version` and `engine` would be a downgrade. That is the case if a node
+    runs a newer Azimuth version, or if `engine` cannot apply the writes of a node's current engine."""
     for answer in answers:
         if _release(answer.version) > _release(version):
             raise ConfigError(

@@ -61,8 +61,8 @@ PARALLEL_POLLS: Final = 8
 
 
 def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
-    """Return the API's `Cluster` structure. Values from the cluster's directory override those in its
-    record."""
+    """Describe `cluster` as the MemoryDB API's `Cluster` structure. Values from the cluster's own files
+    override those in the service's database."""
     details = cluster.record.details
     engine, version = details.get("engine", DEFAULT_ENGINE)
     pending = {job.work: job for job in call.service.records.jobs(cluster.name, unfinished=True)}
@@ -102,8 +102,9 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
 
 
 def _acl_in_force(cluster: Cluster) -> str:
-    """Return the ACL in force in a cluster that was not created through the API, or open access if it is
-    unknown."""
+    """Return the name of the cluster's active ACL as its nodes report it, or "open-access" if they cannot be
+    asked. This is for clusters that were not created through the API, whose ACL the service has not
+    stored."""
     try:
         return cluster.cache.acl() if cluster.cache.runs() else OPEN_ACCESS
     except AzimuthError:
@@ -149,8 +150,8 @@ def _endpoint(launcher: Launcher, port: int | None) -> Answer:
 
 
 def _shards(cluster: Cluster, launcher: Launcher) -> list[Answer]:
-    """Return the API's `Shard` structures, with slots and states from the nodes, or from cluster.toml if none
-    runs."""
+    """Describe the cluster's shards as the MemoryDB API's `Shard` structures. Slots and states come from the
+    running nodes, or from cluster.toml if no node runs."""
     live, otherwise = {}, "available"
     try:
         if cluster.cache.runs():
@@ -243,7 +244,8 @@ def create_cluster(call: Call) -> Answer:
 
 
 def _check_new(call: Call) -> None:
-    """Validate a CreateCluster request, except for what depends on the machine. Raises Fault."""
+    """Validate the parameters of a CreateCluster request. Conditions on this machine, such as free ports, are
+    not checked. Raises Fault."""
     try:
         check_name(call["ClusterName"])
     except ConfigError as error:
@@ -293,8 +295,9 @@ def check_settings(call: Call) -> None:
 
 
 def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -> str:
-    """Return the name of the request's ACL. Raises Fault if the ACL is unknown or unsuitable for the cluster.
-    For an existing cluster, pass its `tls` and `host`."""
+    """Return the name of the ACL that the API request names. Raises Fault if the ACL is unknown or unsuitable
+    for the cluster. For an existing cluster, pass whether it has TLS as `tls`, and its listening address as
+    `host`."""
     acl: str = call["ACLName"].lower()
     if acl == OPEN_ACCESS:
         if (call.service.host if host is None else host) not in ("", HOST):

@@ -41,8 +41,8 @@ log = logging.getLogger(__name__)
 
 
 def routes(service: Service, *, needs_keys: bool = False) -> list[BaseRoute]:
-    """Return the API's routes. With `needs_keys`, which is set when other machines can connect, all requests
-    are refused until an access key exists."""
+    """Return the HTTP routes of the MemoryDB API. With `needs_keys`, all requests are refused until an access
+    key exists. Callers set that option when other machines can connect."""
     keys = KeyFile(service.root)
 
     async def answer(request: Request) -> Response:
@@ -111,7 +111,8 @@ def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed
 
 
 def page_of(response: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
-    """Return the response with its list `result` cut to the requested page.
+    """Paginate an API response: cut the list `response[result]` to the page that the request's `parameters`
+    select.
 
     `NextToken` identifies the position by name or date, so it stays valid when rows are added or removed.
     """
@@ -135,8 +136,9 @@ def _mark(row: Answer) -> str:
 
 
 def _place(marks: list[str], token: str) -> int:
-    """Return the index at which the next page starts. `token` holds the last sort key returned, and how many
-    rows with that key were returned."""
+    """Return the index in the sorted keys `marks` at which the next page of a response starts. The pagination
+    `token` encodes the last key of the previous page, and how many rows with that key were already
+    returned."""
     try:
         count, last = json.loads(base64.urlsafe_b64decode(token))
         return min(bisect_left(marks, last) + max(0, int(count)), bisect_right(marks, last))

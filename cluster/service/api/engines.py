@@ -18,7 +18,8 @@ class Engine(NamedTuple):
 
     @property
     def rank(self) -> int:
-        """The position in the upgrade order. A cluster cannot move to a lower rank."""
+        """The position of this engine version in the list of versions, oldest first. A cluster cannot be
+        changed to a version with a lower rank."""
         return ENGINES.index(self)
 
     @property

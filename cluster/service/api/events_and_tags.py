@@ -23,8 +23,8 @@ EVENTS_MINUTES_MAX: Final = 14 * 24 * 60
 
 
 def _events(call: Call, name: str | None) -> Iterator[Answer]:
-    """Yield the service's own events, and the events of the clusters that match the source `name` (None for
-    all)."""
+    """Yield API events: all of the service's own, then those of the clusters. If `name` is given, only the
+    cluster with that name, or with a node of that name, is read."""
     for event in call.service.records.events():
         yield _event(event.source, event.kind, event.message, at(event.at_ms))
     for cluster in call.service.clusters():
@@ -143,8 +143,9 @@ def untag_resource(call: Call) -> Answer:
 
 
 def _none_of(name: str, result: str, wanted: str = "", fault: str = "") -> None:
-    """Register an operation that returns an empty list, or raises `fault` if the request names a resource in
-    `wanted`."""
+    """Register the API operation `name` as a stub that returns an empty list under the key `result`. If a
+    request sets the parameter `wanted` to ask for a specific resource, the stub raises the error code `fault`
+    instead."""
 
     @operation(name, "refused")
     def answer(call: Call) -> Answer:

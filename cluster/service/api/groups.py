@@ -127,8 +127,8 @@ def reset_parameter_group(call: Call) -> Answer:
 
 
 def _changed(call: Call, name: str, change: Any) -> Answer:
-    """Apply `change` to the values of a parameter group, and start a job to update each cluster that uses the
-    group."""
+    """Update the parameter group `name`, start a job to reconfigure each cluster that uses it, and return the
+    API response. `change` gets the group's old values and returns the new ones."""
     with call.service.records.changing():
         group = found_parameter_group(call, name)
         group["values"] = change(group["values"])
@@ -190,8 +190,8 @@ def zones_within(subnets: Sequence[str]) -> dict[str, str]:
 
 
 def zones_of(call: Call) -> tuple[str, ...]:
-    """Return the zones for a new cluster: those of its subnet group, padded to the three that a Raft log
-    needs."""
+    """Return the availability zones for a new cluster: those of the subnet group in the request. Default
+    zones are added if there are fewer than three, because Raft needs three to survive the loss of one."""
     name = call.get("SubnetGroupName")
     if not name:
         return DEFAULT_AZS

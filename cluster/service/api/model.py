@@ -27,7 +27,8 @@ def service_model() -> ServiceModel:
 
 @cache
 def pages() -> dict[str, str]:
-    """Return the name of the list member for each paginated operation."""
+    """Return a dict that maps each paginated API operation to the response field that holds its list of
+    results."""
     model = (
         botocore.session.Session().get_component("data_loader").load_service_model("memorydb", "paginators-1")
     )
@@ -35,14 +36,16 @@ def pages() -> dict[str, str]:
 
 
 def operation_model(name: str) -> OperationModel:
-    """Return the model of the operation `name`. Raises Fault if there is no such operation."""
+    """Return botocore's description of the MemoryDB operation `name`. Raises Fault if there is no such
+    operation."""
     if name not in service_model().operation_names:
         raise Fault("UnknownOperationException", f"there is no operation {name[:80]!r}")
     return service_model().operation_model(name)
 
 
 def checked_request(operation: OperationModel, request: object) -> dict[str, Any]:
-    """Return the request's parameters without unknown members. Raises Fault if they violate the model."""
+    """Validate an API request against botocore's description of `operation`, and return its parameters
+    without unknown fields. Raises Fault if the request is invalid."""
     shape = operation.input_shape
     if not isinstance(request, dict):
         raise Fault("SerializationException", "the request is not a structure")
@@ -57,7 +60,8 @@ def checked_request(operation: OperationModel, request: object) -> dict[str, Any
 
 
 def _known(shape: Shape, value: Any) -> Any:
-    """Return `value` without unknown members and nulls, and with timestamps parsed."""
+    """Return a copy of the request data `value` with only the non-null fields that the botocore `shape`
+    defines. Timestamps are parsed into datetimes."""
     if shape.type_name == "structure" and isinstance(value, dict):
         members = shape.members
         return {
@@ -78,7 +82,8 @@ def _known(shape: Shape, value: Any) -> Any:
 
 
 def _violations(shape: Shape, value: Any, name: str) -> Iterator[str]:
-    """Yield a message for each enum, pattern or length violation. botocore's validator skips these."""
+    """Yield a message for each string in `value` that violates an enum, pattern or maximum length in the
+    botocore `shape`. botocore's own validator does not check these."""
     if shape.type_name == "structure":
         for member, each in value.items():
             yield from _violations(shape.members[member], each, member)
@@ -96,8 +101,8 @@ def _violations(shape: Shape, value: Any, name: str) -> Iterator[str]:
 
 
 def shaped(shape: Shape, value: Any) -> Any:
-    """Return a response without its None members. Raises KeyError for a member that the model lacks, which is
-    a bug."""
+    """Return the API response `value` without the fields that are None. Raises KeyError for a field that the
+    botocore `shape` does not define, because that is a bug."""
     if shape.type_name == "structure":
         unknown = value.keys() - shape.members.keys()
         if unknown:

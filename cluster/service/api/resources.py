@@ -15,7 +15,8 @@ TITLES: Final = {
 
 
 def add_resource(call: Call, kind: str, name: str, resource: Mapping[str, Any]) -> None:
-    """Store a new resource with the request's tags, and record an event."""
+    """Store a new user, ACL, parameter group or subnet group with the tags from the API request, and add a
+    "created" event."""
     records = call.service.records
     records.put_resource(kind, name, resource)
     records.put_resource("tags", _tagged(kind, name), tags_of(call.parameters))
@@ -30,5 +31,6 @@ def remove_resource(call: Call, kind: str, name: str) -> None:
 
 
 def _tagged(kind: str, name: str) -> str:
-    """Return the key of a resource's tags, which is spelled as in its ARN."""
+    """Return the database key under which a resource's tags are stored. The key is `kind/name`, spelled as in
+    the resource's ARN."""
     return f"{kind.replace('-', '')}/{name}"

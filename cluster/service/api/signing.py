@@ -40,8 +40,8 @@ class Refused(Fault):
 def check_signed(
     method: str, path: str, headers: Mapping[str, str], body: bytes, keys: Mapping[str, IamKey]
 ) -> Signed:
-    """Return the region and access key of a request, verifying its signature if there are `keys`. Raises
-    Fault."""
+    """Verify a request's AWS Signature Version 4 against the access keys `keys`, and return the request's
+    region and access key id. If `keys` is empty, any well-formed signature is accepted. Raises Fault."""
     header = headers.get("authorization")
     if not header:
         raise Fault("MissingAuthenticationTokenException", "the request is not signed", 403)

@@ -86,8 +86,8 @@ def _answer(
 
 
 def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
-    """Raise Fault if `name` is not a valid snapshot name or, with `is_here`, is already taken in the
-    service's store."""
+    """Raise Fault if `name` is not a valid snapshot name. With `is_here`, which means that the snapshot goes
+    to the service's own store, also raise Fault if the name is taken there."""
     try:
         check_name(name)
     except ConfigError as error:
@@ -97,7 +97,8 @@ def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
 
 
 def encryption_of(call: Call) -> str | None:
-    """Return the key provider for the request's `KmsKeyId`, or None if it has none."""
+    """Return the master key source (key provider) that stands for the request's `KmsKeyId`, or None if the
+    request has no `KmsKeyId`."""
     key_id = call.get("KmsKeyId")
     try:
         return provider_for_key(key_id) if key_id else None
@@ -106,7 +107,8 @@ def encryption_of(call: Call) -> str | None:
 
 
 def remember(call: Call, cluster: Cluster, name: str) -> None:
-    """Record the cluster's current settings and the request's tags for the snapshot `name`."""
+    """Store the cluster's current settings and the request's tags with the snapshot `name`, so that the API
+    can report them later."""
     details, launcher = cluster.record.details, cluster.cache.launcher()
     engine, version = details.get("engine", DEFAULT_ENGINE)
     record = {

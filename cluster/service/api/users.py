@@ -109,9 +109,11 @@ def _passwords(mode: dict[str, Any]) -> list[str]:
 
 @lru_cache(100)
 def _access(text: str) -> str:
-    """Validate an access string on a temporary empty engine, and return its normalized form. Raises Fault.
+    """Validate a user's ACL rules (access string) by trying them on a temporary empty engine, and return them
+    in normalized form. Raises Fault if they are invalid.
 
-    A cluster's engines would reject an invalid string only after the request has been answered.
+    Without this check, a cluster's engines would reject the rules only after the API request has been
+    answered.
     """
     try:
         access = checked_access(text)

@@ -13,7 +13,8 @@ from azimuth.cluster.types import NodeId
 
 
 def strike(launcher: Launcher, what: str, az: str | None, node: str | None) -> str:
-    """Apply the action `what` to a zone or a node, and return a one-line summary. Raises AzimuthError."""
+    """Inject or undo a fault in the zone `az` or on `node`, and return a one-line summary. `what` is kill,
+    start, pause or resume; for a zone it may also be isolate or heal. Raises AzimuthError."""
     if what in LINKS and az is not None:
         changed = launcher.isolate(az, cut=LINKS[what])
         return f"{az}: {'isolated' if LINKS[what] else 'healed'}" + ("" if changed else " already")

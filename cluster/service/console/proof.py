@@ -26,10 +26,10 @@ Report = dict[str, Any]
 def job_for(
     launcher: Launcher, shards: Mapping[str, list[str]], login: Mapping[str, str], pause_ms: int
 ) -> dict[str, Any]:
-    """Return the job for the worker process.
+    """Return the settings (job) for the worker process that writes test keys to a cluster and verifies them.
 
-    `shards` holds each shard's slot ranges as `overview` reports them. `login` holds the client's
-    credentials, if the cluster has users.
+    `shards` maps each shard to its slot ranges, such as "0-5460". `login` holds the client's credentials, if
+    the cluster has users. `pause_ms` is the pause after each write to a shard.
     """
     config = launcher.config
     tls = {"ssl": True, "ssl_ca_certs": str(config.tls_in(launcher.directory) / f"{AUTHORITY}.crt")}
@@ -50,7 +50,9 @@ def _ends(run: str) -> list[int]:
 
 
 class Proof:
-    """The proof worker of one cluster. `on_report` is called with each report, from a background thread."""
+    """A manager of the worker process that writes test keys to one cluster and verifies them, to show in the
+    web console that no write is lost. A background thread calls `on_report` with each report of the worker's
+    counts."""
 
     def __init__(self, on_report: Callable[[Report], None]) -> None:
         self._on_report = on_report
@@ -61,7 +63,8 @@ class Proof:
         self._last: Report = {}
 
     def run(self, job: dict[str, Any]) -> None:
-        """Start the worker, or send it `job` if that has changed. Call this from one thread only."""
+        """Make sure that the worker process runs with the settings `job`: start the process, or send it the
+        settings if they have changed. Call this from one thread only."""
         if self._process is not None and self._process.poll() is not None:
             self._forget()
         if self._process is None:
@@ -71,7 +74,8 @@ class Proof:
         self._job = {**job, "run": self._job.get("run", "")}
 
     def stop(self) -> None:
-        """Stop the worker, waiting up to END_S for it to verify and remove its keys."""
+        """Stop the worker process, waiting up to END_S for it to verify and delete the test keys that it
+        wrote."""
         process = self._process
         if process is None:
             return

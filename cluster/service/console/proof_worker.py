@@ -62,7 +62,7 @@ class Gap:
 
 @dataclass
 class Tally:
-    """The write and verification counts of all shards. Thread-safe."""
+    """The counts of test writes to all shards by outcome, and the results of verifying them. Thread-safe."""
 
     acked: int = 0
     in_doubt: int = 0
@@ -99,18 +99,20 @@ class Tally:
             self._usual_us.append(gap_us)
 
     def expect(self, shard: str, at_us: int) -> None:
-        """Measure the shard's next gap from `at_us`, so that a deliberate pause does not count as a gap."""
+        """Restart the shard's timer for the time without an acknowledged write at `at_us`. The writer calls
+        this around a deliberate pause, so that the pause does not count as an outage."""
         with self.lock:
             self._acked_at_us[shard] = at_us
 
     def _least_us(self) -> int:
-        """Return the shortest interval between acknowledged writes that counts as a gap."""
+        """Return how many microseconds must pass between two acknowledged writes for the interval to be
+        reported as an outage (gap)."""
         usual = sorted(self._usual_us)[len(self._usual_us) // 2] if self._usual_us else 0
         return max(GAP_MS_LEAST * 1000, GAP_FACTOR * usual)
 
     def _note_gap(self, gap: Gap) -> None:
-        """Record `gap` as the latest one. Of overlapping gaps, as when several shards fail over together,
-        keep the longest."""
+        """Record `gap`, a period without acknowledged writes, as the most recent outage to report. If it
+        overlaps the previous gap, as when several shards fail over together, keep the longer one."""
         last = self.last_gap
         if last is None or gap.ms >= last.ms or gap.ended_at - gap.ms / 1000 > last.ended_at:
             self.last_gap = gap
@@ -124,10 +126,11 @@ class Tally:
             self.findings = [*self.findings, *verdict.findings][:20]
 
     def report(self, shards: Sequence[str]) -> dict[str, Any]:
-        """Return the counts and the latencies since the last report, and start a new reporting period.
+        """Return the total write counts, and the write latencies since the last report. Then start a new
+        reporting period.
 
-        `gaps_ms` holds each shard's longest time without an acknowledged write in this period, including an
-        ongoing one.
+        `gaps_ms` in the result holds each shard's longest time without an acknowledged write in this period,
+        including a wait that has not ended yet.
         """
         with self.lock:
             now = now_us()
@@ -159,7 +162,8 @@ class Tally:
 
 
 class Round:
-    """Some seconds of writes to one shard, with keys that no other writer has."""
+    """A batch of test writes to one shard, made over some seconds and then verified together. No other batch
+    uses the same keys."""
 
     def __init__(self, job: dict[str, Any], shard: str, number: int, tally: Tally) -> None:
         self.ops: list[Op] = []
@@ -181,7 +185,7 @@ class Round:
 
 
 class Client:
-    """A stock client that connects on first use. Each thread has its own."""
+    """A wrapper around a redis-py client that connects on first use. Each thread has its own."""
 
     def __init__(self, job: dict[str, Any]) -> None:
         self.job = job
@@ -189,7 +193,8 @@ class Client:
         self._turn = 0
 
     def use(self, job: dict[str, Any]) -> None:
-        """Switch to `job`, and disconnect if its connection options differ."""
+        """Switch to the worker settings `job`. If their connection options differ from the current ones,
+        disconnect, so that the next use reconnects."""
         if job["options"] != self.job["options"]:
             self.close()
         self.job = job
@@ -206,8 +211,9 @@ class Client:
         return self._client
 
     def failed(self) -> None:
-        """Switch to the next address after a failure in a plain cluster. A cluster client finds another node
-        by itself."""
+        """Handle a failed command. If the cluster acts as a single Redis (plain mode), disconnect and use the
+        next node's address from now on. Otherwise do nothing, because a cluster client finds another node by
+        itself."""
         if self.job["plain"]:
             self._turn += 1
             self.close()
@@ -220,7 +226,8 @@ class Client:
 
 
 def connect_plain(address: tuple[str, int], options: dict[str, Any]) -> Any:
-    """Connect to one node of a plain cluster. Retries are disabled, so no command is sent twice."""
+    """Connect to one node of a cluster that acts as a single Redis (plain mode). Retries are disabled, so no
+    command is sent twice."""
     make: Any = redis.Redis
     client = make(
         host=address[0],
@@ -236,7 +243,8 @@ def connect_plain(address: tuple[str, int], options: dict[str, Any]) -> Any:
 
 
 class ShardProof:
-    """The writer and checker threads of one shard."""
+    """A pair of threads for one shard: one writes test keys, and the other reads them back and verifies
+    them."""
 
     def __init__(self, job: dict[str, Any], shard: str, tally: Tally) -> None:
         self.job = job  # a replacement takes effect in the next round
@@ -333,8 +341,8 @@ class ShardProof:
         client.close()
 
     def _read(self, client: Client, this: Round) -> dict[tuple[Kind, str], Any] | None:
-        """Read back all keys of a round, retrying until that succeeds. Returns None if the worker gives up
-        during shutdown."""
+        """Read back all keys that the batch of test writes `this` has written, retrying until that succeeds.
+        Returns None if the worker is shutting down and its time has run out."""
         todo = this.places
         found: dict[tuple[Kind, str], Any] = {}
         while len(found) < len(todo):
@@ -350,8 +358,8 @@ class ShardProof:
 
 
 def remove(client: Client, this: Round) -> None:
-    """Delete the keys of a round, ignoring errors. Leftover keys are few, and recognizable by their
-    prefix."""
+    """Delete the keys that the batch of test writes `this` has written, ignoring errors. Any leftover keys
+    are few, and recognizable by their prefix."""
     try:
         with client.get().pipeline() as pipe:
             for _, key in this.places:
@@ -362,8 +370,8 @@ def remove(client: Client, this: Round) -> None:
 
 
 def connection_error_text(error: Exception) -> str:
-    """Return the root cause of a connection error in one line. That is the node's reply rather than the
-    client's wrapper."""
+    """Return the message of the innermost cause of a connection error, in one line. This shows the node's own
+    reply, which the client library wraps in other exceptions."""
     cause: BaseException = error
     while isinstance(cause.__cause__ or cause.__context__, CLIENT_ERRORS):
         cause = cause.__cause__ or cause.__context__ or cause

@@ -70,8 +70,8 @@ Value = TypeVar("Value")
 
 
 class PageFiles:
-    """The routes for the page and its static files. The page embeds the token that it sends with every
-    change."""
+    """The HTTP routes for the web console's page and static files. The page embeds a CSRF token, which it
+    sends with every request that changes something."""
 
     def __init__(self, token: str) -> None:
         self._token = token
@@ -110,7 +110,8 @@ class Console:
             watch.end()
 
     def watch(self, name: str) -> Watch:
-        """Return the watch of the cluster `name`, creating it if needed. Raises NoSuchCluster."""
+        """Return the poller that publishes the updates of the cluster `name` to open console pages, creating
+        it if needed. Raises NoSuchCluster."""
         record = self._service.cluster(name).record
         return self._watches.setdefault((record.name, record.created_ms), Watch(self._service, record.name))
 
@@ -120,8 +121,8 @@ class Console:
         return JSONResponse({"clusters": await asyncio.to_thread(self._list)})
 
     def _list(self) -> list[Body]:
-        """Return a summary of each cluster, taken from its files and the process table. Only supervised nodes
-        are polled."""
+        """Return a summary of each cluster, taken from its files and the process table. Nodes are asked for
+        their status only if a supervisor such as systemd runs them."""
         return [listed(cluster) for cluster in self._service.clusters()]
 
     async def stream(self, request: Request) -> Response:
@@ -146,7 +147,8 @@ class Console:
         return StreamingResponse(updates(), media_type="text/event-stream", headers=HEADERS)
 
     async def details(self, request: Request) -> Response:
-        """Return the data for one of the tables below the cluster map."""
+        """Return the JSON data for the console's "users" or "cost" table of a cluster, as the request's path
+        selects."""
         load_table = TABLES.get(request.path_params["table"])
         if load_table is None:
             return JSONResponse({"error": "there is no such table"}, 404)
@@ -163,7 +165,8 @@ class Console:
         return JSONResponse(await asyncio.to_thread(load_table))
 
     async def report(self, request: Request) -> Response:
-        """Serve a scenario report. It has its own scripts, so it is sandboxed and cannot call the console."""
+        """Serve the HTML report of a scenario run. The report contains its own scripts, so it is sandboxed to
+        keep them from calling the console's endpoints."""
         path = self._scenarios.report(request.path_params["run"], request.path_params["file"])
         headers = {**HEADERS, "content-security-policy": "sandbox allow-scripts allow-downloads allow-popups"}
         return HTMLResponse(await asyncio.to_thread(path.read_text, "utf-8"), headers=headers)
@@ -173,8 +176,8 @@ class Console:
     async def _run_audited(
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
-        """Run `do` in a thread and log it as an audit event of the requesting user, also in the audit log of
-        `cluster` if given."""
+        """Run `do` in a thread and return its result. Log the action `what` under the requesting user in the
+        service's audit log, and also in the audit log of `cluster` if that is given."""
         asker = by_login(request.headers.get("authorization", ""), request.client)
         given = without_passwords(body | request.path_params)
         places = [self._service.root, *([cluster.directory] if cluster is not None else [])]
@@ -247,7 +250,8 @@ class Console:
         return JSONResponse({"said": summary})
 
     async def work(self, request: Request) -> Response:
-        """Queue a background job and return its number at once. The event stream reports its progress."""
+        """Queue the background job that the request names, and respond at once with the job's number. The
+        cluster's stream of server-sent events reports the job's progress."""
         name, body = request.path_params["cluster"], await body_of(request)
         work, arguments = str(body.pop("work", "")), body
         check_work(work, arguments)

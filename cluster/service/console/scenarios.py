@@ -50,8 +50,8 @@ class Scenarios:
         return [row for row in rows if row["runs_live"]]
 
     def begin(self, name: str) -> str:
-        """Start the scenario `name` and return the name of the run. Raises ConfigError if another is running,
-        since each needs most of a processor."""
+        """Start the fault scenario `name` in a new process, and return the name of the run. Raises
+        ConfigError if another scenario is running, because each needs most of a processor."""
         if name not in [row["name"] for row in self.known()]:
             raise ConfigError(f"there is no scenario {name[:80]!r}")
         with self._lock:

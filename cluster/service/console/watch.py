@@ -58,20 +58,21 @@ log = logging.getLogger(__name__)
 
 
 class Viewer:
-    """One open page."""
+    """The queue of updates for one web console page that is open in a browser."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._queue: asyncio.Queue[str | None] = asyncio.Queue()
 
     def give(self, text: str | None) -> None:
-        """Queue an update for the page, from any thread. None ends the stream."""
+        """Queue the update `text` for this browser page. None ends the page's stream of updates. May be
+        called from any thread."""
         with suppress(RuntimeError):  # the event loop has closed, and the page's connection with it
             self._loop.call_soon_threadsafe(self._put, text)
 
     def _put(self, text: str | None) -> None:
-        """Enqueue `text`, or end the stream if the page is too far behind. The page then reconnects and gets
-        the full state."""
+        """Add the update `text` to the browser page's queue. If the queue is full, end the page's stream
+        instead; the page then reconnects and gets the full state."""
         if self._queue.qsize() <= BEHIND_MAX:
             self._queue.put_nowait(text if self._queue.qsize() < BEHIND_MAX else None)
 
@@ -98,8 +99,8 @@ class Rates:
 
 
 class History:
-    """A reader of a cluster's events. For local nodes it reads their files, only when they change, and calls
-    no node."""
+    """An incremental reader of a cluster's event history. If all nodes are on this machine, it reads their
+    event files when those change, and sends no requests to the nodes."""
 
     def __init__(self) -> None:
         self._seen: object = None
@@ -133,7 +134,7 @@ class History:
 
 
 class Watch:
-    """The poller that watches one cluster and publishes updates to all open pages."""
+    """A poller of one cluster that publishes updates to all web console pages that show the cluster."""
 
     def __init__(self, service: Service, name: str) -> None:
         self._service = service
@@ -187,7 +188,8 @@ class Watch:
             self._left_at = time.monotonic()
 
     def poll_now(self) -> None:
-        """Poll immediately and leave the idle state, because the user has acted."""
+        """Poll the cluster immediately, and return from the slow idle rate to the normal poll rate. Call this
+        when the user has done something."""
         self._active_at = time.monotonic()
         self._wake.set()
 
@@ -203,7 +205,8 @@ class Watch:
             thread.join(15)
 
     def _publish(self, **update: Any) -> None:
-        """Send `update` to all pages, omitting the values that have not changed."""
+        """Send the fields in `update` to all open console pages, omitting the values that have not
+        changed."""
         with self._lock:
             series = {"looks": self._throughput, "writes": self._writes, "events": self._events}
             changes = {}
@@ -240,7 +243,8 @@ class Watch:
             return True
 
     def _turn(self) -> float:
-        """Poll once, publish any error, and return the seconds until the next poll."""
+        """Poll the cluster once, and return the seconds until the next poll. An error is shown on the open
+        console pages instead of being raised."""
         try:
             return BUSY_POLL_S if self._keep_up() else POLL_S
         except NoSuchCluster:
@@ -255,8 +259,9 @@ class Watch:
         return POLL_S
 
     def _keep_up(self) -> bool:
-        """Publish the cluster's jobs, events and status, and update the proof. Returns whether the cluster is
-        changing and needs faster polls."""
+        """Publish the cluster's jobs, events and status to the open console pages, and keep the worker that
+        writes and verifies test keys up to date. Returns whether to poll faster, because a job is running or
+        the cluster is unhealthy."""
         jobs = self._service.records.jobs(self._name, last=JOBS)
         self._publish(jobs=[as_job(job) for job in jobs])
         launcher = self._current()
