@@ -86,7 +86,11 @@ class Caller(Protocol):
 
 
 class Connection:
-    """A client's connection to one incarnation of a node. Implements `ClientTransport`."""
+    """A simulated TCP connection from a client to one node process. It does not survive a restart of the
+    node.
+
+    The node uses it as a `ClientTransport`.
+    """
 
     def __init__(self, client: Caller, machine: Machine) -> None:
         self._client = client
@@ -238,7 +242,8 @@ class Connection:
 
 
 class Listener(Connection):
-    """A temporary subscriber on its own connection. The messages it receives are the result of LISTEN."""
+    """A connection that subscribes to a pub/sub channel for a limited time. The messages that it receives
+    become the result of one LISTEN operation."""
 
     def __init__(self, client: "SimClient", machine: Machine, pending: Pending) -> None:
         super().__init__(client, machine)
@@ -268,7 +273,8 @@ class Listener(Connection):
                 self._messages.append(reply[2])
 
     def _closed(self) -> None:
-        """Finish the subscription successfully when its time is up or its connection ends."""
+        """End the subscription and record it as successful. Called when the subscription's time is up or the
+        connection closes."""
         if self.open:
             self._end(Result.OK)
 
@@ -296,7 +302,8 @@ class SimClient:
         return 50 + int(self._delay_us * self._random() ** 2)
 
     def submit(self, op: Op, shard: ShardId, data: bytes, replies: int = 1) -> None:
-        """Send an operation that is already recorded in the history."""
+        """Send `op`, encoded as `data`, to the presumed primary of `shard`, and expect `replies` replies. The
+        caller has already added `op` to the history."""
         pending = Pending(op, shard, data, replies)
         self.outstanding += 1
         if op.command == LISTEN:
@@ -435,8 +442,8 @@ class SimClient:
 class Driver:
     """A load generator that issues one workload's operations through a client.
 
-    It averages `ops_per_second`, with at most `depth` operations outstanding. A `probe` continues after
-    `ops_max` is reached, because it tests whether any node serves.
+    It averages `ops_per_second`, with at most `depth` operations outstanding. If `probe` is true, it ignores
+    the run's limit on the number of operations, because its purpose is to test whether any node still serves.
     """
 
     def __init__(

@@ -102,7 +102,8 @@ def drill_config(name: str, seed: int) -> SimConfig:
 
 @dataclass(slots=True)
 class DrillResult:
-    """The totals of one drill for one subject over many seeds."""
+    """The totals over many seeds, such as lost writes, for one kind of zone failure (a drill) and one system
+    under test."""
 
     drill: str
     subject: str

@@ -23,12 +23,13 @@ T = TypeVar("T")
 
 
 def dump(config: SimConfig, subject: str) -> str:
-    """Return the configuration and the subject's name as readable JSON for `load`."""
+    """Return the JSON text of a replay file, which holds a run's configuration and the name of the system
+    under test."""
     return json.dumps({"format": FORMAT, "subject": subject, "config": asdict(config)}, indent=1) + "\n"
 
 
 def load(text: str, where: str) -> tuple[SimConfig, str]:
-    """Parse a replay file and return its configuration and the subject's name.
+    """Parse a replay file and return the run's configuration and the name of the system under test.
 
     Raises ConfigError, prefixed with the file name `where`, if the file is invalid.
     """

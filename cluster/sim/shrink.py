@@ -44,7 +44,7 @@ _RAISED_IN: Final = re.compile(r"(\w+): .*\((\w+), line \d+\)", re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A change to the configuration that preserved the failure."""
+    """A simplification of a failing run's configuration after which the run still failed."""
 
     run: int  # number of the run that tested the change
     text: str
@@ -74,7 +74,8 @@ def sort_of(violation: Violation) -> str:
 
 
 def same_failure(first: Summary) -> Fails:
-    """Return a predicate that tests whether a run has the same kind of violation as the first in `first`."""
+    """Return a predicate that tests whether a run reproduces the first violation of the run `first`, or one
+    of the same kind."""
     wanted = sort_of(first.violations[0])
     return lambda summary: any(sort_of(violation) == wanted for violation in summary.violations)
 
@@ -88,10 +89,13 @@ def shrink(
     on_run: Callable[[int], None] = lambda runs: None,
     on_step: OnStep = lambda step, config: None,
 ) -> Shrunk:
-    """Return the smallest failing run that can be found. Raises ConfigError if `config` does not fail.
+    """Simplify a failing run's configuration as far as possible, and return the smallest run that still
+    fails.
 
-    `subject` creates a fresh subject for each run. By default, `fails` requires the original run's first
-    violation to recur.
+    `subject()` creates a fresh system under test for each run. `fails(summary)` decides whether a run still
+    fails; by default, the first violation of the original run must recur. `on_run` is called with the number
+    of runs so far, and `on_step` with each successful simplification. Raises ConfigError if `config` does not
+    fail.
     """
     first = _run(config, subject)
     on_run(1)
@@ -148,7 +152,8 @@ class _Shrinker:
         return self.best.config
 
     def round(self) -> bool:
-        """Run every pass once and return whether the configuration shrank."""
+        """Try each kind of simplification once, such as removing faults or workloads, and return whether any
+        succeeded."""
         before = len(self.best.steps)
         self._drop_faults()
         self._lower_ops()

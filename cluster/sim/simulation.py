@@ -112,7 +112,7 @@ class Simulation(SimCluster):
             self._create_users()
 
     def _create_users(self) -> None:
-        """Propose the users at the first shard's primary until every node knows them."""
+        """Create the test users through the first shard's primary, and retry until every node knows them."""
 
         def all_know() -> bool:
             nodes = [machine.node for machine in self.machines_in_order]
@@ -351,8 +351,9 @@ class Simulation(SimCluster):
     def _compare_digests(self) -> None:
         """Check that the replicas of each shard hold the same data at the same offset.
 
-        Keys may still expire. The primary's engine is then ahead until the deletion is committed, which
-        depends on the disks. So the comparison is retried until a deadline, not a fixed number of times.
+        The offsets can differ for a while, because keys may still expire and each deletion must be committed
+        first. The comparison is therefore retried. The retries have a deadline instead of a count, because
+        commit time depends on the disks.
         """
         deadline_us = self.world.now + CONVERGE_US
         while self.world.now < deadline_us:

@@ -30,7 +30,7 @@ _PART: Final = re.compile(r"(\d{1,18})(?:\.\.(\d{1,18}))?", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The small, picklable part of an `Outcome` that a sweep keeps."""
+    """The small, picklable part of a run's `Outcome`, which is kept for each seed when many seeds are run."""
 
     seed: int
     subject: str

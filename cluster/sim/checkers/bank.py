@@ -24,7 +24,8 @@ Balances = dict[int, int]
 
 
 def check_bank(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Return all violations in the operations on one bank."""
+    """Return all violations in the transfers and audits of one bank, the `bank` workload's set of
+    accounts."""
     findings = Findings(key)
     ledger: list[Op] = []
     audits: list[tuple[Op, Sequence[object], Sequence[object]]] = []
@@ -68,7 +69,10 @@ def _as_push(op: Op, findings: Findings) -> Op:
 
 
 def _audited(op: Op, findings: Findings) -> tuple[Sequence[object], Sequence[object]] | None:
-    """Return an audit's balances and ledger, or None if it was not acknowledged or its reply is malformed."""
+    """Return the account balances and the ledger of transfers that the AUDIT operation `op` read.
+
+    Returns None if `op` was not acknowledged. A malformed reply is reported and also gives None.
+    """
     if op.result is not Result.OK:
         return None
     match elements(op.reply):
@@ -109,9 +113,10 @@ def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], 
 
 
 def _check_transfers(check: ListCheck, ops: Sequence[Op], findings: Findings) -> None:
-    """Check the balances that each transfer returned against its position in the ledger.
+    """Check that each transfer returned the balances that result from replaying the ledger up to its entry.
 
-    The ledger is the longest one read, extended by consecutive acknowledged transfers.
+    The ledger is the list of all transfers. The check uses the longest ledger that a client read, and extends
+    it with the acknowledged transfers that directly follow.
     """
     acked = {op.argument: op for op in ops if op.command == "TRANSFER" and op.result is Result.OK}
     ledger: list[object] = list(check.list)

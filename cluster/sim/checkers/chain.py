@@ -34,7 +34,11 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """One value in the chain: its write, and the operations that claim or read it."""
+    """One value in a history of `SET k v GET` writes, linked to the value it replaced and to those that
+    replaced it.
+
+    The link also holds the write of the value and the reads that returned it.
+    """
 
     write: Op | None  # None for the initial value
     before: "Link | None" = None
@@ -52,7 +56,8 @@ class Link:
 
 
 def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Return all violations in the `chain` operations on one key."""
+    """Return all violations on one key of the `chain` workload, in which each `SET k v GET` returns the value
+    it replaced."""
     check = ChainCheck(key, ops)
     check.add_claims()
     check.add_reads()
@@ -64,7 +69,8 @@ def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def subtree(link: Link) -> Iterator[Link]:
-    """Yield `link` and all links that follow it, except dropped ones."""
+    """Yield `link` and all values that replaced it, directly or indirectly. Skips the branches that are
+    marked as dropped."""
     waiting = [link]
     while waiting:
         link = waiting.pop()
@@ -85,8 +91,11 @@ class ChainCheck:
     # Building the runs.
 
     def find(self, op: Op) -> Link | None:
-        """Return the link of the value that `op` returned. Reports a violation and returns None if
-        impossible."""
+        """Return the `Link` that records the write of the value which `op` returned.
+
+        Reports a violation and returns None if the reply is malformed, or if no other write can have stored
+        that value.
+        """
         value = op.reply
         if value is not None and not isinstance(value, str):
             self.findings.invalid_reply(op)
@@ -123,7 +132,11 @@ class ChainCheck:
                     link.reads.append(op)
 
     def roots(self) -> list[Link]:
-        """Return the links without a known predecessor: the starts of runs, and harmless writes in doubt."""
+        """Return the values for which it is not known which value they replaced, except those marked as
+        dropped.
+
+        Examples are the initial value and the values of writes with an unknown outcome.
+        """
         return [link for link in self.links.values() if link.before is None and not link.dropped]
 
     # Dropping links that are certainly wrong.
@@ -148,7 +161,11 @@ class ChainCheck:
                 one.dropped = True
 
     def drop_lost(self) -> None:
-        """Report and drop acknowledged writes that cannot precede the value of a final read."""
+        """Report the acknowledged writes that were lost, and exclude them from later checks.
+
+        A write is lost if it ended before a read at the end of the run, yet cannot be older than the value
+        which that read returned.
+        """
         finals = [
             (op, link) for link in self.links.values() for op in link.reads if op.final and not link.dropped
         ]
@@ -184,7 +201,10 @@ class ChainCheck:
                     break
 
     def drop(self, lost: list[Link], final: Op) -> None:
-        """Report the writes in `lost` as missing from `final`, and drop them and their successors."""
+        """Report the writes in `lost` as lost, with the read `final` as evidence.
+
+        These writes, and all writes that overwrote them, are excluded from later checks.
+        """
         for link in lost:
             assert link.write is not None
             text = (
@@ -197,7 +217,10 @@ class ChainCheck:
                 one.dropped = True
 
     def check_forks(self) -> None:
-        """Report values that two writes claim, and keep only the branch whose write ended first."""
+        """Report each case in which two `SET k v GET` writes returned the same old value.
+
+        Only the write that ended first, and the writes that follow it, stay in later checks.
+        """
         for link in list(self.links.values()):
             link.after = [one for one in link.after if not one.dropped]
             link.after.sort(key=lambda one: one.ended_us)
@@ -225,7 +248,8 @@ class ChainCheck:
             self.findings.add(ORDER, text, *ops)
 
     def check_writes(self, run: list[Link]) -> None:
-        """Check that no write in a run ended before one of its predecessors began."""
+        """Check that no write ended before an older write began. `run` lists values in the order in which
+        they replaced each other."""
         latest = run[0]
         for link in run[1:]:
             if link.ended_us < latest.began_us and latest.write and link.write:
@@ -236,9 +260,11 @@ class ChainCheck:
                 latest = link
 
     def check_reads(self, run: list[Link]) -> None:
-        """Check that each read in a run fits real time.
+        """Check the reads of the values in `run` against real time. `run` lists values in the order in which
+        they replaced each other.
 
-        A read must not end before an earlier write begins, or begin after a newer value was observed.
+        A read must not end before the write of an older value begins. A read must not begin after a client
+        has observed a newer value.
         """
         latest = run[0]
         for link in run:

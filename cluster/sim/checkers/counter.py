@@ -69,7 +69,10 @@ def _given_twice(increments: list[Rung], findings: Findings) -> set[int]:
 
 
 def _lost(increments: list[Rung], reads: list[Rung], findings: Findings) -> set[int]:
-    """Report each acknowledged increment that a final read lacks, and return the numbers of those reads."""
+    """Report as lost each acknowledged increment that a read at the end of the run does not include.
+
+    Returns the operation numbers of the reads that lacked an increment.
+    """
     highest_first = sorted(increments, key=lambda rung: -rung.height)
     lost: set[int] = set()
     explained: set[int] = set()

@@ -16,7 +16,11 @@ from azimuth.cluster.sim.workloads.history import Op, Result
 
 
 class Graph:
-    """A precedence graph. The first nodes are the transactions, and the others are auxiliary."""
+    """A graph whose edges mean that one transaction must precede another.
+
+    The first nodes are the transactions. The remaining nodes are auxiliary and only reduce the number of
+    edges.
+    """
 
     def __init__(self, ops: Sequence[Op]) -> None:
         self.ops = ops
@@ -46,7 +50,11 @@ class Graph:
                 self.add_edge(first + ended - 1, node, "time")
 
     def add_key(self, key: str, check: ListCheck) -> None:
-        """Add the ww, wr and rw edges of one key, skipping positions whose writers are not in the graph."""
+        """Add the write-write, write-read and read-write dependencies between the transactions that use the
+        list `key`.
+
+        Pushes of transactions that are not in the graph are skipped.
+        """
         known: list[tuple[int, int]] = []  # (position, node)
         unplaced: list[int] = []
         for value, op in check.pushes.items():
@@ -81,8 +89,13 @@ class Graph:
         reads: list[tuple[int, int]],
         unplaced: list[int],
     ) -> None:
-        """Order the pushes with an unknown position after the contiguous prefix of positions with known
-        writers."""
+        """Add edges for the transactions in `unplaced`, which pushed to the list `key` at an unknown
+        position.
+
+        They must follow the pushes that fill the start of the list without a gap, and the reads that returned
+        all those pushes. `known` holds (list position, node) pairs of pushes, and `reads` holds (list length,
+        node) pairs.
+        """
         taken = {check.position(value) for value in check.pushes}
         filled = len(check.list)
         while filled + 1 in taken:

@@ -13,9 +13,10 @@ from azimuth.cluster.sim.workloads.history import DIVERGED, Violation
 def check_digests(
     shard: str, digests: Mapping[str, tuple[int, str]], *, at_end: bool = True
 ) -> list[Violation]:
-    """Return a violation for each offset at which replicas differ. `digests` maps node to (offset, digest).
+    """Return a violation for each replication offset at which the replicas of `shard` hold different data.
 
-    With `at_end`, differing offsets are also a violation.
+    `digests` maps each node to its offset and a digest of its data. If `at_end` is true, all nodes must also
+    be at the same offset.
     """
     groups: dict[int, dict[str, list[str]]] = {}  # offset -> digest -> nodes
     for node, (offset, digest) in sorted(digests.items()):

@@ -55,7 +55,7 @@ def check_geo(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _members(op: Op, findings: Findings | None) -> dict[str, Place] | None:
-    """Return the members and positions in a search's reply, or None if the reply is malformed."""
+    """Return the position of each member in a GEOSEARCH reply, or None if the reply is malformed."""
     found: dict[str, Place] = {}
     rows = elements(op.reply)
     for row in rows if rows is not None else [None]:
@@ -80,7 +80,11 @@ def _check_place(op: Op, member: str, place: Place, put: dict[str, Place], findi
 def _check_positions(
     asked: Sequence[Op], set_ops: Sequence[Op], put: dict[str, Place], adds: dict[str, Op], findings: Findings
 ) -> None:
-    """Check that GEOPOS returns a position exactly for the members that can exist at that time."""
+    """Check the GEOPOS operations in `asked` against the history.
+
+    GEOPOS must not return a position before the member's GEOADD began. It must return the right position once
+    that GEOADD was acknowledged or a read has returned the member.
+    """
     proofs: dict[str, Op] = {}  # member -> the first operation that proved it exists
     searches = [op for op in set_ops if op.command == "SMEMBERS" and op.result is Result.OK]
     positions: list[Op] = []
@@ -127,7 +131,10 @@ def _check_positions(
 def _check_searches(
     searches: Sequence[Op], positions: Sequence[Op], adds: dict[str, Op], findings: Findings
 ) -> None:
-    """Check that searches include the members proved only by GEOPOS, which the set checker does not see."""
+    """Check that each GEOSEARCH includes every member for which an earlier GEOPOS returned a position.
+
+    Members whose GEOADD was acknowledged before the search are skipped, because `check_set` covers them.
+    """
     proofs = sorted(positions, key=lambda op: op.ended_us)
     proved: dict[str, Op] = {}
     at = 0

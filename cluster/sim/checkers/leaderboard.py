@@ -29,7 +29,10 @@ class Board:
 
 
 def check_leaderboard(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Return all violations on one leaderboard. Those about a single player have the key `key player`."""
+    """Return all violations on the leaderboard (a sorted set) at `key`.
+
+    In a violation about a single player, the player's name is appended to the key after a space.
+    """
     findings = Findings(key)
     boards = [board for op in ops if op.command == "ZRANGE" if (board := _board(op, findings))]
     players: dict[str, list[Op]] = {}
@@ -74,7 +77,11 @@ def _board(op: Op, findings: Findings) -> Board | None:
 
 
 def _check_atomic(boards: Sequence[Board], ops: Sequence[Op], findings: Findings) -> None:
-    """Check that each board includes every score that was visible before its newest increment began."""
+    """Check that each read of the whole leaderboard is an atomic snapshot.
+
+    A read that includes an increment must also include every score that was visible before that increment
+    began.
+    """
     given: dict[str, list[tuple[int, Op]]] = {}  # player -> (score, increment) pairs
     known: list[tuple[int, int, str, int, Op]] = []  # (end time, op number, player, score, op)
     for op in ops:
@@ -114,7 +121,11 @@ def _check_atomic(boards: Sequence[Board], ops: Sequence[Op], findings: Findings
 
 
 def _latest(scores: list[tuple[int, Op]]) -> tuple[list[int], list[Op]]:
-    """Return the sorted scores and, for each, the latest-starting increment up to that score."""
+    """Sort one player's (score, increment) pairs by score, and return two parallel lists.
+
+    The first holds the scores. The second holds, for each score, the increment that began last among those up
+    to that score.
+    """
     scores.sort(key=lambda one: one[0])
     begins: list[Op] = []
     for _, op in scores:
@@ -123,7 +134,8 @@ def _latest(scores: list[tuple[int, Op]]) -> tuple[list[int], list[Op]]:
 
 
 def _check_growth(boards: Sequence[Board], findings: Findings) -> None:
-    """Check that, with boards ordered by total score, no player's score decreases from one to the next."""
+    """Check that the reads of the whole leaderboard can be ordered so that no player's score ever
+    decreases."""
     smaller: Board | None = None
     for board in sorted(boards, key=lambda board: (sum(board.scores.values()), board.op.number)):
         if smaller is not None:

@@ -39,7 +39,8 @@ def check_list(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def longest(reads: Sequence[Read]) -> Read | None:
-    """Return the earliest of the longest reads, or None if there are no reads."""
+    """Return the read with the most values, or None if there are no reads. In a tie, the earliest read
+    wins."""
     return max(reads, key=lambda read: (len(read.values), -read.op.number), default=None)
 
 
@@ -110,7 +111,8 @@ class ListCheck:
                 self.findings.add(ORDER, text, read.op, best.op)
 
     def check_final(self) -> None:
-        """Check that a final read contains every value that was acknowledged before it began."""
+        """Check that each read at the end of the run contains every value whose push was acknowledged before
+        that read began."""
         for read in self.reads:
             if not read.op.final:
                 continue
@@ -125,7 +127,8 @@ class ListCheck:
                     self.findings.name(value, LOST_WRITE, text, op, read.op)
 
     def check_elements(self, view: Read) -> None:
-        """Check that a read contains only values that a client pushed without failing, each once."""
+        """Check that the read `view` has no duplicate, no value that was never pushed, and no value whose
+        push failed."""
         places: dict[str, int] = {}
         for place, value in enumerate(view.values, 1):
             if not isinstance(value, str) or value not in self.pushes:
@@ -175,7 +178,8 @@ class ListCheck:
                 self.findings.name(value, ORDER, text, one, other)
 
     def check_lengths(self) -> None:
-        """Check that lengths follow real time, and that some push can explain every position."""
+        """Check that the list never gets shorter over time, and that there are enough pushes to explain each
+        observed length."""
         rungs = [Rung(read.op, len(read.values), climbs=False) for read in self.reads if read.agrees]
         for value, op in self.pushes.items():
             height = self.position(value)
@@ -203,5 +207,6 @@ class ListCheck:
             self.findings.add(DOUBLE_APPLY, text, rung.op)
 
     def position(self, value: str) -> int | None:
-        """Return the position of `value`, or None if it is unknown or the value was already reported."""
+        """Return the 1-based position of `value` in the list. Returns None if the position is unknown, or if
+        the value already has a violation."""
         return None if value in self.findings.named else self.acked.get(value, self.places.get(value))

@@ -114,8 +114,11 @@ def _check_errors(op: Op, findings: Findings) -> None:
 
 
 def _units(op: Op) -> Iterator[_Unit]:
-    """Yield the atomic units that a pipeline appends, each with the reason it must not be executed, if
-    any."""
+    """Yield the groups of values that the pipeline `op` tries to append atomically: one per transaction or
+    standalone RPUSH.
+
+    If a group must not be executed, its `forbidden` field gives the reason.
+    """
     denied = watch_broken = ""
     is_watching = False
     transaction: _Unit | None = None
@@ -153,14 +156,19 @@ def _units(op: Op) -> Iterator[_Unit]:
 
 
 def _may_follow(unit: _Unit, read: Op) -> bool:
-    """Return whether an acknowledged unit may have been executed after a final read."""
+    """Return whether the acknowledged write `unit` may have been executed after `read`, which would explain
+    why `read` lacks its values."""
     length = max(len(reply) for _, _, reply, _ in _steps(read) if isinstance(reply, list))
     first = unit.positions[0]
     return unit.op.ended_us >= read.began_us and is_count(first, length + 1)
 
 
 def _check_unit(unit: _Unit, found: list[list[tuple[int, int]]], read: Op | None, findings: Findings) -> None:
-    """Compare a unit with the places at which its values were `found` by the final reads."""
+    """Check that the values of one command or transaction were appended as its replies require.
+
+    `found` lists, for each value, the (database, position) pairs at which the reads at the end of the run
+    found it. `read` is that read for the expected database, if there is one.
+    """
     op, values = unit.op, " ".join(unit.values)
     if unit.forbidden:
         if any(found) or unit.positions:

@@ -93,7 +93,11 @@ def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], 
 
 
 def _seen_before_taken(one: Op, other: Op) -> Op | None:
-    """Return the TAKE of a pair of TAKE and REST if the REST may have come first, otherwise None."""
+    """Decide whether two operations may both have returned the same queue value.
+
+    That is allowed if one is a pop (TAKE), and the other is a read of the remaining values (REST) that may
+    have run before the pop. Returns the pop in that case, otherwise None.
+    """
     rest, take = (one, other) if one.command == "REST" else (other, one)
     both = (rest.command, take.command) == ("REST", "TAKE")
     return take if both and rest.began_us <= take.ended_us else None
@@ -102,9 +106,10 @@ def _seen_before_taken(one: Op, other: Op) -> Op | None:
 def _check_lost(
     ops: Sequence[Op], pushes: dict[str, Op], items: dict[str, Item], quiesce_us: int, findings: Findings
 ) -> None:
-    """Report acknowledged values that were neither taken nor left, beyond what takes in doubt explain.
+    """Report acknowledged pushes whose values were neither popped nor still in the queue at the end.
 
-    `quiesce_us` is when the read of the remaining values began.
+    Each pop with an unknown outcome excuses one missing value. Only pushes that ended before `quiesce_us`
+    count, which is when the read of the remaining values began.
     """
     ended = [
         (value, op) for value, op in pushes.items() if op.result is Result.OK and op.ended_us < quiesce_us
@@ -138,7 +143,8 @@ def _check_order(items: list[Item], findings: Findings) -> None:
 
 
 def _check_empty(ops: Sequence[Op], items: list[Item], findings: Findings) -> None:
-    """Check that no take returned null while a value was in the queue for its whole duration."""
+    """Check that no BLPOP returned null although a value was in the queue from the start of that BLPOP to its
+    end."""
     ended = sorted((item for item in items if item.push.result is Result.OK), key=lambda it: it.push.ended_us)
     place, latest = 0, None
     empty = [op for op in ops if op.command == "TAKE" and op.result is Result.OK and op.reply is None]

@@ -37,7 +37,11 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Zone:
-    """The time span of one value, or of a run of operations that must be contiguous (chain.py)."""
+    """The time span between the earliest end and the latest start among the write and the reads of one value.
+
+    Gibbons and Korach call this a zone. chain.py also uses it for a sequence of writes that must be adjacent
+    in the linearization.
+    """
 
     write: Op | None  # None for the initial value
     began_us: int  # of the write
@@ -47,7 +51,8 @@ class Zone:
     last: Op | None = None  # the operation that began last
 
     def include(self, op: Op) -> None:
-        """Extend the zone by one operation. Its end counts only if it was acknowledged."""
+        """Add `op` to the operations whose earliest end and latest start this object tracks. The end of `op`
+        counts only if `op` was acknowledged."""
         if op.result is Result.OK and op.ended_us < self.first_end_us:
             self.first_end_us, self.first = op.ended_us, op
         if op.began_us > self.last_begin_us:
@@ -55,12 +60,16 @@ class Zone:
 
 
 def first_zone() -> Zone:
-    """Return the zone of the initial state, which precedes all operations."""
+    """Return the time span (zone) of a key's initial value, which precedes all operations."""
     return Zone(None, BEFORE_ALL_US, first_end_us=BEFORE_ALL_US)
 
 
 def conflicts(zones: Iterable[Zone]) -> Iterator[tuple[Zone, Zone]]:
-    """Yield pairs of zones that must each precede the other, at most one pair per zone, in O(n log n)."""
+    """Yield pairs of values, given by their time spans (zones), of which each must be older than the other.
+
+    Such a pair proves that the history is not linearizable. At most one pair is yielded per zone. Cost: O(n
+    log n).
+    """
     zones = list(zones)
     forward = [zone for zone in zones if zone.first_end_us < zone.last_begin_us]
     forward.sort(key=attrgetter("first_end_us", "last_begin_us"))
@@ -94,7 +103,8 @@ def check_register(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _zones(ops: Sequence[Op], findings: Findings) -> dict[str | None, Zone]:
-    """Return a zone for every written value, based on its write alone."""
+    """Map the initial value and each written value to its time span (zone). The spans cover only the writes,
+    not yet the reads."""
     zones: dict[str | None, Zone] = {None: first_zone()}
     for value, op in writes_of(ops, "SET", findings).items():
         zone = Zone(op, op.began_us, last_begin_us=op.began_us, last=op)
@@ -107,9 +117,10 @@ def _zones(ops: Sequence[Op], findings: Findings) -> dict[str | None, Zone]:
 
 
 def _reads(ops: Sequence[Op], zones: dict[str | None, Zone], findings: Findings) -> list[tuple[Op, Zone]]:
-    """Return each valid read with its value's zone, and report the impossible reads.
+    """Pair each valid GET with the time span (zone) of the value that it returned, and report impossible
+    replies.
 
-    A read that ended before the zone's `first_end_us` moves that time earlier.
+    Also lowers each zone's `first_end_us` to the earliest end among its reads.
     """
     reads: list[tuple[Op, Zone]] = []
     for op in ops:
@@ -144,8 +155,8 @@ def _fresh_reads(
 ) -> Iterator[tuple[Op, Zone]]:
     """Yield the reads that are not clearly stale, and report the others.
 
-    A read is clearly stale if a newer value was in effect before it began, and that value's write began after
-    the returned value was in effect (`first_end_us`).
+    A read of value A is clearly stale if these happened in order: A was acknowledged or read, a write of B
+    began, B was acknowledged or read, and the read of A began.
     """
     seen = sorted(seen, key=attrgetter("first_end_us"))
     newest = newest_acked = first_zone()  # the last-written value known to be in effect

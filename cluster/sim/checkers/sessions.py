@@ -58,7 +58,7 @@ class Span:
 
 
 def check_session(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Return all violations in the `session` operations on one key."""
+    """Return all violations on one key of the `session` workload, which uses GET and SET with a TTL."""
     findings = Findings(key)
     spans: dict[str, Span] = {}
     register_ops: list[Op] = []  # translated for the register checker
@@ -172,8 +172,11 @@ class _Empty:
                 findings.add(STALE_READ, text, span.write, last, op)
 
     def newest(self, op: Op, *, acked: bool) -> _Proof | None:
-        """Return the latest proof of a value that was present before the read `op` and cannot expire during
-        it."""
+        """Return the latest evidence that the read `op` should have found a value, or None.
+
+        The evidence is a write or read of a value that was present before `op` began and cannot have expired
+        before `op` ended. If `acked` is true, only values of acknowledged writes count.
+        """
         for at in range(bisect_left(self.begins, op.began_us) - 1, -1, -1):
             proof = self.proofs[at]
             if proof.at_us + self.ttl_max_us - CLOCKS_APART_US <= op.ended_us:

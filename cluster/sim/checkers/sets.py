@@ -93,7 +93,11 @@ def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[R
 
 
 def _check_freshness(reads: list[Read], adds: dict[str, Op], findings: Findings) -> None:
-    """Check that each read contains every member that was visible before its effective start."""
+    """Check that each SMEMBERS contains every member that was acknowledged or read before that SMEMBERS can
+    have taken effect.
+
+    A read cannot take effect before it began, or before the SADD of any member in its reply began.
+    """
     added = sorted((op for op in adds.values() if op.result is Result.OK), key=lambda op: op.ended_us)
     ended = sorted(reads, key=lambda read: read.op.ended_us)
     visible: dict[str, Op] = {}  # member -> the SADD or read that proves it
@@ -156,7 +160,7 @@ def _blame(
 
 
 def _check_containment(reads: list[Read], findings: Findings) -> None:
-    """Check that, with reads ordered by size, each contains the previous one."""
+    """Check that of any two reads of the growing set, one contains all members of the other."""
     smaller: Read | None = None
     for read in sorted(reads, key=lambda read: (len(read.members), read.op.number)):
         if smaller is not None and not smaller.members <= read.members:

@@ -72,8 +72,8 @@ class TransactionCheck:
         return bounded(self.violations)
 
     def split(self, op: Op) -> Txn | None:
-        """Split a transaction into one operation per command. Reports it and returns None if it is
-        malformed."""
+        """Split the transaction `op` into one operation per command. If its commands are malformed, report a
+        violation and return None."""
         findings = Findings(op.key)
         commands = op.argument if isinstance(op.argument, list | tuple) else ()
         sound = op.command == "TXN" and all(
@@ -129,14 +129,17 @@ class TransactionCheck:
                     txn.shown_us = min(txn.shown_us, firsts[bisect_left(lengths, place)])
 
     def place(self, part: Op) -> int | None:
-        """Return the position of a push, or None if it is unknown or `part` is not a push."""
+        """Return the list position of the value that the RPUSH `part` appended. Returns None for other
+        commands, or if the position is unknown."""
         if part.command != "RPUSH" or not isinstance(part.argument, str):
             return None
         return self.lists[part.key].position(part.argument)
 
     def check_atomicity(self) -> None:
-        """Check that transactions in doubt are all or nothing. For acknowledged ones a missing push is a lost
-        write."""
+        """Check that each transaction with an unknown outcome applied either all of its pushes or none.
+
+        Acknowledged transactions are skipped, because their missing pushes are reported as lost writes.
+        """
         finals = {txn.op.number: txn for txn in self.txns if txn.op.final}
         shows: dict[int, dict[str, set[object]]] = {}
         for key, check in self.lists.items():
@@ -159,10 +162,11 @@ class TransactionCheck:
                     break
 
     def check_inside(self) -> Iterator[Violation]:
-        """Check that within a transaction a list grows only by that transaction's pushes.
+        """Check that, between two commands of one transaction, a list grows only by that transaction's own
+        pushes.
 
-        A list that is too short is reported. A violation for a list that is too long is yielded instead,
-        because a cycle with the interleaved transaction would explain it better.
+        If the list is too short, the violation is recorded. If it is too long, another transaction was
+        interleaved. That violation is only yielded, so that the caller can report a dependency cycle instead.
         """
         for txn in self.txns:
             lengths: dict[str, int] = {}  # key -> its length as this transaction must see it
@@ -192,8 +196,11 @@ class TransactionCheck:
         return None
 
     def check_cycles(self, clean: list[Txn]) -> set[int]:
-        """Report a shortest cycle in each cyclic component, and return the numbers of the transactions in
-        them."""
+        """Report dependency cycles among the transactions in `clean`, one for each strongly connected
+        component.
+
+        Returns the operation numbers of all transactions in those components.
+        """
         ops = [txn.op for txn in clean]
         graph = Graph(ops)
         graph.add_time()

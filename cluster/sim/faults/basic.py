@@ -25,7 +25,7 @@ Undo = Callable[[], None]
 
 
 def nothing() -> None:
-    """Do nothing. This is the `Undo` of faults that need none."""
+    """Do nothing. Faults that need no cleanup return this as their undo function."""
 
 
 def _undo(acts: list[Undo]) -> None:
@@ -42,7 +42,10 @@ class Faults:
     # -- processes -------------------------------------------------------------------------------------
 
     def kill(self, machines: Sequence[Machine], *, lose_unsynced: bool) -> Undo:
-        """Kill the machines' processes, by a power cut if `lose_unsynced`. They stay down until undone."""
+        """Kill the machines' processes, and return a function that restarts them.
+
+        If `lose_unsynced` is true, simulate a power cut, which can lose unsynced writes.
+        """
         for machine in machines:
             machine.wanted = False
             machine.end(Ending.POWER if lose_unsynced else Ending.KILLED)
@@ -54,7 +57,12 @@ class Faults:
             machine.boot()
 
     def kill_at(self, machine: Machine, point: int, *, lose_unsynced: bool) -> Undo:
-        """Kill the process when it next reaches the given kill point. The supervisor restarts it."""
+        """Arrange for the node's process to be killed when it next reaches a certain step, such as sending or
+        persisting.
+
+        `point` selects the step from `KILL_POINTS`. The process is then restarted automatically. Returns a
+        function that cancels the kill.
+        """
         machine.kill_at = KILL_POINTS[point % len(KILL_POINTS)]
         machine.kill_loses = lose_unsynced
 
@@ -95,9 +103,10 @@ class Faults:
         return nothing
 
     def change_engine(self, machines: Sequence[Machine], version: str = NEWER_VERSION) -> Undo:
-        """Restart the machines' nodes with the given engine version.
+        """Restart the machines' nodes with the given engine version, and return a function that restores the
+        previous versions.
 
-        Undoing restores the previous versions, which may not understand data written in the meantime.
+        The previous versions may not understand the data written in the meantime.
         """
         if not self.sim.is_azimuth:
             return nothing  # other subjects do not support mixed versions
@@ -148,9 +157,11 @@ class Faults:
         return repair
 
     def topple(self, shard: ShardId, lag_us: int) -> Undo:
-        """Isolate each new leader of the shard soon after its election, but not from its clients.
+        """Keep cutting each newly elected leader of `shard` off from the other nodes, but not from its
+        clients.
 
-        The previously isolated leader rejoins `lag_us` later.
+        `lag_us` after a leader is cut off, the previous leader is reconnected. Returns a function that ends
+        the fault.
         """
         rng = random.Random(f"topple {self.sim.config.seed} {self.sim.world.now}")
         members = [machine for machine in self._members if machine.shard == shard]
@@ -235,8 +246,10 @@ class Faults:
         return repair
 
     def clog(self, machines: Sequence[Machine]) -> Undo:
-        """Hold back messages to and from `machines`. Undoing releases the links one by one in random
-        order."""
+        """Hold back all messages between `machines` and the other nodes.
+
+        Returns a function that releases the held messages, one link at a time in random order.
+        """
         links = self._border(machines)
         for a, b in links:
             self.sim.network.clog(a, b)
@@ -314,7 +327,8 @@ class Faults:
         return nothing
 
     def wipe(self, machine: Machine) -> Undo:
-        """Power the machine off until undone, and replace its disk with an empty one.
+        """Power the machine off and replace its disk with an empty one. Returns a function that starts the
+        machine again.
 
         Does nothing if snapshots are disabled, because no peer could restore the node in time.
         """
@@ -381,7 +395,8 @@ class Faults:
         return nothing
 
     def slow_engine(self, machine: Machine, delay_us: int) -> Undo:
-        """Delay each turn of the machine's engines by up to `delay_us`, also after a restart."""
+        """Delay each event loop iteration of the machine's engine by up to `delay_us`. The fault persists
+        across restarts."""
         machine.engine_slow_us = delay_us
 
         def restore() -> None:
@@ -398,7 +413,7 @@ class Faults:
     # -- clients and operations ------------------------------------------------------------------------
 
     def lull(self) -> Undo:
-        """Keep clients from starting operations until undone."""
+        """Stop clients from starting new operations. Returns a function that lets them continue."""
         self.sim.lulls += 1
 
         def end() -> None:

@@ -48,7 +48,11 @@ class Scaling:
         sim.world.after(ASK_US, self.work)
 
     def _plan(self) -> bool:
-        """Plan the next membership change if there is a primary. Returns False once the target is reached."""
+        """Choose the next nodes to add and remove, and start the new ones. Plans nothing while the shard has
+        no primary.
+
+        Returns False if the shard already has the requested number of replicas, otherwise True.
+        """
         sim = self._sim
         nodes, primary = sim.topology.shard(self._shard).nodes, sim.primary_of(self._shard)
         engines = sum(not node.journal_only for node in nodes)

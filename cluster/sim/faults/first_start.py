@@ -22,7 +22,8 @@ DOWN_US_MAX = 300_000
 
 
 class NoHistoryFiles:
-    """A `HistoryStore` that keeps nothing, like a node whose cluster.toml is on a read-only volume."""
+    """A `HistoryStore` that forgets whether the shard was ever formed, like a node whose cluster.toml is on a
+    read-only volume."""
 
     @property
     def history(self) -> ShardHistory:
@@ -36,13 +37,21 @@ class NoHistoryFiles:
 
 
 def draw_first_start(config: SimConfig) -> SimConfig:
-    """Return `config`, with `first_start` set for some seeds. Recovery requires snapshots to be enabled."""
+    """Return `config`, with `first_start` enabled for some seeds, so that the nodes bootstrap their shards
+    themselves under faults.
+
+    Only runs with snapshots are eligible, because a node that loses its disk needs a snapshot to recover.
+    """
     is_drawn = random.Random(f"first start {config.seed}").random() < SHARE
     return replace(config, first_start=True) if is_drawn and config.snapshot_bytes else config
 
 
 def schedule_first_start(sim: SimCluster) -> int:
-    """Schedule the start of every node, and faults in between. Returns the time until the last fault ends."""
+    """Schedule each node's first start at a random time, plus power cuts and disk losses while the shards
+    bootstrap.
+
+    Returns the microseconds after which all these faults have ended.
+    """
     rng = random.Random(f"first start faults {sim.config.seed}")
     for machine in sim.machines.values():
         if machine.keeps_snapshots:

@@ -25,9 +25,11 @@ def _is_needed(sim: SimCluster, machine: Machine, away: Sequence[Machine]) -> bo
 
 
 def drain(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
-    """Move primaries off `machines`, wait for clients to follow, and stop each machine its shard can spare.
+    """Simulate `azimuth az drain`: move the primaries off `machines`, give clients time to follow, and stop
+    the machines.
 
-    Undoing starts all of them.
+    A machine is stopped only while the shard's members outside `machines` are up to date. Returns a function
+    that starts all the machines again.
     """
     left, is_over, stop_at_us = list(machines), False, sim.world.now
 
@@ -83,9 +85,10 @@ def upgrade(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
 
 
 def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
-    """Upgrade the engines on `machines` in each shard in which none of them has the newest version.
+    """Make sure that, in every shard, at least one of `machines` runs the newest engine version.
 
-    In other shards the older engines stay, and must let a newer one become primary.
+    If none does, all of that shard's `machines` are upgraded. Otherwise the older engines are kept, to test
+    that they let a node with a newer engine become primary.
     """
     leave = {goes.id for goes in sim.replacing.values()}
     for nodes in sim.serving_nodes.values():
@@ -95,9 +98,9 @@ def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
 
 
 def upgrade_outdated(sim: SimCluster) -> None:
-    """From now on, upgrade each node that encounters data too new for its engine.
+    """Start a periodic check that upgrades the engine of each node that has received data too new for it.
 
-    The other nodes keep their engines and must hold the same data.
+    The other nodes keep their older engines, and must still end up with the same data.
     """
     if sim.newest_engine == MODEL_VERSION:
         return

@@ -22,7 +22,10 @@ FaultProfile = Callable[[random.Random, SimConfig], SimConfig]
 
 
 def apply_profile(config: SimConfig) -> SimConfig:
-    """Return `config` adjusted by the fault profile that its seed selects, if any."""
+    """Return `config` adjusted by a fault profile, a preset that makes one rare combination of faults likely.
+
+    The seed selects the profile. For some seeds `config` is returned unchanged.
+    """
     rng = random.Random(f"plot {config.seed}")
     chance = rng.random()
     if chance >= 1 - LOADING_SHARE:
@@ -36,7 +39,7 @@ def apply_profile(config: SimConfig) -> SimConfig:
 
 
 def _with(config: SimConfig, faults: Sequence[PlannedFault]) -> SimConfig:
-    """Return `config` with those of `faults` added that begin before the fault phase ends."""
+    """Return `config` with `faults` added, except those that would begin after `config.duration_us`."""
     both = (*config.faults, *(fault for fault in faults if fault.at_us < config.duration_us))
     return replace(config, faults=tuple(sorted(both, key=lambda fault: fault.at_us)))
 
@@ -55,7 +58,11 @@ def _leaders_in_a_row(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Use five zones, cut two off together, and deliver the acknowledgements between those two much later."""
+    """Return `config` changed to test acknowledgements that reach a leader in a later term.
+
+    The run has one shard in five zones. A leader and a follower are cut off together, and the follower's
+    acknowledgements are held back until that leader is elected again.
+    """
     faults = [
         PlannedFault(at_us, "delay_acks", rng.random(), 1_500_000)
         for at_us in range(200_000, config.duration_us, 2_000_000)
@@ -65,10 +72,10 @@ def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Freeze leaders until they are replaced, then resume them for clients before their peers.
+    """Return `config` with faults that pause a leader until it is replaced, as a VM migration might.
 
-    This resembles a VM migration. There are few clients, with long timeouts, so the resumed leader may find
-    only a read waiting, which depends on its lease alone.
+    The resumed leader can reach its clients before it can reach its peers. There are few clients, with long
+    timeouts, so that sometimes only a read is waiting. Then only the lease check prevents a stale reply.
     """
     faults = []
     for at_us in range(200_000, config.duration_us, 1_800_000):
@@ -80,7 +87,11 @@ def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Inject no faults until the end, when leaders can send but not receive, some of them permanently."""
+    """Return `config` with only one kind of fault: at the end of the fault phase, leaders can send messages
+    but not receive any.
+
+    Some of these leaders stay cut off while the simulator checks that the shards recover.
+    """
     begins = sorted(rng.randrange(config.duration_us - 200_000, config.duration_us) for _ in range(9))
     faults = tuple(
         PlannedFault(at_us, "isolate", rng.uniform(0.5, 0.75), 1_000_000, DEAF) for at_us in begins
@@ -122,19 +133,29 @@ def _slow_disks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _tear_batches(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Cut one zone's power repeatedly during writes, to tear batches, often the first of a segment."""
+    """Return `config` with repeated power cuts in one zone during WAL writes, which leave partially written
+    batches.
+
+    Often the affected batch is the first of a segment.
+    """
     return _flicker(rng, replace(config, snapshot_bytes=1_500, segment_bytes=6 << 10), least=0.3)
 
 
 def _lose_names(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Cut one zone's power repeatedly during directory changes. Each snapshot deletes several segments."""
+    """Return `config` with repeated power cuts in one zone while file creations, renames and deletions are
+    not yet synced.
+
+    WAL segments are small, so that each snapshot causes several deletions.
+    """
     return _flicker(rng, replace(config, snapshot_bytes=4_000, segment_bytes=4 << 10), most=0.3)
 
 
 def _flicker(rng: random.Random, config: SimConfig, *, least: float = 0.0, most: float = 1.0) -> SimConfig:
-    """Replace the faults with frequent `tear` faults in one zone.
+    """Return `config` with its faults replaced by frequent power cuts in one zone, each timed to interrupt
+    disk activity.
 
-    `least` and `most` bound their `amount`, which selects the disk activity that triggers the power cut.
+    Each fault draws a number between `least` and `most`. Below 0.3 it interrupts directory changes, below 0.7
+    the first write to a WAL segment, and otherwise any WAL write.
     """
     flickers = []
     at_us, zone = 200_000, rng.random()
@@ -162,7 +183,10 @@ def _flicker(rng: random.Random, config: SimConfig, *, least: float = 0.0, most:
 
 
 def _rot_disks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Add corruption in one zone: of WAL segments, and of all snapshots of a node whose engine then dies."""
+    """Return `config` with faults that flip bits on the disks of one zone.
+
+    Some corrupt a WAL segment. Others corrupt all snapshots of a node and then kill its engine.
+    """
     config = replace(config, snapshot_bytes=400, segment_bytes=16 << 10, duration_us=4_000_000)
     return _add(rng, _add(rng, config, "rot_log", 2), "lose_snapshots", 2)
 
@@ -203,9 +227,11 @@ def _add(rng: random.Random, config: SimConfig, kind: str, count: int) -> SimCon
 
 
 def _broken_feeds(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Break engine feeds repeatedly, also in the middle of an entry, and flip a bit in one node's memory.
+    """Return `config` with faults that repeatedly break the replication connection into an engine, or kill
+    the engine.
 
-    Commits are slow, so that entries hold many commands.
+    Commits are slow, so that log entries hold many commands and a break can fall in the middle of one. One
+    more fault flips a bit in a node's memory.
     """
     faults = [PlannedFault(rng.randrange(config.duration_us // 2), "flip", rng.random(), 0)]
     for at_us in range(0, config.duration_us, 50_000):
@@ -235,7 +261,11 @@ def _left_behind(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Make log replication overtake snapshot transfers, by using disks that verify snapshots slowly."""
+    """Return `config` with faults in which a follower catches up from the log while it is still installing a
+    snapshot.
+
+    The disks are slow, so that verifying the snapshot takes long enough.
+    """
     config = replace(
         config, shards=1, replicas=2, azs=config.azs[:3], duration_us=6_000_000, faults=(),
         snapshot_bytes=400, segment_bytes=64 << 10, engine_boot_us=1_000,
@@ -245,9 +275,11 @@ def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Make a new leader's snapshot end at an index where the deposed leader has conflicting entries.
+    """Return `config` with faults that make a new leader's snapshot end at an index where the old leader has
+    a conflicting entry.
 
-    The isolated leader keeps accepting writes. Its successor accepts no more than that, and snapshots them.
+    The old leader is isolated and keeps accepting writes. Clients are then throttled, so that the new
+    leader's log stays no longer than the old one's when it takes a snapshot.
     """
     faults = []
     for began_us in range(rng.randrange(300_000), config.duration_us, 2_000_000):
@@ -278,10 +310,11 @@ def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Add pipelines, users and a small command size limit, and make engines slow and restart often.
+    """Return `config` with the `pipeline` workload, and with faults that often slow down or restart engines.
 
     Commands then time out one by one while they wait for an engine, so a node recovers in the middle of a
-    pipeline. Some of these runs have a plain cluster, whose clients also connect to followers.
+    pipeline. Most of these runs also have users and a small command size limit. Some disable cluster mode, so
+    that clients also connect to followers.
     """
     faults = [
         PlannedFault(

@@ -24,10 +24,10 @@ BACK_AFTER_US = 700_000
 
 
 def can_serve(machine: Machine) -> bool:
-    """Return whether a new member is ready to serve, by the same test as the command line.
+    """Return whether a new member is ready to serve, by the same test that the command line uses.
 
-    Waiting for `settled` could deadlock: only a primary finishes a slot move, and the new member may be the
-    only node that can become primary.
+    The test does not wait for slot migrations to finish, because that could deadlock. Only a primary finishes
+    a migration, and the new member may be the only node that can become primary.
     """
     if machine.history_store is not None and machine.recovering:
         return False
@@ -37,7 +37,10 @@ def can_serve(machine: Machine) -> bool:
 
 
 def as_described(newcomer: Machine) -> NodeSpec:
-    """Return a new member's entry in its own configuration, marked as joining in runs with a first start."""
+    """Return the `NodeSpec` by which a new member appears in its own configuration.
+
+    It is marked as `joining` in runs in which the nodes bootstrap their shards themselves.
+    """
     return replace(newcomer.spec, joining=newcomer.history_store is not None)
 
 

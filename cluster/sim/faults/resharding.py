@@ -21,7 +21,11 @@ POLL_US = 20_000
 
 
 def move_some(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Move the slot of one hash tag, and the next two, to the shard of `machines[0]`."""
+    """Start moving a slot that holds workload keys, and the two slots after it, to the shard of
+    `machines[0]`.
+
+    Returns a function that stops retrying the move.
+    """
     if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing
     first = tag_slot(sim, sim.shards[int(fault.amount * len(sim.shards))])
@@ -34,9 +38,10 @@ def empty_shard(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFaul
 
 
 def empty(sim: SimCluster, shard: ShardId, first: int = 0) -> Undo:
-    """Distribute all slots of `shard` over the other shards, starting with the one at index `first`.
+    """Start moving all slots of `shard` to the other shards, in equal shares. Returns a function that moves
+    them back.
 
-    Undoing moves the slots back.
+    `first` is the index, among the other shards, of the one that gets the first share.
     """
     if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing

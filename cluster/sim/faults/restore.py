@@ -40,9 +40,10 @@ def _with_key(file: bytes, key: bytes) -> bytes:
 
 
 class Loading:
-    """A bulk load of the primary's current data plus one key.
+    """A simulated upload of a data file into a running shard. The file holds the primary's current data plus
+    one new key.
 
-    `steps` holds the remaining steps, and is emptied when the node rejects one.
+    `steps` holds the remaining calls of the upload. It is emptied if the node rejects a call.
     """
 
     def __init__(self, sim: SimCluster, primary: Machine) -> None:
@@ -72,8 +73,10 @@ class Loading:
             self._sim.world.after(step_us, partial(self.go_on, step_us))
 
     def step(self) -> None:
-        """Run the next step in the node's process. Like an RPC, it waits during a pause and dies with the
-        process."""
+        """Run the next call of the upload in the node's process.
+
+        Like an RPC, the call waits while the process is paused and is lost if the process has ended.
+        """
         assert self._process is not None
         self._process.guarded(partial(self._try, self.steps.pop(0)))
 

@@ -7,9 +7,11 @@ CUTS_MAX = 6
 
 
 def split_at_random(data: bytes, percent: float, rng: random.Random) -> list[bytes]:
-    """Split `data` at a few places in `percent` of all calls. Draws no random number if `percent` is 0.
+    """Return `data` cut into a few random pieces with a probability of `percent` percent, and otherwise as
+    one piece.
 
-    Half of the cuts are at or inside a line ending, where a parser changes state.
+    Half of the cuts are at or inside a CRLF, where a parser changes state. If `percent` is 0, `rng` is not
+    used.
     """
     if not percent or rng.random() * 100 >= percent:
         return [data]

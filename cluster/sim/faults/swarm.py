@@ -244,14 +244,15 @@ def _some(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 
 def _victims(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """Select all machines in the AZ whose disks may be corrupted, in an order that depends on `pick`."""
+    """Select all machines in the one availability zone in which this run may corrupt disks. `pick`, from 0 to
+    1, decides which comes first."""
     pool = [machine for machine in sim.machines_in_order if machine.az == sim.config.azs[sim.config.victim]]
     first = int(pick * len(pool))
     return pool[first:] + pool[:first]
 
 
 def _victim(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """Select one machine in the AZ whose disks may be corrupted."""
+    """Select one machine in the only availability zone in which this run may corrupt disks."""
     return _victims(sim, pick)[:1]  # none if there are fewer nodes than AZs
 
 

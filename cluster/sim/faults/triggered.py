@@ -23,7 +23,10 @@ OFF_US = 10_000  # how long a machine stays off after a power cut
 
 
 def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]) -> None:
-    """Run `act` as soon as `holds()` is true, unless the fault or the fault phase ends first."""
+    """Poll `holds()` and call `act` once, as soon as it returns true.
+
+    Gives up when the duration of `fault` has passed or the run stops injecting faults.
+    """
     until = sim.world.now + fault.duration_us
 
     def poll() -> None:
@@ -38,10 +41,11 @@ def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: C
 
 
 def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Cut the power of `machines` while one of their disks is busy.
+    """Wait until one of the machines' disks is in the middle of a write, then briefly cut the power of all
+    `machines`.
 
-    The fault's `amount` selects the trigger: several directory changes, the first batch of a segment, or any
-    WAL batch.
+    `fault.amount` selects what to wait for: several unsynced directory changes, the first batch of a WAL
+    segment, or any WAL batch.
     """
 
     def is_busy(machine: Machine) -> bool:
@@ -147,10 +151,11 @@ def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> 
 
 
 def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Transfer leadership while a returning follower receives a snapshot.
+    """Let a follower fall behind, and transfer leadership while it receives a snapshot. `machines` is
+    (leader, follower).
 
-    The other members have had no space for snapshots, so the new leader's log still holds everything the
-    follower lacks and may overtake the snapshot.
+    The shard's other members are denied disk space for snapshots, so they cannot compact their logs. The new
+    leader can therefore send the missing entries before the snapshot is installed.
     """
     if not machines or not machines[0].keeps_snapshots:
         return nothing
@@ -176,10 +181,10 @@ def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
 
 
 def forget(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Wipe the disk of one of `machines` when its state matters most.
+    """Wipe the disk of one of `machines` at a moment when losing its log and vote is most dangerous.
 
-    The other members are either a leader and a follower that lacks committed entries, or include a deposed
-    leader that does not know it was deposed.
+    `fault.amount` selects one of two situations. In the first, the leader dies while the other followers lack
+    committed entries. In the second, a deposed leader returns that still believes it leads.
     """
     for lost in machines:
         others = [one for one in sim.machines_in_order if one.shard == lost.shard and one is not lost]

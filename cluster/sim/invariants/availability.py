@@ -25,8 +25,11 @@ class Availability:
         self._served[shard].add(self._sim.world.now // BUCKET_US)
 
     def on_finished(self, op: Op, shard: ShardId) -> None:
-        """Record the time the client waited for the shard, unless `op` succeeded promptly or blocks by
-        design."""
+        """Record the duration of the finished operation `op` as time in which a client waited for `shard`.
+
+        Nothing is recorded for a broadcast, or for a successful operation that was fast or is a blocking
+        command.
+        """
         now = self._sim.world.now
         served = op.result is Result.OK and (now - op.began_us < BUCKET_US or op.command in BLOCKING)
         if not served and op.workload != "broadcast":

@@ -13,9 +13,10 @@ PROBE_TIMEOUT_US = 5_000_000
 
 
 def serve_deadline_us(config: SimConfig) -> int:
-    """Return the time that a healed shard may take to get a primary.
+    """Return the microseconds that a shard may take to get a primary after its faults are repaired.
 
-    This is three election timeouts plus 12 syncs and round trips, or 30 on very slow disks.
+    This is three election timeouts plus the time for 12 disk syncs and network round trips. On very slow
+    disks it allows for 30 instead of 12.
     """
     syncs = 30 if config.sync_max_us > SLOW_SYNC_US else 12
     slow_us = syncs * (config.sync_max_us + 2 * config.delay_max_us + 2 * config.turn_us)

@@ -70,7 +70,7 @@ WINDOW_CHECK_EVERY = 512
 
 @dataclass(slots=True)
 class _View:
-    """The last observed state of one incarnation of a node."""
+    """The Raft and serving state that the checker last saw in one node process."""
 
     term: Term = NO_TERM
     role: Role = Role.FOLLOWER
@@ -81,7 +81,8 @@ class _View:
 
 @dataclass(slots=True)
 class _Disk:
-    """The state that was reported to a node as durable: the term of each entry, and the hard state."""
+    """The checker's record of what is durable on one node's disk: the term of each log entry, the current
+    term and the vote."""
 
     terms: list[int] = field(default_factory=list)  # entry i is at index i - 1
     hard_state: HardState = NO_STATE
@@ -111,7 +112,7 @@ class _Shard:
 
 
 class Safety(Watcher):
-    """The invariant checker for the `azimuth` subject.
+    """The checker of Azimuth's safety invariants, such as those of Raft, during a simulated run.
 
     A broken invariant raises AssertionError, which the simulation records as a violation.
     """
@@ -172,7 +173,10 @@ class Safety(Watcher):
         )
 
     def on_opened(self, process: SimProcess) -> None:
-        """Record the recovered log as durable, acknowledged or not, because recovery has synced it."""
+        """Record the whole log of a restarted node as durable, because WAL recovery has synced it.
+
+        This includes entries whose writes were never acknowledged.
+        """
         disk, wal = self._disks[process.id], process.wal
         assert wal is not None
         base = wal.first_index - 1
@@ -194,11 +198,16 @@ class Safety(Watcher):
         return committed[: mark.index]
 
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None:
-        """Check that a snapshot being marked in the WAL covers only committed entries."""
+        """Check that a snapshot covers only committed entries, before the node records its position (`mark`)
+        in the WAL."""
         self._covered(process, mark)
 
     def on_compact(self, process: SimProcess, up_to: Index) -> None:
-        """Check that the log compacted up to `up_to` still continues enough snapshots (invariant 12)."""
+        """Check that the node can still recover from two of its snapshots after it deletes the log up to
+        `up_to` (invariant 12).
+
+        One snapshot is enough if the disk is short of space.
+        """
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
         # One snapshot is enough if space is short. A snapshot that was just deleted already counts as free
@@ -279,7 +288,11 @@ class Safety(Watcher):
         )
 
     def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None:
-        """Check that a granted vote is durable before it is sent, and that a pre-vote respects stickiness."""
+        """Check a vote response that a node is about to send.
+
+        A granted vote must already be on disk. A pre-vote must not be granted if the node has recently heard
+        from a leader.
+        """
         if message.granted and message.pre_vote:
             self._check_leader_stickiness(process, to)
         elif message.granted:
@@ -292,7 +305,8 @@ class Safety(Watcher):
     def _check_leader_stickiness(self, process: SimProcess, to: NodeId) -> None:
         """Check that a node granting a pre-vote has not recently heard from a leader (invariant 7).
 
-        The pre-vote was decided a turn ago, so leader contact within the last two ticks is ignored.
+        Contact within the last two ticks is ignored, because the node granted the pre-vote one event loop
+        iteration before sending it.
         """
         raft = self._raft(process)
         clock = raft.clock
@@ -302,8 +316,12 @@ class Safety(Watcher):
         )
 
     def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None:
-        """Record that the term's lease is void, because TimeoutNow bypasses leader stickiness (invariant
-        7)."""
+        """Record that a leader has sent TimeoutNow, so that later checks reject any lease in its term
+        (invariant 7).
+
+        The lease is unsafe from then on, because followers vote in that election even if they have just heard
+        from the leader.
+        """
         self.shards[process.spec.shard].handed_over.add(message.term)
 
     def _check_durable(self, shard: _Shard, index: int) -> None:
@@ -423,8 +441,11 @@ class Safety(Watcher):
                     )
 
     def _check_leader(self, process: SimProcess, raft: RaftNode, shard: _Shard) -> None:
-        """Check the leader's match indexes against the disks, and that it holds no void lease (invariants 5,
-        7)."""
+        """Check that each follower has on disk the entries that the leader believes it has (invariant 5).
+
+        Also check that the leader holds no lease before it commits an entry of its term, or after it sends
+        TimeoutNow (invariant 7).
+        """
         leadership = raft._leadership
         assert leadership is not None, "it leads"
         for peer, progress in leadership.progress.items():
@@ -514,10 +535,11 @@ class Safety(Watcher):
     def on_reply(
         self, process: SimProcess, came_us: int, values: Sequence[str], number: int, key: str = ""
     ) -> Violation | None:
-        """Check a reply that a primary is sending, and return the violation, if any (invariants 8, 10, 15).
+        """Check a reply that a primary is sending, and return a violation or None (invariants 8, 10, 15).
 
-        The reply returns or acknowledges `values`. The command, operation `number`, arrived at `came_us`.
-        `key` is empty if slot ownership does not apply.
+        The `values` that the reply returns or acknowledges must be committed. No newer leader may have been
+        elected before the command arrived at `came_us`. The shard must have owned the slot of `key` at some
+        time since then; an empty `key` skips that check. `number` identifies the operation in the history.
         """
         node, shard = process.id, self.shards[process.spec.shard]
         if key and not self._owners.may_answer(process.spec.shard, key, came_us):
@@ -549,7 +571,8 @@ class Safety(Watcher):
     # -- at the end of a run --
 
     def check_not_executed(self, op: Op, values: Sequence[str]) -> list[Violation]:
-        """Return a violation for each committed value of a failed operation (invariant 18)."""
+        """Return a violation for each of `values` that was committed although its write `op` definitely
+        failed (invariant 18)."""
         return [
             Violation(
                 EXECUTED_FAILURE, op.key, f"{op.command} failed, and {value} is committed", (op.number,)
@@ -559,10 +582,11 @@ class Safety(Watcher):
         ]
 
     def needless_transfers(self, machines: Sequence[Machine]) -> str | None:
-        """Return an error text if more snapshot transfers were abandoned than can be justified, else None.
+        """Return an error text if followers abandoned too many snapshot transfers during the run, otherwise
+        None.
 
-        A follower may abandon a transfer only for a new leader's, or after a long silence. If it did so for
-        every newer snapshot, no transfer over a slow link would ever finish.
+        A follower may abandon a transfer only when the leader changes or the sender has long been silent. If
+        it started over for every newer snapshot, a transfer over a slow link would never finish.
         """
         reasons = sum((each.clock.now_us() - each.clock.start_us) // GIVE_UP_US for each in machines)
         for shard in self.shards.values():

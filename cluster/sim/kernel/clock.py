@@ -29,14 +29,15 @@ class NodeClock:
         self._wall_offset = WALL_START_US
 
     def now_us(self) -> int:
-        """Return the time on the boot clock."""
+        """Return the time on this machine's monotonic clock, which models CLOCK_BOOTTIME."""
         passed = self._world.now - self._base_true
         if not self._ppm:
             return self._base + passed
         return self._base + passed + passed * self._ppm // 1_000_000
 
     def true_delay(self, delay_us: int) -> int:
-        """Return the true time that passes while this clock advances by `delay_us`."""
+        """Return how many microseconds of simulation time pass while this drifting clock advances by
+        `delay_us`."""
         return delay_us if not self._ppm else delay_us * 1_000_000 // (1_000_000 + self._ppm)
 
     def set_drift(self, drift_ppm: int) -> None:
@@ -57,7 +58,7 @@ class NodeClock:
 
 
 class WallClock:
-    """A machine's wall clock as the `Clock` of an engine."""
+    """An adapter that gives an engine the machine's wall clock through the `Clock` interface."""
 
     __slots__ = ("_clock",)
 

@@ -15,10 +15,10 @@ from azimuth.cluster.types import Az
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """A fault that is drawn before the run, so that removing it changes no other fault.
+    """A fault that is chosen before the run starts, so that removing it from a run changes no other fault.
 
-    `pick` selects the target when the fault begins. It is a number instead of a name, because the primary is
-    known only then.
+    `pick` is a number from 0 to 1 that selects the target machines when the fault begins. A node name would
+    not do, because it is not known in advance which node will be primary.
     """
 
     at_us: int  # since the workloads began
@@ -130,8 +130,9 @@ class SimConfig:
 
 
 def is_native(seed: int) -> bool:
-    """Return whether `seed` uses the native path.
+    """Return whether the run of `seed` uses the C core instead of the pure Python implementation.
 
-    Only every fourth seed does, because the Python path has far more logic and is faster to simulate.
+    Only every fourth seed does, because the Python implementation has far more logic and is faster to
+    simulate.
     """
     return seed % 4 == 3

@@ -51,7 +51,8 @@ class _Write:
 
 
 class SimFile:
-    """A simulated `File`. A process reads `current`; `durable` is certain to survive a power cut."""
+    """A simulated file. `current` is the content that a process reads, and `durable` is the content that is
+    certain to survive a power cut."""
 
     __slots__ = ("_disk", "current", "durable", "lost", "pending")
 
@@ -66,9 +67,11 @@ class SimFile:
         return len(self.current)
 
     def data_end(self) -> int:
-        """Return the end of the nonzero data in the cache or on the medium, whichever is later.
+        """Return the offset after the file's last nonzero byte, in the page cache or on the disk, whichever
+        is greater.
 
-        As in a real file system, a block on the medium is not a hole, whatever the cache holds.
+        Both count, because a real file system does not report a block as a hole while it is stored on the
+        disk.
         """
         return max(len(self.current.rstrip(b"\0")), len(self.durable.rstrip(b"\0")))
 
@@ -126,9 +129,10 @@ class SimFile:
         self._settle()
 
     def _settle(self) -> None:
-        """Merge pending writes that are durable by now into `durable`.
+        """Apply the pending writes whose sync has completed to `durable`, the content that survives a power
+        cut.
 
-        Only a prefix is merged, because the order of writes matters.
+        Stops at the first write that is not durable yet, because writes must be applied in order.
         """
         now, count = self._disk.now(), 0
         for write in self.pending:
@@ -139,7 +143,10 @@ class SimFile:
         del self.pending[:count]
 
     def on_kill(self, now: int) -> None:
-        """Discard the writes that a process killed at `now` had not issued yet."""
+        """Roll the file back to its state at `now`, when its process was killed.
+
+        Simulated disk calls run ahead of the clock, so writes and syncs with later timestamps must be undone.
+        """
         self._settle()
         self.pending = [write for write in self.pending if write.when <= now]
         for write in self.pending:
@@ -228,8 +235,11 @@ class SimDisk:
         return self._world.now
 
     def begin(self) -> None:
-        """Start a sequence of disk calls at the current time. Afterwards `cursor` is their completion
-        time."""
+        """Advance `cursor`, the time at which the disk becomes idle, to at least the current time.
+
+        Call it before a sequence of disk calls. Each call adds its duration, so `cursor` then gives their
+        completion time.
+        """
         self.cursor = max(self.cursor, self._world.now)
 
     def failed(self) -> bool:
@@ -245,7 +255,7 @@ class SimDisk:
             self.cursor = self.stall_until
 
     def free(self) -> None:
-        """End a stall. Operations in progress complete within one sync time."""
+        """End a simulated disk stall. Blocked operations then complete within `sync_max_us`."""
         self.stall_until = 0
         now = self.now()
         if self.cursor > now + self.sync_max_us:
@@ -357,8 +367,8 @@ class SimDisk:
         return sum(change.when <= self.now() < change.durable_at for change in self._changes)
 
     def is_writing(self, suffix: str, below: int) -> bool:
-        """Return whether a write at a position before `below` is being synced to a file ending in
-        `suffix`."""
+        """Return whether a file whose name ends in `suffix` is being synced now, and its latest write starts
+        before the offset `below`."""
         now = self.now()
         return any(
             write.when <= now < write.durable_at < _NEVER and write.position < below

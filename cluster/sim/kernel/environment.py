@@ -90,14 +90,17 @@ class Environment:
         self.violate(Violation(kind, node, text))
 
     def violate(self, violation: Violation) -> None:
-        """Record a violation. If the subject is Azimuth, the run ends after the current event."""
+        """Record a violation. If the system under test is Azimuth, the run ends after the current event."""
         self.violations.append(violation)
         self.world.broken = self.world.broken or self.is_azimuth
         self.trace.event("checker", violation.kind, {"text": violation.text})
 
 
 def plan_spares(topology: Topology, azs: tuple[Az, ...]) -> list[NodeSpec]:
-    """Return a spare node for each shard in each of `azs` in which the shard has a node."""
+    """Return the specs of spare nodes that can replace members: one for each shard and each entry of `azs`.
+
+    A shard gets no spare in an availability zone in which it has no node.
+    """
     port = max(node.port for node in topology.nodes)
     spares: list[NodeSpec] = []
     for shard in topology.shards:

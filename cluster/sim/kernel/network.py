@@ -34,7 +34,11 @@ class LinkFaults:
 
 @dataclass(slots=True)
 class Link:
-    """One direction between two nodes. Cuts and clogs are counted, so each fault undoes only its own."""
+    """The state of the network in one direction between two nodes.
+
+    `cuts` counts the active faults that drop its messages, and `clogs` those that hold them back. With
+    counts, each fault can undo only its own effect.
+    """
 
     cuts: int = 0
     clogs: int = 0
@@ -127,7 +131,8 @@ class Network:
         self.links[sender, to].clogs += 1
 
     def unclog(self, sender: NodeId, to: NodeId) -> None:
-        """Remove one clog from a link. After the last, deliver the held messages in order."""
+        """End one of the faults that hold back messages from `sender` to `to`. If it was the last, send the
+        held messages in order."""
         link = self.links[sender, to]
         link.clogs = max(0, link.clogs - 1)
         if not link.clogs:

@@ -28,7 +28,8 @@ class World:
         self.broken = False  # set by a fatal violation: `run_until` returns after the current event
 
     def at(self, when: int, callback: Callback) -> None:
-        """Schedule `callback` at the true time `when`, or now if that time has passed."""
+        """Schedule `callback` at the simulation time `when`, in microseconds, or now if that time has
+        passed."""
         self._sequence += 1
         heappush(self._queue, (when if when > self.now else self.now, self._sequence, callback))
 
@@ -37,9 +38,9 @@ class World:
         heappush(self._queue, (self.now + delay_us, self._sequence, callback))
 
     def run_until(self, end: int, stop: Callable[[], bool] | None = None) -> bool:
-        """Run events up to the true time `end`.
+        """Run the scheduled events up to the simulation time `end`, in microseconds.
 
-        Returns True if the run stopped early, because `stop()` or `broken` was true after an event.
+        Returns True if it stopped early, because `stop()` returned true or a fatal violation set `broken`.
         """
         queue, note = self._queue, self._noted.append
         while queue and queue[0][0] <= end:
@@ -57,16 +58,24 @@ class World:
         return self._sequence - len(self._queue)
 
     def note(self, value: int) -> None:
-        """Add `value` to the trace hash."""
+        """Add `value` to the checksum that verifies that two runs of one seed are identical."""
         self._noted.append(value)
 
     def note_bytes(self, data: bytes) -> None:
         self._noted.append(zlib.crc32(data))
 
     def trace_hash(self) -> str:
-        """Return a checksum of all event times and noted values so far, as eight hex digits."""
+        """Return a checksum of the run so far, as eight hex digits. Two runs of one seed must have the same
+        checksum.
+
+        It covers the time of every event and all values passed to `note`.
+        """
         return f"{zlib.crc32(self._noted.tobytes()):08x}"
 
     def unseed(self) -> int:
-        """Return the next random number, as a determinism check. Call it once, at the end of the run."""
+        """Draw one more random number, which differs between two runs of a seed if they drew different
+        amounts of numbers.
+
+        Call it once, at the end of the run, to check determinism.
+        """
         return self.rng.getrandbits(32)

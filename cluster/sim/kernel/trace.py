@@ -30,7 +30,8 @@ class Trace:
         self.write_to_sink(actor, name, fields)
 
     def write_to_sink(self, actor: str, name: str, fields: dict[str, object]) -> None:
-        """Write an event to the sink only, without changing the trace hash or the counts."""
+        """Pass an event to the trace's output callback (`sink`), if there is one. The event is neither
+        counted nor added to the run's checksum."""
         if self.sink is not None:
             details = " ".join(f"{key}={value}" for key, value in fields.items())
             self.sink(self._world.now, actor, f"{name} {details}".rstrip())
@@ -45,7 +46,7 @@ class Trace:
 
 
 class NodeLog:
-    """A node's `azimuth.cluster.types.Log`, which writes to the trace."""
+    """The logger of a simulated node. It writes the node's log events to the run's trace."""
 
     __slots__ = ("_node", "_trace")
 

@@ -32,7 +32,10 @@ class _Compact:
 
 
 class SimWal(DurableLog):
-    """A `LogStorage` that behaves like the runtime's `Wal`: `on_durable` callbacks run in append order."""
+    """The write-ahead log of a simulated node: the real WAL writer on a simulated disk.
+
+    As in production, the `on_durable` callbacks run in the order of the appends.
+    """
 
     def __init__(
         self,
@@ -49,7 +52,9 @@ class SimWal(DurableLog):
     ) -> None:
         """Open and recover the WAL. Raises WalCorrupt or WalFailed if that fails.
 
-        `at` schedules a callback of the owning process at a true time.
+        `at(when, callback)` must schedule a callback in the node's process at the simulation time `when`.
+        `on_opened` is called when recovery has finished, `on_written` with each batch that has become
+        durable, and `on_failed` with a disk error.
         """
         self._disk = disk
         self._at = at
@@ -79,7 +84,8 @@ class SimWal(DurableLog):
         self._put((hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Queue a snapshot mark and call `on_durable` once it is on disk, like `Wal.mark_snapshot`."""
+        """Queue a WAL record that stores a snapshot's index and term, and call `on_durable` once it is on
+        disk."""
         self._put(_Mark(mark, on_durable))
 
     def compact(self, up_to: Index) -> None:
@@ -97,7 +103,11 @@ class SimWal(DurableLog):
                 self._next()
 
     def idle_work(self) -> None:
-        """Do one step of idle work: zero space ahead, prepare the next segment, or write a sync marker."""
+        """Do one step of background work if the WAL is idle.
+
+        A step fills the space for future writes with zeros, prepares the next segment, or records that the
+        previous batch was synced.
+        """
         if not self._busy and not self._failed and self.reclaim is None:
             self._use_disk(self._idle_step, self._next)
 
@@ -124,7 +134,11 @@ class SimWal(DurableLog):
             self._next()
 
     def write_native(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
-        """Write a batch for the C core. The write completes even if the log is reclaimed first."""
+        """Write and sync `records` at the file offset `position` on behalf of the C core, then call
+        `on_durable`.
+
+        The write completes even if Python takes the log back from the C core in the meantime.
+        """
 
         def done() -> None:
             self._busy = False
@@ -136,8 +150,8 @@ class SimWal(DurableLog):
         self._use_disk(partial(self.writer.file.write_durable, position, batch), done)
 
     def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:
-        """Run `work` on the disk and call `then` when it completes. After a disk error `then` is not
-        called."""
+        """Call `work`, which uses the disk, and call `then` once the simulated I/O time has passed. After a
+        disk error `then` is not called."""
         self._busy = True
         self._disk.begin()
         try:
@@ -161,7 +175,8 @@ class SimWal(DurableLog):
         self._at(self._disk.cursor, done)
 
     def on_disk_freed(self) -> None:
-        """Reschedule the pending completion after a disk stall has ended early."""
+        """Move the callback that waits for the disk to the new completion time, after a disk stall has ended
+        early."""
         if self._waits_for is not None:
             self._when_done(self._waits_for)
 
@@ -171,7 +186,8 @@ class SimWal(DurableLog):
         return min((append[1][0].index for append in appends if append[1]), default=None)
 
     def _write_group(self) -> None:
-        """Write the queued appends, up to the next item of another kind, as one group."""
+        """Write the appends at the head of the queue as one group commit. Stops at the first queued item that
+        is not an append."""
         group: list[Append] = []
         for item in self._queue:
             if not isinstance(item, tuple):

@@ -42,7 +42,8 @@ class _Direction:
 
 
 class FrontLink:
-    """The follower's end of a connection: a `Lane`."""
+    """The follower's end of a simulated TCP connection on which it forwards client commands to the leader.
+    Implements `Lane`."""
 
     def __init__(
         self, process: SimProcess, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
@@ -79,7 +80,8 @@ class FrontLink:
 
 
 class _LeaderEnd:
-    """The leader's end of a connection: the `ClientTransport` of a session."""
+    """The leader's end of a simulated TCP connection on which a follower forwards client commands. The leader
+    treats it as a client connection."""
 
     def __init__(self, link: FrontLink, follower: SimProcess, leader: NodeId) -> None:
         self._link = link

@@ -48,7 +48,8 @@ ENGINE_HUNG_AFTER_US = 10_000_000  # matches the runtime's `hung_after_s`
 
 
 class ProcessKilled(BaseException):
-    """A SIGKILL in the middle of a turn. It is a BaseException so that no code in the node catches it."""
+    """A simulated SIGKILL in the middle of a callback. It is a BaseException so that no code in the node
+    catches it."""
 
 
 class Ending(Enum):
@@ -133,9 +134,11 @@ class Machine:
         self._lost_log()
 
     def _lost_log(self) -> None:
-        """Reset the damage counters and notify the watcher after the log was discarded.
+        """Reset the disk's corruption counters and notify the invariant checker, after the node's log was
+        discarded.
 
-        Earlier damage is gone with the log, or is in a snapshot, where it can be detected.
+        Earlier corruption no longer counts, because it was either in that log or is in a snapshot, where it
+        can be detected.
         """
         self.disk.damages = self.disk.flips = 0
         self.watcher.on_lost(self.id)
@@ -167,7 +170,8 @@ class Machine:
 
 
 class SimProcess:
-    """One incarnation of a node's process. Implements the `Host` of `azimuth.cluster.node.Node`."""
+    """One simulated process of a node, from its start to its exit. It provides the `Node` with timers,
+    network and disk (the `Host` interface)."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
@@ -277,7 +281,8 @@ class SimProcess:
         self.world.after(self.clock.true_delay(self._tick_us), self._next_tick)
 
     def _periodic_work(self, node: SubjectNode) -> None:
-        """Run the engine's timer (Valkey's `hz`) and sometimes the WAL's idle work. Called every 100 ms."""
+        """Run the engine's periodic work, such as key expiry, and sometimes a step of the WAL's background
+        work. Called every 100 ms."""
         self._ticks_left = SLOW_TIMER_US // self._tick_us
         engine = node.engine
         if engine is not None:
@@ -335,12 +340,13 @@ class SimProcess:
             self.machine.end(Ending.BUG)
 
     def at(self, when: int, callback: Callback) -> None:
-        """Schedule `callback` in this process at the true time `when`."""
+        """Schedule `callback` in this process at the simulation time `when`, regardless of the machine's own
+        clock."""
         self.world.at(when, partial(self.guarded, callback))
 
     def when_disk_done(self, callback: Callback) -> None:
-        """Call `callback` when the disk has completed all operations issued so far, even if a stall ends
-        early."""
+        """Call `callback` when the disk has completed all operations issued so far. If a disk stall ends
+        early, the call comes earlier too."""
         self._awaits_disk[callback] = None
         self.at(self.machine.disk.cursor, partial(self._on_disk_done, callback))
 
@@ -367,7 +373,8 @@ class SimProcess:
         self.watcher.on_written(self, written)
 
     def point(self, name: str) -> None:
-        """Raise ProcessKilled if the machine is set to die at the kill point `name`."""
+        """Raise ProcessKilled if a fault has arranged for the process to die at the step `name`, such as
+        "send" or "persist"."""
         if self.machine.kill_at == name:
             self.machine.kill_at = None
             self.sim.trace.fault(f"{self.id} killed at {name}")
@@ -394,12 +401,14 @@ class SimProcess:
         self.wal.append(hard_state, entries, partial(self._durable, on_durable))
 
     def on_native_write(self, entries: Sequence[Entry]) -> None:
-        """Report entries that the C core is about to write (sim/native/handoff.py) to the watcher."""
+        """Notify the invariant checker of log entries that the C core is about to write. A fault may kill the
+        process here."""
         self.point("persist")
         self.watcher.on_persist(self, None, entries)
 
     def on_native_written(self, written: Written) -> None:
-        """Report to the watcher that a batch written by the C core is durable."""
+        """Notify the invariant checker that a batch written by the C core is durable. A fault may kill the
+        process here."""
         self._on_written(written)
         self.point("durable")
 
@@ -460,9 +469,10 @@ class SimProcess:
         self.watcher.on_applied(self, offset)
 
     def engine_defer(self, callback: Callback) -> None:
-        """Schedule `callback` in the engine's next turn.
+        """Schedule `callback` in the next event loop iteration of the engine, which is simulated as a
+        separate process.
 
-        The engine is a separate process. While the node is paused, the engine's output waits in the node's
+        While the node is paused the callback is held back, as the engine's output would wait in the node's
         sockets.
         """
         if not self._engine_queue:
@@ -484,12 +494,14 @@ class SimProcess:
             callback()
 
     def boot_engine(self, delay_us: int) -> None:
-        """Delay the first turn of a new engine process by `delay_us`, and clear any hang."""
+        """Simulate an engine's startup time by delaying its first event loop iteration by `delay_us`. Also
+        ends a hang of the previous engine."""
         self.wake_engine()
         self._engine_delay_us = delay_us
 
     def hang_engine(self, duration_us: int) -> None:
-        """Make the engine unresponsive for `duration_us`. It is killed after `ENGINE_HUNG_AFTER_US`."""
+        """Make the engine unresponsive for `duration_us`. If the hang lasts `ENGINE_HUNG_AFTER_US`, the
+        engine is killed, as in production."""
         engine = self.node.engine if self.node is not None else None
         if engine is None or not engine.is_running:
             return
@@ -536,7 +548,10 @@ class Subject(Protocol):
 
 
 class Watcher:
-    """An observer of process events. This base class ignores them; `Safety` checks them for Azimuth."""
+    """An observer of a simulated node's events, such as log writes and votes.
+
+    This base class ignores them. The subclass `Safety` checks them against Azimuth's invariants.
+    """
 
     def on_recovered(self, process: SimProcess) -> None: ...
     def on_opened(self, process: SimProcess) -> None: ...

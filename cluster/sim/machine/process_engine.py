@@ -15,7 +15,7 @@ from azimuth.cluster.types import Offset
 
 
 class Parent(Protocol):
-    """The process that started an engine. It schedules the engine's turns."""
+    """The interface of the simulated node process that owns an engine and schedules the engine's work."""
 
     sim: Environment
     rng: random.Random
@@ -54,7 +54,11 @@ class Pipe:
 
 
 class SimEngine(ModelEngine):
-    """The model engine in its own simulated process, with kill points at promote, demote and feed."""
+    """The in-memory model of Valkey, run as a child process of a simulated node.
+
+    Its replication streams can be delayed and split. A fault can kill the node just as it promotes the
+    engine, demotes it, or sends it replicated commands.
+    """
 
     def __init__(
         self, process: Parent, events: EngineEvents, clock: WallClock, files: ProcessFiles, version: str

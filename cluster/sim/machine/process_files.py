@@ -44,7 +44,8 @@ class Subdirectory:
 
 
 class ProcessFiles:
-    """The snapshot files that a node (as `SnapshotFiles`) and its model engine share."""
+    """The snapshot files on a simulated disk. Both the node and its model engine access them through this
+    object."""
 
     def __init__(
         self,

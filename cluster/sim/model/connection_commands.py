@@ -78,7 +78,10 @@ def _command(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 
 def _as_reply(entry: Sequence[object]) -> Reply:
-    """Convert a command table entry to a reply. Bulk strings suffice, since hiredis parses statuses alike."""
+    """Convert an entry of the COMMAND table to a reply.
+
+    Simple strings are sent as bulk strings, because hiredis parses both to the same value.
+    """
     return [_as_reply(part) if isinstance(part, list) else part for part in entry]  # type: ignore[misc]  # leaves are bytes and ints
 
 

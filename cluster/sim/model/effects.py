@@ -8,10 +8,12 @@ from azimuth.cluster.sim.model.parser import pack
 def as_stream(
     effects: Sequence[tuple[int, Sequence[bytes]]], database: int | None, *, newer: bool
 ) -> tuple[bytes, int]:
-    """Encode one execution unit's (database, command) effects as replication stream bytes.
+    """Encode the writes of one command or transaction as replication stream bytes. Several writes are wrapped
+    in MULTI and EXEC.
 
-    `database` is the stream's selected database, or None to force a SELECT. Returns the bytes and the
-    database that is selected afterwards.
+    `effects` holds (database, command) pairs. `database` is the one that the stream has selected, or None to
+    force a SELECT. If `newer` is true, a simple SET is encoded as MSETEX, which older engines do not know.
+    Returns the bytes and the database that is selected afterwards.
     """
     commands: list[Sequence[bytes]] = []
     for wanted, effect in effects:

@@ -69,7 +69,8 @@ class _State(Enum):
 
 @dataclass(slots=True, eq=False)
 class Feed:
-    """The state of one feed connection."""
+    """The handshake state of the replication connection on which a replica engine receives commands from its
+    node."""
 
     asked: bool = False  # the node has received the engine's request
     answered: bool = False  # the node has answered, so stream bytes may follow
@@ -80,8 +81,8 @@ class Feed:
 class ModelEngine:
     """An in-memory model of Valkey that implements `Engine`.
 
-    `defer` runs callables later, in order. `rng` chooses SPOP's members; without it the smallest are taken.
-    `files` stores snapshots; without it snapshots are unavailable.
+    `defer(callback)` must run the callbacks later, in order. `rng` chooses the members that SPOP removes;
+    without it, SPOP removes the smallest. `files` stores snapshots; without it, snapshots are unavailable.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class ModelEngine:
         self._reset()
 
     def _reset(self) -> None:
-        """Discard all data and the stream position."""
+        """Discard all data and the replication offset."""
         self._db = Keyspace(self._choose)
         self._db.on_touched = self._on_touched
         self._db.newer = self._is_newer
@@ -172,7 +173,8 @@ class ModelEngine:
     # -- replica
 
     def _connect_feed(self) -> None:
-        """Replace the feed connection with a new one and request the stream."""
+        """Open a new replication connection to the node, in place of any old one, and request the stream as
+        PSYNC does."""
         feed = self._feed = Feed()
 
         def request() -> None:
@@ -213,7 +215,11 @@ class ModelEngine:
         self._answer(proceed)
 
     def _answer(self, act: Callable[[], None]) -> None:
-        """Run `act` as the answer to the current feed request. Does nothing if no request has been made."""
+        """Accept the node's answer to the engine's PSYNC request, and schedule `act`, which carries out the
+        full or partial resync.
+
+        Does nothing if the engine has sent no request on the current connection.
+        """
         feed = self._feed
         if feed is None or not feed.asked:
             return
@@ -270,7 +276,10 @@ class ModelEngine:
             before = reader.consumed
 
     def _apply_command(self, argv: Sequence[bytes], size: int) -> None:
-        """Apply one command from the feed. The offset advances only at the end of a whole unit."""
+        """Apply one command of `size` bytes from the replication stream.
+
+        Commands inside MULTI are queued. They are applied, and the replication offset advances, only at EXEC.
+        """
         self._unit_bytes += size
         name = argv[0].lower()
         if name == b"multi":
@@ -305,7 +314,8 @@ class ModelEngine:
         self._transaction = None
 
     def break_feed(self) -> None:
-        """Break the feed connection, if there is one. The engine reconnects."""
+        """Break the replication connection from the node into the engine, if there is one. The engine then
+        reconnects."""
         feed = self._feed
         if feed is not None:
             self.later(lambda: self._on_feed_broken(feed))
@@ -325,8 +335,8 @@ class ModelEngine:
 
     @property
     def _has_offset(self) -> bool:
-        """Whether the engine has a stream offset: it is primary, or has processed the answer to its feed
-        request."""
+        """Whether the engine's replication offset is valid. It is valid on a primary, and on a replica that
+        has processed the answer to its PSYNC request."""
         return self.is_primary or (self._feed is not None and self._feed.taken)
 
     def _answer_waiting(self) -> None:
@@ -389,7 +399,8 @@ class ModelEngine:
         self._db.primary = self._state is _State.PRIMARY
 
     def _end_unit(self) -> None:
-        """Write the current execution unit's effects to the tap and advance the offset."""
+        """Send the writes of the command, transaction or key expiry that just ran to the replication stream,
+        and advance the offset."""
         effects, self._db.effects = self._db.effects, []
         if not effects:
             return
@@ -425,7 +436,8 @@ class ModelEngine:
             lane.on_touched(self._db.database, key, gone)
 
     def execute(self, lane: ModelLane, argv: list[bytes]) -> Reply:
-        """Execute one client command, propagate its effects and return its reply."""
+        """Execute one command from the client connection `lane`, replicate its writes and return its
+        reply."""
         self._begin_unit(lane.database)
         reply = self._execute(lane, argv)
         self._end_unit()
@@ -439,7 +451,8 @@ class ModelEngine:
         self._blocked.append(lane)
 
     def _serve_blocked(self) -> None:
-        """Serve blocked clients whose data has arrived, each in its own unit."""
+        """Serve the clients blocked in BLPOP whose lists now have an element. Each pop is replicated
+        separately."""
         for lane in list(self._blocked):
             self._begin_unit(lane.database)
             found = self.pop_first(lane.blocks_on)
@@ -470,7 +483,8 @@ class ModelEngine:
         return None
 
     def call(self, argv: list[bytes]) -> Reply:
-        """Run a data command as part of the current execution unit."""
+        """Run a data command on behalf of the running command, such as a script. The writes of both are
+        replicated together."""
         return self._db.run(argv, lambda: data.HANDLERS[argv[0].lower()](self._db, argv))
 
     @property
@@ -478,7 +492,10 @@ class ModelEngine:
         return not self._in_exec
 
     def publish(self, kind: bytes, argv: list[bytes]) -> int:
-        """Deliver a message to local subscribers and return their number. A primary always propagates it."""
+        """Deliver a pub/sub message to this engine's subscribers and return their number.
+
+        A primary also writes the command to the replication stream, even if there are no subscribers.
+        """
         if self._db.primary:
             self._db.propagate(argv)
         return self.spread(kind, argv[1], argv[2])
@@ -516,7 +533,7 @@ class ModelEngine:
             return refused
 
     def exec(self, lane: ModelLane) -> Reply:
-        """Handle EXEC: run all queued commands as one execution unit."""
+        """Handle EXEC: run all queued commands atomically and return their replies."""
         queued = lane.queued
         if queued is None:
             raise Refused("ERR EXEC without MULTI")
@@ -532,7 +549,7 @@ class ModelEngine:
         return replies
 
     def _watch_broken(self, lane: ModelLane) -> bool:
-        """Return whether a key watched by `lane` has changed or expired since WATCH."""
+        """Return whether a key that the connection `lane` watches has changed or expired since WATCH."""
         return lane.watch_broken or any(
             self._db.is_expired(key, database)
             for (database, key), was_expired in lane.watched.items()

@@ -49,7 +49,10 @@ UINT64_MAX = 2**64 - 1
 
 
 class Keyspace:
-    """The data of all databases, one of which is selected, and the effects of the current execution unit."""
+    """The model engine's keys in all databases, one of which is selected.
+
+    It also collects the writes of the running command or transaction, for replication.
+    """
 
     def __init__(self, choose: Callable[[list[bytes], int], list[bytes]]) -> None:
         self.database = 0  # the selected database, to which `data` and `expires` belong
@@ -80,8 +83,10 @@ class Keyspace:
         self.effects.append((self.database, effect))
 
     def run(self, argv: Sequence[bytes], work: Callable[[], Reply]) -> Reply:
-        """Run one command through `work` and return its reply. On a primary, propagate it if it changed
-        data."""
+        """Call `work`, which executes the command `argv`, and return its reply.
+
+        On a primary, a command that changed data is queued for replication.
+        """
         before, self.rewrite = self.changes, None
         reply = work()
         if self.changes != before and self.primary:
@@ -89,8 +94,10 @@ class Keyspace:
         return reply
 
     def is_expired(self, key: bytes, database: int | None = None) -> bool:
-        """Return whether `key` has expired in `database` (default: the selected one). Always False for the
-        feed."""
+        """Return whether `key` has expired in `database`, by default the selected one.
+
+        Always returns False while a command from the replication stream is being applied.
+        """
         expires = self.expires if database is None else self._databases.get(database, ({}, {}))[1]
         return key in expires and self.now_ms > expires[key] and not self.fed
 
@@ -132,7 +139,8 @@ class Keyspace:
             self.expires.pop(key, None)
 
     def touch(self, key: bytes) -> None:
-        """Record that `key` has changed, for propagation and WATCH."""
+        """Record that `key` has changed, so that the running command is replicated and clients that WATCH the
+        key are notified."""
         self.changes += 1
         self.on_touched(key)
 

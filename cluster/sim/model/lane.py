@@ -75,7 +75,11 @@ class ModelLane:
         self.end_by(self._engine.later)
 
     def end_by(self, defer: Callable[[Callable[[], None]], object]) -> None:
-        """Close the connection now, and notify the client through `defer` unless it closes first."""
+        """Close the connection from the engine's side, and schedule the client's `on_closed` callback through
+        `defer`.
+
+        The callback is skipped if the client calls `close` before it runs.
+        """
         on_closed = self.on_closed
         self.close()
         if on_closed is not None:
@@ -123,8 +127,11 @@ class ModelLane:
         self._go_on()
 
     def on_touched(self, database: int, key: bytes, gone: bool) -> None:
-        """Invalidate WATCH if the changed key is watched, unless it was already expired at WATCH and is now
-        gone."""
+        """Handle a change of `key`: if this connection watches the key, make its next EXEC fail.
+
+        `gone` is true if the key was deleted. Deleting a key that had already expired at the time of WATCH
+        does not count as a change.
+        """
         if self.watched.get((database, key)) and gone:
             self.watched[database, key] = False
         elif (database, key) in self.watched:

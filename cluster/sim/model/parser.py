@@ -57,9 +57,10 @@ class CommandReader:
 
 @lru_cache(maxsize=8192)
 def cut_whole(piece: bytes) -> tuple[tuple[tuple[bytes, ...], int], ...] | None:
-    """Return the commands in `piece` with their sizes in bytes, or None unless it holds only whole commands.
+    """Parse `piece` into (command, size in bytes) pairs. Returns None if it holds anything but complete RESP
+    commands.
 
-    Results are cached, because all replicas of a shard are fed the same bytes.
+    Results are cached, because all replicas of a shard receive the same bytes.
     """
     reader = CommandReader()
     reader.feed(piece)

@@ -18,7 +18,7 @@ class SetReply(list["Reply"]):
 
 
 class ScoredReply(list["Reply"]):
-    """[[member, score], …]: pairs in RESP3, flat in RESP2."""
+    """A reply of [member, score] pairs. RESP3 encodes them as nested arrays, and RESP2 as one flat array."""
 
 
 class Push(list["Reply"]):

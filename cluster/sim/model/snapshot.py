@@ -32,8 +32,10 @@ class SnapshotFiles(Protocol):
 
 
 def rows(db: keyspace.Keyspace) -> Iterator[list[object]]:
-    """Yield a [key, expiry, type, content] row for each key in sorted order, and [n] before database n >
-    0."""
+    """Yield the rows of a snapshot: [key, expiry, type, content] for each key, sorted by database and key.
+
+    The keys of each database other than 0 are preceded by a row that holds only the database number.
+    """
     here = db.database
     for database in db.databases:
         db.select(database)
@@ -65,9 +67,11 @@ def dump(db: keyspace.Keyspace, *, stream_database: int = 0, newer: bool = False
 
 
 def load(db: keyspace.Keyspace, raw: bytes, *, newer: bool = False) -> None:
-    """Load a snapshot into an empty keyspace, and select the stream's database.
+    """Load the snapshot `raw` into the empty keyspace `db`, and select the database that the replication
+    stream had selected.
 
-    Raises EngineError if the snapshot is damaged or in an unsupported format.
+    Raises EngineError if the snapshot is damaged or in an unsupported format. The newer format is accepted
+    only if `newer` is true.
     """
     if not raw.startswith((MAGIC, NEWER_MAGIC) if newer else MAGIC):
         raise EngineError("not a snapshot of a model engine")

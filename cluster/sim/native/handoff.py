@@ -26,7 +26,8 @@ TURN_US = 500  # minimum interval between timer-driven turns
 
 
 class SimLink:
-    """The C core's link to one incarnation of a peer's process."""
+    """A simulated connection on which the C core exchanges Raft messages with one peer. A restarted peer gets
+    a new one."""
 
     def __init__(self, process: SimProcess, peer: NodeId, incarnation: int) -> None:
         self._process = process
@@ -67,10 +68,11 @@ class SimTap:
 
 
 class SimLogHandoff(LogHandoff):
-    """A `LogHandoff` for the simulator.
+    """The simulator's `LogHandoff`, which lets the C core manage the Raft log on the simulated network and
+    disk.
 
-    Offer input to `takes_message` and `takes_effects` first, and pass it to the node only if they return
-    False.
+    Pass each peer message to `takes_message` first, and the engine's replication stream to `takes_effects`.
+    They return False if the C core did not consume the input, which must then go to the node.
     """
 
     def __init__(self, node: Node, process: SimProcess, native_path: NativePath) -> None:
@@ -87,7 +89,8 @@ class SimLogHandoff(LogHandoff):
     # -- LinksOf ---------------------------------------------------------------------------------------
 
     def link(self, peer: NodeId) -> SimLink | None:
-        """Return the link to the peer's current incarnation, or None if the peer is down or is this node."""
+        """Return the connection to the peer's current process, or None if the peer is down or is this
+        node."""
         machine = self._process.machine.peers[peer]
         if machine.process is None or peer == self._process.id:
             return None

@@ -39,7 +39,11 @@ class Shown:
 
 
 def unmet(scenario: Scenario, subject: Subject, shown: Shown) -> list[Violation]:
-    """Return a violation for each unmet expectation. `allowed` handles the checkers' findings."""
+    """Return a violation for each expectation of the scenario that the measured results `shown` do not meet.
+
+    A step that never began is also a violation. Violations that the history checkers found are not included;
+    `allowed` says which of those to tolerate.
+    """
     texts = _of_azimuth(scenario, shown) if subject == "azimuth" else _of_other(scenario, subject, shown)
     texts += [f"the step in line {step.line} ({step.action}) never began" for step in shown.missing]
     return [Violation(EXPECTATION, "", text) for text in texts]
@@ -79,7 +83,11 @@ def _of_azimuth(scenario: Scenario, shown: Shown) -> list[str]:
 
 
 def _of_other(scenario: Scenario, subject: Subject, shown: Shown) -> list[str]:
-    """Return a message for each way in which a subject known to be unsafe failed less than expected."""
+    """Check that a system which Azimuth is compared with had as many lost writes and stale reads as the
+    scenario expects.
+
+    Returns a message for each count that is too low.
+    """
     expect = scenario.expect.of(subject)
     if expect is None:
         return []

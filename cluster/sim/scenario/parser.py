@@ -288,7 +288,8 @@ class _StepReader:
         return target
 
     def _forms(self, kinds: frozenset[TargetKind]) -> list[str]:
-        """Return the spellings of the given target kinds, including this cluster's AZ names."""
+        """Return how targets of the given kinds are written in a scenario file, for error messages. Includes
+        this cluster's zone names."""
         azs = list(self._topology.azs)
         forms = [[spec.form] if kind != "az" else azs for kind, spec in TARGETS.items() if kind in kinds]
         return [form for each in forms for form in each]
@@ -326,9 +327,10 @@ class _StepReader:
             table.fail(f"no earlier step chooses its target at run time ({kinds})", key)
 
     def _check_same(self, table: Table, step: Step) -> None:
-        """Reject a timed step that uses `same` if the step it refers to waits for a condition.
+        """Reject an `at_ms` step with the target `same` if the earlier step whose target it reuses waits for
+        a condition.
 
-        That step may not have chosen its target yet.
+        That earlier step may not have chosen its target by that time.
         """
         targets = (step.target, step.options.link_from, step.options.link_to)
         if all(target is None or target.kind != "same" for target in targets):

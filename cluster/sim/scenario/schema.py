@@ -140,7 +140,8 @@ class ClusterPart:
 
 @dataclass(frozen=True, slots=True)
 class WorkloadPart:
-    """One `[[workloads]]` table."""
+    """One `[[workloads]]` table of a scenario file: a kind of client load, with its number of clients, rate
+    and keys."""
 
     kind: WorkloadKind
     clients: int
@@ -150,7 +151,7 @@ class WorkloadPart:
 
 @dataclass(frozen=True, slots=True)
 class Trigger:
-    """The start of a step: a time or a condition. Exactly one of the two is not None."""
+    """The trigger of a scenario step: either a time (`at_ms`) or a condition (`when`). The other is None."""
 
     at_ms: int | None = None
     when: Condition | None = None
@@ -164,7 +165,10 @@ class Trigger:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The target of a step. `name` is the AZ, node or shard of the kinds that have one, else empty."""
+    """The nodes on which a scenario step acts, such as a zone or a shard's primary.
+
+    `name` identifies the zone, node or shard. It is empty for kinds that need none, such as `all`.
+    """
 
     kind: TargetKind
     name: str = ""
@@ -197,7 +201,8 @@ class Options:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One `[[steps]]` table."""
+    """One `[[steps]]` table of a scenario file: a fault or operator action, with its trigger and its
+    target."""
 
     line: int  # line of its [[steps]] header
     trigger: Trigger
@@ -216,7 +221,11 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class SubjectExpect:
-    """`[expect.async]` or `[expect.pysyncobj]`: the failures that subject must show to prove the scenario."""
+    """The minimum failures that a scenario must cause in a system that Azimuth is compared with.
+
+    They show that the scenario's faults are harmful. The file gives them in `[expect.async]` or
+    `[expect.pysyncobj]`.
+    """
 
     subject: Subject
     lost_min: int = 0
@@ -239,7 +248,8 @@ class Expect:
     subjects: tuple[SubjectExpect, ...] = ()
 
     def of(self, subject: Subject) -> SubjectExpect | None:
-        """Return the failures expected of another subject, or None if the file specifies none."""
+        """Return the failures expected of `subject`, a system that Azimuth is compared with, or None if the
+        file specifies none."""
         return next((each for each in self.subjects if each.subject == subject), None)
 
 

@@ -40,7 +40,8 @@ DISTURBING: frozenset[Action] = frozenset(
 
 
 class Scene(Protocol):
-    """The simulated or live cluster on which steps act."""
+    """The interface through which a scenario's steps observe a cluster and inject faults. The cluster may be
+    simulated or real."""
 
     chance: random.Random  # for the random choices that a file leaves open
 
@@ -53,7 +54,7 @@ class Scene(Protocol):
     def now_us(self) -> int: ...
     def after(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def watch(self, look: Callable[[], None]) -> None:
-        """Call the callback once, after this scene's polling interval."""
+        """Call `look` once, after the interval at which conditions are polled on this cluster."""
 
     def serving(self) -> bool: ...
     def caught_up(self) -> bool: ...
@@ -71,7 +72,7 @@ class Scene(Protocol):
     def cut(self, step: Step, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo: ...
     def transfer(self, step: Step, primary: NodeId) -> Undo: ...
     def note(self, step: Step, nodes: Sequence[NodeId]) -> None:
-        """Record that a repetition of `step` begins on `nodes`."""
+        """Log that `step` is about to act on `nodes`. Called once for each repetition of the step."""
 
 
 class StepRunner:

@@ -31,7 +31,8 @@ class ClientSession(Protocol):
 
 
 class SubjectNode(Protocol):
-    """One incarnation of a node. No method blocks, and an exception ends the process."""
+    """The interface of one node process of a system under test. No method blocks, and an exception ends the
+    process."""
 
     def start(self) -> None: ...
     def on_tick(self) -> None: ...
@@ -61,7 +62,8 @@ class SubjectNode(Protocol):
 
     @property
     def installing(self) -> bool:
-        """Whether the node is receiving a snapshot, and cannot acknowledge entries until it has it."""
+        """Whether the node is receiving a snapshot. It cannot acknowledge log entries until the snapshot is
+        installed."""
         ...
 
     @property

@@ -34,7 +34,7 @@ from azimuth.cluster.types import NodeId, Slot
 
 
 class NodeState(Protocol):
-    """The node state that the front reads."""
+    """The part of an `AsyncNode`'s state that its client-facing code (`AsyncFront`) reads."""
 
     node_id: NodeId
     topology: Topology
@@ -51,7 +51,10 @@ class NodeState(Protocol):
 
 
 class AsyncFront:
-    """The front of an `async` node. Implements `SessionHost` and `NodeView`."""
+    """The client sessions and command routing of a node in the asynchronously replicated comparison system.
+
+    Implements `SessionHost` and `NodeView`.
+    """
 
     may_lack_users = False
 
@@ -127,7 +130,8 @@ class AsyncFront:
         return self._node.role is Role.PRIMARY
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """Return the route for a command on `slot`. Raises ReplyError to redirect or reject it."""
+        """Return whether a command on `slot` runs on the primary, runs on a replica, or must wait. Raises
+        ReplyError to redirect or reject it."""
         node = self._node
         if slot is not None and node.down:
             raise ClusterDown("The cluster is down")
@@ -150,7 +154,8 @@ class AsyncFront:
     databases = 1
 
     def engine_user(self, user: str) -> None:
-        """Return None, because this subject's lanes do not log in to the engine."""
+        """Return None, because connections to the engine do not log in as a user in this comparison
+        system."""
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
         lane = self._lanes.get((route, protocol))
@@ -241,8 +246,8 @@ class AsyncFront:
         return any(lane.busy for lane in self._lanes.values())
 
     def lose_lanes(self) -> None:
-        """Close all lanes. Pending commands get `INDOUBT` or `TRYAGAIN` where Redis would close the
-        connection."""
+        """Close all connections to the engine. Pending commands get `INDOUBT` or `TRYAGAIN`, whereas Redis
+        would close the client's connection."""
         lanes = [self._lanes[key] for key in sorted(self._lanes, key=lambda key: (key[0].value, key[1]))]
         self._lanes.clear()
         for lane in lanes:

@@ -10,8 +10,10 @@ from azimuth.cluster.types import ShardId
 
 @dataclass(frozen=True, slots=True)
 class AsyncConfig:
-    """Redis Cluster's timing settings, far below its default of 15 s so that a ten-second run has
-    failovers."""
+    """The failure detection and election timeouts of the comparison system that models Redis Cluster.
+
+    The node timeout is far below Redis's default of 15 s, so that a ten-second run has failovers.
+    """
 
     node_timeout_us: int = 500_000
     ping_us: int = 100_000
@@ -48,7 +50,8 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class Sync:
-    """A replica's request to its primary to continue the stream from `standing`."""
+    """A replica's request for the replication stream, like PSYNC. `standing` is the replica's replication id
+    and offset."""
 
     number: int  # echoed in the answer, so that stale answers can be ignored
     standing: Standing
@@ -56,8 +59,11 @@ class Sync:
 
 @dataclass(frozen=True, slots=True)
 class Effects:
-    """Effects from a primary to a replica: the answer to a `Sync`, or newly executed ones if `number` is
-    0."""
+    """A message with replicated commands from a primary to a replica.
+
+    `number` identifies the `Sync` request that it answers. It is 0 for newly executed commands that are sent
+    without a request.
+    """
 
     number: int
     epoch: int  # config epoch of the sender
@@ -68,8 +74,11 @@ class Effects:
 
 @dataclass(frozen=True, slots=True)
 class HandOver:
-    """A CLUSTER FAILOVER request: clients are paused, and the replica should take over once it reaches
-    `end`."""
+    """A primary's request that a replica take over, as in CLUSTER FAILOVER.
+
+    The primary has paused its clients. The replica starts an election once it reaches the replication offset
+    `end`.
+    """
 
     epoch: int
     end: int

@@ -65,7 +65,8 @@ REBOOT_US = 500_000
 
 
 class AsyncNode:
-    """A node of the `async` subject. Implements `SubjectNode` and `EngineEvents`."""
+    """A node of the comparison system that replicates asynchronously, like Redis Cluster. Implements
+    `SubjectNode` and `EngineEvents`."""
 
     def __init__(self, process: SimProcess, config: AsyncConfig) -> None:
         self.node_id = process.id
@@ -190,8 +191,11 @@ class AsyncNode:
         return 1 + sum(not self._suspects(peer) for peer in self._peers) >= self._majority
 
     def _watch_majority(self, now: int) -> None:
-        """Mark the cluster as down while no majority is reachable. A primary waits a node timeout to
-        recover."""
+        """Mark the cluster as down while this node cannot reach a majority.
+
+        Once a majority is reachable again, a replica clears the mark at once, and a primary after one node
+        timeout.
+        """
         if not self._reaches_majority():
             if not self.down:
                 self._log.info("cluster_down")
@@ -375,7 +379,8 @@ class AsyncNode:
                 self._process.call_soon(self._push)
 
     def _push(self) -> None:
-        """Send new effects to the replicas. Runs at the end of the turn, after the replies were sent."""
+        """Send the newly executed writes to the replicas. Runs at the end of the event loop iteration, after
+        the clients' replies were sent."""
         self._push_scheduled = False
         if self.role is Role.PRIMARY:
             effects = Effects(0, self._claim, False, self._pushed, self.stream.since(self._pushed))
@@ -527,7 +532,8 @@ class AsyncNode:
         self._stale_answers = self._asked
 
     def _pump_feed(self) -> None:
-        """Feed all new effects to the engine at once. A simulated engine needs no backpressure."""
+        """Send the engine all replicated commands that it has not received yet. A simulated engine needs no
+        backpressure."""
         if self._feeding and self._fed < self.stream.end:
             assert self._engine is not None
             self._engine.feed(b"".join(self.stream.since(self._fed)))
@@ -560,8 +566,10 @@ class AsyncNode:
         raise AssertionError("the model engine's tap does not break")
 
     def on_died(self, reason: str) -> None:
-        """Drop all state except the votes and the shard map, as Redis keeps nodes.conf, and schedule a
-        restart."""
+        """Handle the engine's death like a Redis crash: drop the node's state and schedule a restart.
+
+        The votes and the shard map are kept, because Redis stores them in nodes.conf.
+        """
         self._log.info("engine_died", reason=reason)
         self._up = False
         self.role, self._claim, self._successor = Role.REPLICA, 0, None
@@ -620,7 +628,8 @@ class AsyncNode:
 
     @property
     def position(self) -> tuple[int, ...]:
-        """The node's replication position. A witness reports the position last received from the primary."""
+        """The node's replication id and offset. A node that only votes and holds no data returns those last
+        reported by the primary."""
         if self._engine is not None:
             return self.stream.standing
         primary = self.shard_map.last_leader(self.shard.id)

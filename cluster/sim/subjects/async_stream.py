@@ -40,14 +40,15 @@ class EffectStream:
         return (self.history, self.end) if self.history else NOTHING
 
     def clear(self) -> None:
-        """Forget the stream and its history."""
+        """Discard the stored replication stream and its replication ids."""
         self.history = self._previous = 0
         self._previous_end = Offset(0)
         self._units = []
         self._ends = [0]
 
     def begin(self, history: int) -> None:
-        """Switch to a new history at the current end, and remember the previous one for partial resyncs."""
+        """Switch to the replication id `history` from the current offset on. The previous id is kept for
+        partial resyncs."""
         if history != self.history:
             self._previous, self._previous_end = self.history, self.end
             self.history = history
@@ -58,8 +59,11 @@ class EffectStream:
         self._ends.append(self._ends[-1] + len(unit))
 
     def extend(self, start: int, units: Sequence[bytes]) -> bool:
-        """Append the units starting at offset `start`, skipping known ones. Returns False if there is a
-        gap."""
+        """Append `units`, the encoded commands or transactions that begin at offset `start`, and skip those
+        already stored.
+
+        Returns False, and appends nothing, if `start` is beyond the end of the stream.
+        """
         if start > self.end:
             return False
         for unit in units:
@@ -69,14 +73,15 @@ class EffectStream:
         return True
 
     def since(self, offset: int) -> tuple[bytes, ...]:
-        """Return all units from `offset` on, which must be a unit boundary."""
+        """Return the encoded commands and transactions from `offset` on. `offset` must not lie inside one of
+        them."""
         first = bisect_left(self._ends, offset)
         assert first < len(self._ends) and self._ends[first] == offset, f"{offset} is inside a unit"
         return tuple(self._units[first:])
 
     def continues(self, standing: Standing) -> bool:
-        """Return whether a replica at `standing` holds a prefix of this stream, and so needs only the
-        rest."""
+        """Return whether a replica can resync partially, because it holds a prefix of this stream. `standing`
+        is its replication id and offset."""
         history, offset = standing
         if history == 0:
             return False

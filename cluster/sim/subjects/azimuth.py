@@ -37,7 +37,7 @@ class _Timer:
 
 
 class AzimuthNode:
-    """An adapter that runs the product's `Node` as a `SubjectNode`."""
+    """An adapter that runs Azimuth's real `Node` in the simulator, behind the `SubjectNode` interface."""
 
     def __init__(self, process: SimProcess) -> None:
         config, spec = process.sim.config, process.spec
@@ -81,9 +81,9 @@ class AzimuthNode:
         self._on_peer_messages = self.inner.on_peer_messages
 
     def _quiesce_between_ticks(self, process: SimProcess) -> None:
-        """Let `Ticks` drive the node and suspend ticks while it is idle, as in production.
+        """Drive the node with production's tick timer (`Ticks`), which stops ticking while the node is idle.
 
-        Only the simulated process's first tick is used, to start it.
+        The simulator's own periodic tick is used only once, to start that timer.
         """
         node, tick_us = self.inner, self.inner.raft.clock.tick_us
         ticks = Ticks(node, tick_us, process.now_us, partial(_Timer, process))
@@ -176,7 +176,8 @@ class AzimuthNode:
         return self._engine
 
     def flip(self) -> None:
-        """Flip a bit in the start offset of the next effects that the Raft core passes to the replica."""
+        """Simulate memory corruption: flip a bit in the replication offset stored in the next committed entry
+        that the node applies."""
         stream = self.replica.stream
         extend = stream.extend
 
@@ -192,7 +193,8 @@ class AzimuthNode:
             self.inner.moves.start(slots, to)
 
     def propose_access(self, access: Access) -> None:
-        """Propose a record of users. Does nothing if this node is not the leader."""
+        """Propose a log entry that sets the cluster's users and their permissions. Does nothing if this node
+        is not the leader."""
         with suppress(NotLeader):
             self.inner.propose_access(access)
 

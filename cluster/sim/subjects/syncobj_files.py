@@ -81,7 +81,8 @@ class ProcessFaults(Protocol):
     """The hooks through which a process can be killed or delayed in the middle of library code."""
 
     def touch_disk(self) -> None:
-        """Signal that the disk is about to change. This is a kill point."""
+        """Announce that the disk is about to be modified. Raises ProcessKilled if a fault kills the process
+        at this moment."""
         ...
 
     def spend(self, us: int) -> None: ...
@@ -102,7 +103,7 @@ class _Writer:
         return len(data)
 
     def flush(self) -> None:
-        """Do nothing, because the data is already in the page cache. The library never calls `os.fsync`."""
+        """Do nothing, because the data is already in the page cache. PySyncObj never calls `os.fsync`."""
 
     def close(self) -> None: ...
 
@@ -113,7 +114,8 @@ class _Writer:
 
 
 class _Descriptor:
-    """The file object for `open(name, "r+b")`. The library only uses its `fileno()`, to map it."""
+    """The simulated file object for `open(name, "r+b")`. PySyncObj only uses its `fileno()`, to memory-map
+    the file."""
 
     def __init__(self, file: PageFile) -> None:
         self._file = file
@@ -163,7 +165,8 @@ class BusError(BaseException):
 
 
 class Files:
-    """One process's view of its disk, with replacements for the modules that the library uses for files."""
+    """Replacements for `open`, `os`, `mmap`, `shutil` and `gzip` that make PySyncObj use one process's
+    simulated disk."""
 
     def __init__(self, disk: SimDisk, faults: ProcessFaults) -> None:
         self._disk = disk

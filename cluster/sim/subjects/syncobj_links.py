@@ -35,7 +35,7 @@ Connection = tuple[NodeId, int, int]  # the dialing node, its incarnation, and i
 
 
 class Host(Protocol):
-    """The process services that links use."""
+    """The clock and network access of a simulated process, as the transports for PySyncObj need them."""
 
     id: NodeId
     incarnation: int
@@ -43,12 +43,13 @@ class Host(Protocol):
     def now_us(self) -> int: ...
     def send(self, to: NodeId, message: object) -> None: ...
     def spend(self, us: int) -> None:
-        """Advance the process's clock by `us` within the current turn."""
+        """Advance the process's clock by `us` microseconds without returning to the event loop, to simulate
+        time spent working."""
         ...
 
 
 class Links(Transport):  # type: ignore[misc]  # the library has no types
-    """The base class of `TcpLinks` and `RawLinks`."""
+    """The base class of the transports that carry PySyncObj's messages over the simulated network."""
 
     def __init__(self, host: Host, sync_obj: Any, self_node: Any, other_nodes: Iterable[Any]) -> None:
         super().__init__(sync_obj, self_node, other_nodes)
@@ -58,20 +59,20 @@ class Links(Transport):  # type: ignore[misc]  # the library has no types
         sync_obj.addOnTickCallback(self.on_library_tick)
 
     def receive(self, sender: NodeId, wire: Any) -> bool:
-        """Handle a packet from the network, and return whether a message was delivered to the library."""
+        """Handle a packet from the network, and return whether a message was delivered to PySyncObj."""
         raise NotImplementedError
 
     def on_library_tick(self) -> None: ...
     def on_timer(self) -> None: ...
 
     def flush(self) -> None:
-        """Send the messages that were buffered during the library's turn."""
+        """Send the messages that were buffered while PySyncObj's code ran."""
 
     def _spend(self, message: Any) -> None:
-        """Advance time for each dump message.
+        """Advance the process's clock if `message` belongs to a snapshot transfer.
 
-        While it waits for a dump, the library sends `serialized` messages in a tight loop for a whole
-        `appendEntriesPeriod`. That loop ends only if time passes.
+        While PySyncObj waits for a snapshot, it sends `serialized` messages in a tight loop for a whole
+        `appendEntriesPeriod`. That loop would never end if simulated time stood still.
         """
         if "serialized" in message:
             self._host.spend(SNAPSHOT_SEND_US)

@@ -77,14 +77,15 @@ _ORIGINALS = [
 
 
 class Member(LibraryNode):  # type: ignore[misc]  # the library has no types
-    """A member with a deterministic hash. The library keeps members in sets, whose order must be stable."""
+    """A PySyncObj cluster member with a deterministic hash. PySyncObj keeps members in sets, whose order must
+    be the same in every run."""
 
     def __hash__(self) -> int:
         return zlib.crc32(str(self.id).encode())
 
 
 class Store(SyncObj):  # type: ignore[misc]
-    """The replicated object."""
+    """The key-value store that PySyncObj replicates."""
 
     def __init__(self, member: Member, others: Sequence[Member], conf: Any, links: Any) -> None:
         super().__init__(member, others, conf, transportClass=links)
@@ -106,7 +107,7 @@ class _NoPoller:
 
 
 class _Logger:
-    """A logger that turns the library's log lines into trace events."""
+    """A logger that turns PySyncObj's log lines into events of the simulator's trace."""
 
     def __init__(self, process: SimProcess) -> None:
         self._log = process.log
@@ -123,7 +124,8 @@ class _Logger:
 
 
 class PySyncObjNode:
-    """An adapter that runs one `SyncObj` as a `SubjectNode`."""
+    """An adapter that runs one node of the PySyncObj Raft library in the simulator, behind the `SubjectNode`
+    interface."""
 
     engine = None
 
@@ -169,7 +171,7 @@ class PySyncObjNode:
 
     @contextmanager
     def _inside(self) -> Iterator[None]:
-        """Patch the library's modules with this process's clock, disk and logger for the duration of the
+        """Patch PySyncObj's modules to use this process's simulated clock, disk and logger during the `with`
         block."""
         for namespace, view in self._views:
             namespace.update(view)
@@ -182,7 +184,8 @@ class PySyncObjNode:
                 raise ProcessKilled
 
     def now_us(self) -> int:
-        """Return the process's time, including the time spent within turns. It never decreases."""
+        """Return the process's clock plus the simulated time that PySyncObj's code has spent working. The
+        result never decreases."""
         now = max(self._process.now_us() + self._ahead_us, self._last_us)
         self._ahead_us = now - self._process.now_us()
         self._last_us = now
@@ -237,7 +240,7 @@ class PySyncObjNode:
             self._turn()
 
     def on_message(self, sender: NodeId, message: object) -> None:
-        """Handle a network message and schedule an immediate tick, as the library's poller does."""
+        """Handle a network message and schedule an immediate tick, as PySyncObj's own poller does."""
         self._survive(partial(self._links.receive, sender, message))
         if not self._turn_asked:
             self._turn_asked = True
@@ -250,7 +253,8 @@ class PySyncObjNode:
         self._survive(self.store.doTick)
 
     def _survive(self, call: Callable[[], object]) -> None:
-        """Run library code, and log and ignore its exceptions as the library's thread does."""
+        """Run `call`, which enters PySyncObj's code. Exceptions are logged and ignored, as in PySyncObj's own
+        thread."""
         with self._inside():
             try:
                 call()
@@ -263,7 +267,8 @@ class PySyncObjNode:
         self._run_callbacks()
 
     def _run_callbacks(self) -> None:
-        """Run the pending result callbacks, so that clients are answered outside the library's code."""
+        """Run the queued callbacks of finished commands. They are queued so that replies are not sent from
+        inside PySyncObj's code."""
         while self._done:
             done, self._done = self._done, []
             for each in done:
@@ -295,7 +300,10 @@ class PySyncObjNode:
         return f"-MOVED {slot} {target.host}:{target.port}\r\n".encode()
 
     def execute(self, commands: Sequence[Command], done: Done, *, multi: bool) -> None:
-        """Submit commands to the library. `done` receives the result, outside the library's code."""
+        """Submit `commands` to PySyncObj, as one transaction if `multi` is true.
+
+        `done` is called with the result and a FAIL_REASON code, never from inside PySyncObj's code.
+        """
         store = self.store
         assert store is not None
         if self._subject.reads == "local" and all(words[0] in READS for words in commands):
@@ -354,10 +362,10 @@ class PySyncObjNode:
 
 
 class PySyncObjSubject:
-    """The PySyncObj subject.
+    """The PySyncObj Raft library as a system under test, for comparison with Azimuth.
 
-    `raw` uses datagrams instead of TCP between nodes. `compact_after` overrides the number of entries after
-    which the log is compacted.
+    If `raw` is true, nodes exchange datagrams instead of using TCP. `compact_after` overrides the number of
+    entries after which the log is compacted.
     """
 
     name = "pysyncobj"

@@ -27,7 +27,8 @@ class Setup:
 
 
 class Stage(Protocol):
-    """The cluster on which a workload runs, simulated or real."""
+    """The interface through which a workload gets a cluster's shards and settings, and unique values to
+    write. The cluster may be simulated or real."""
 
     @property
     def shards(self) -> Sequence[ShardId]: ...
@@ -112,7 +113,8 @@ class Workload:
         return reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        """Return the unique values that a reply acknowledges or reveals."""
+        """Return the written values, each unique in the run, that `reply` acknowledges or returns. The
+        simulator checks that they are committed."""
         return ()
 
 

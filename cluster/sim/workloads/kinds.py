@@ -167,8 +167,11 @@ class Small(Workload):
         self._drawn = 0
 
     def pick(self) -> tuple[ShardId, str]:
-        """Choose a shard and a key. Keys rotate over time, because the checker's search can be
-        exponential."""
+        """Choose a shard and a key.
+
+        Keys are regularly replaced by new ones, because checking linearizability can take exponential time in
+        the length of a key's history.
+        """
         self._drawn += 1
         shard = self.shards[int(self.rng.random() * len(self.shards))]
         era = self._drawn // (SMALL_OPS_PER_KEY * self.keys)
@@ -228,7 +231,8 @@ class Effects(Workload):
 
 
 class Session(Register):
-    """Web sessions with a TTL. Half of them outlive any run, and the others expire during it."""
+    """A workload that writes and reads web sessions with a TTL. Half of the sessions outlive any run, and the
+    others expire during it."""
 
     kind = "session"
     write_percent = 35
@@ -300,7 +304,7 @@ class Stream(WriteOrRead):
 
 
 class Geo(WriteOrRead):
-    """Positions of people in a city."""
+    """A workload that adds and looks up positions in a city, with GEOADD, GEOPOS and GEOSEARCH."""
 
     kind = "geo"
 
@@ -344,7 +348,11 @@ class Geo(WriteOrRead):
 
 
 class Bank(Workload):
-    """One bank per shard, with a ledger and `keys` accounts (at least two) whose total is always 0."""
+    """A workload of transfers between bank accounts, and audits that read all accounts.
+
+    Each shard has a list of all its transfers (the ledger) and `keys` accounts, at least two. The balances
+    always sum to 0.
+    """
 
     kind = "bank"
     write_percent = 75
@@ -425,10 +433,11 @@ class Queue(WriteOrRead):
 
 
 class Script(List):
-    """A list written by a script that increments a counter and appends the value with that number.
+    """A workload whose Lua script increments a counter and appends a value, tagged with the new count, to a
+    list.
 
-    If only half of the script took effect, a number differs from its position, and the checker sees a value
-    that no client wrote.
+    If only half of the script took effect, a tag differs from its list position, and the checker reports a
+    value that no client wrote.
     """
 
     kind = "script"

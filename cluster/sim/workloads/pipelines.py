@@ -60,7 +60,8 @@ class Pipeline(Workload):
         return Request(shard, PIPELINE, key, tuple(steps), tuple(self._words(key, step) for step in steps))
 
     def understand(self, op: Op, reply: object) -> object:
-        """Convert the list of all replies for the history. An error becomes its code, such as "-MOVED"."""
+        """Convert a pipeline's replies to the form in which the history records them. An error becomes its
+        code, such as "-MOVED"."""
         assert isinstance(reply, list)
         return [_recorded(each) for each in reply]
 
@@ -73,7 +74,8 @@ class Pipeline(Workload):
         return [("MULTI", ""), *writes, ("EXEC", "")]
 
     def _watched(self) -> list[Step]:
-        """Return a transaction after WATCH. Half of them change the watched key first, and must abort."""
+        """Return the steps of a WATCH followed by a transaction. Half of the time a write to the watched key
+        comes in between, so that EXEC must abort."""
         conflict = self._write() if self.rng.random() < 0.5 else []
         return [("WATCH", ""), *conflict, *self._transaction()]
 
@@ -104,8 +106,11 @@ class Pipeline(Workload):
         return "RPUSH", key, *self._oversized_arguments(key, argument)
 
     def _oversized_arguments(self, key: str, value: str) -> list[str]:
-        """Return arguments that together exceed the size limit. Parsed as commands, they would append
-        `value`."""
+        """Return arguments that together exceed the command size limit.
+
+        Some of them look like an RPUSH of `value` to `key`. If a server wrongly parses them as commands,
+        `value` appears in the list.
+        """
         words = ("RPUSH", key, value)
         decoys = (" ".join(words), pack([word.encode() for word in words]).decode())
         limit = self._setup.command_bytes_max

@@ -24,8 +24,11 @@ class Findings:
         self._counts: dict[str, int] = {}
 
     def add(self, kind: str, text: str, *ops: Op | None) -> None:
-        """Record a violation. `ops` are in the order in which `text` mentions them; None is the initial
-        state."""
+        """Record a violation, with the operations `ops` as evidence.
+
+        Pass `ops` in the order in which `text` mentions them. A None in `ops` stands for the key's initial
+        state and is skipped.
+        """
         count = self._counts.get(kind, 0)
         self._counts[kind] = count + 1
         if count < KIND_MAX:
@@ -76,7 +79,11 @@ def shown(value: object) -> str:
 
 
 def writes_of(ops: Sequence[Op], command: str, findings: Findings) -> dict[str, Op]:
-    """Return the operations of `command` by written value, whatever their result, in the order of `ops`."""
+    """Return a map from each written value to the `command` operation that wrote it, including failed writes.
+
+    The map keeps the order of `ops`. A value that is not a string, or is written twice, is reported to
+    `findings`.
+    """
     writes: dict[str, Op] = {}
     for op in ops:
         if op.command == command:
@@ -101,7 +108,10 @@ def is_count(reply: object, least: int) -> TypeGuard[int]:
 
 
 def malformed(history: Sequence[Op]) -> Iterator[Violation]:
-    """Yield defects of the history itself. They are bugs of the recorder, not of the system under test."""
+    """Yield a violation for each operation that ends before it begins or reuses an operation number.
+
+    These are bugs in the code that recorded the history, not in the system under test.
+    """
     numbers: set[int] = set()
     for op in history:
         if op.result is Result.OK and op.ended_us < op.began_us:

@@ -54,10 +54,12 @@ def components(edges: Edges) -> list[list[int]]:
 
 
 def shortest_cycle(edges: Edges, component: Sequence[int], real: int) -> list[tuple[int, str]]:
-    """Return a cycle with the fewest nodes below `real`, as pairs of node and outgoing edge label.
+    """Return a short cycle within a strongly connected `component`, as (node, label of its outgoing edge)
+    pairs.
 
-    Nodes from `real` on are auxiliary: they cost nothing and are omitted. The search starts only from the
-    first few nodes of the component, so it can miss a shorter cycle that passes through none of them.
+    Nodes numbered `real` or higher are auxiliary: they do not count towards the length and are left out of
+    the result. The search starts only from the first few nodes of the component, so it can miss a shorter
+    cycle that passes through none of them.
     """
     inside = set(component)
     best: list[tuple[int, str]] = []

@@ -35,7 +35,8 @@ Value = str | None
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """A prefix of a linearization."""
+    """A state of the search for a linearization: the operations ordered so far, and the key's value after
+    them."""
 
     base: int  # all acknowledged operations below this index are placed
     mask: int  # bit i: operation base + i is placed
@@ -68,7 +69,12 @@ def apply(op: Op, value: Value) -> tuple[Value, Value | int]:
 
 
 def check_small(key: str, ops: Sequence[Op], steps_max: int = STEPS_MAX) -> list[Violation]:
-    """Return the violations on one key: impossible replies, and the lack of a linearization for the rest."""
+    """Check a short history of SET, GET, SETNX and DEL on one key for linearizability, and return the
+    violations.
+
+    Impossible replies are reported first. The search for a valid order of the other operations gives up after
+    `steps_max` steps, which also counts as a violation.
+    """
     findings = Findings(key)
     acked, doubts = _sift(ops, findings)
     search = Search(acked, doubts, steps_max)
@@ -137,7 +143,8 @@ class Search:
         self._entered: dict[tuple[int, int, Value], list[tuple[int, ...]]] = {}
 
     def run(self) -> bool:
-        """Return whether a linearization was found. `undecided` is set if the steps ran out first."""
+        """Search for a linearization and return whether one was found. Sets `undecided` if the search reached
+        its step limit first."""
         start = self.place_free(State(0, 0, (0,) * len(self.kinds), None))
         self.is_known(start)
         path = [self.successors(start)]
@@ -155,8 +162,11 @@ class Search:
         return start.base == len(self.acked)
 
     def is_known(self, state: State) -> bool:
-        """Return whether `state` was visited, possibly with fewer in-doubt operations used. If not, record
-        it."""
+        """Return whether the search can skip `state`, and otherwise record it as visited.
+
+        The search can skip a state that it has visited before, or one that differs from a visited state only
+        by using more in-doubt operations.
+        """
         same = self._entered.setdefault((state.base, state.mask, state.value), [])
         for doubts in same:
             if all(one <= other for one, other in zip(doubts, state.doubts, strict=True)):
@@ -165,8 +175,12 @@ class Search:
         return False
 
     def candidates(self, state: State) -> tuple[list[int], int]:
-        """Return the indexes of the acknowledged operations that may come next, and the latest allowed start
-        time."""
+        """Return the indexes of the acknowledged operations that may be linearized next after `state`, and a
+        time limit.
+
+        The limit is the earliest end time among those operations. An operation that began later cannot come
+        next.
+        """
         found: list[int] = []
         limit_us = NEVER_US
         mask = state.mask
@@ -182,7 +196,12 @@ class Search:
         return found, limit_us
 
     def place_free(self, state: State) -> State:
-        """Return `state` after placing every candidate that changes nothing and whose reply fits."""
+        """Extend the partial linearization `state` with all operations that can be added without
+        backtracking, and return the result.
+
+        Such an operation may come next in real time, leaves the value unchanged, and has a reply that matches
+        the value.
+        """
         while True:
             free = [
                 at

@@ -13,7 +13,8 @@ from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 
 @dataclass(slots=True, eq=False)
 class Rung:
-    """The height that one operation produced or observed."""
+    """An operation with the number that it produced or observed (its height), such as a counter's value or a
+    list's length."""
 
     op: Op
     height: int
@@ -25,10 +26,11 @@ class Rung:
 
 
 def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
-    """Yield (high, low) pairs in which the height contradicts real time.
+    """Yield (high, low) pairs of operations that show a growing number, such as a counter, going backwards in
+    time.
 
-    `high` ended before `low` began, yet `low` is lower, or is a write at the same height. Each operation is
-    paired at most once, with the highest that had ended. Cost: O(n log n).
+    `high` ended before `low` began. Yet `low` has a smaller number (`height`), or is a write that produced
+    the same number. Each `low` is yielded once, with the highest operation that had ended. Cost: O(n log n).
     """
     ended = sorted(rungs, key=lambda rung: rung.ended_us)
     highest: Rung | None = None
@@ -43,11 +45,15 @@ def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
 
 
 def unexplained(rungs: Sequence[Rung], taken: set[int], doubts: Sequence[Op]) -> tuple[int, Rung | None]:
-    """Return how many heights no write can explain, and the observation that proves the lowest of them.
+    """Count the values of a counter or list length that were reached although no write can have produced
+    them.
 
-    `taken` are the heights with known writes, and `doubts` the writes that may explain the others. Such a
-    write must have begun before any operation that observed at least that height ended. Greater heights leave
-    more time, so it is optimal to assign the earliest writes to the lowest heights.
+    `rungs` are the operations with the values that they produced or observed. `taken` are the values whose
+    writes are known. `doubts` are writes with an unknown outcome, and each may explain one other value. Such
+    a write must have begun before any operation ended that saw this value or a higher one. The earliest
+    writes are assigned to the lowest values, because higher values leave more time.
+
+    Returns the count and an operation that proves the lowest unexplained value, or (0, None).
     """
     earliest: dict[int, Rung] = {}  # height -> its earliest-ending observer
     for rung in rungs:
