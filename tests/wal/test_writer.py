@@ -502,7 +502,7 @@ def test_wrong_encryption_setting_or_key_gives_a_clear_error() -> None:
 def test_rewrite_at_the_same_position_uses_another_nonce() -> None:
     """A torn write is repeated at the same position, and reusing the nonce would expose both plaintexts."""
     cipher, _ = file_keys().make()
-    first, second = cipher.write_sync_marker(64, b"\0" * 32), cipher.write_sync_marker(64, b"\0" * 32)
+    first, second = cipher.encrypt(64, b"\0" * 32), cipher.encrypt(64, b"\0" * 32)
     assert first[:8] != second[:8]
     assert first[8:40] != second[8:40]
     assert cipher.open(64, first) == cipher.open(64, second) == bytes(32)

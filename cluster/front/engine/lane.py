@@ -396,6 +396,7 @@ class ClientLane:
         self._out.clear()
         self._submitted.clear()
         self._gathered = self._out_bytes = self._out_commands = self._roles_out = 0
+        self._has_script = self._has_transaction = self._ends_apart = False
         early = [] if self._early is None else self._early[0]
         receivers = [*self._pending, *(run[0] for run in (*early, *self._runs))]
         awaiting = {client_of(receiver) for receiver in receivers}

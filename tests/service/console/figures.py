@@ -1,5 +1,5 @@
-"""Measures the numbers in docs/use/console.md. Run `python -m tests.service.console.figures` on an idle Linux
-machine; it takes 110 seconds.
+"""Measures the numbers in docs/reference/performance.md. Run `python -m tests.service.console.figures` on an
+idle Linux machine; it takes 110 seconds.
 
 The service has 20 clusters. The first one runs with three nodes and has 1,000 events. Because a machine's
 speed varies, an identical control cluster that no page shows is measured at the same time.
