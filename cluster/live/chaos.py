@@ -47,10 +47,11 @@ Drawn = tuple[Action, Target, Options, int | None]
 
 
 def draw_chaos(seed: int, duration_ms: int, *, netns: bool = False) -> Scenario:
-    """Generate a scenario with `duration_ms` of random faults. The same arguments give the same scenario.
+    """Generate a test scenario that injects random faults for `duration_ms`. The same arguments give the same
+    scenario.
 
-    The cluster has 3 AZs and 3 shards. For some seeds it has one shard and looks like a single Redis server.
-    With `netns`, only faults that work with network namespaces are used.
+    The cluster has 3 AZs and usually 3 shards. Some seeds give one shard, which clients see as a standalone
+    Redis server. With `netns`, only faults that work with network namespaces are used.
     """
     chance = random.Random(f"chaos {seed}")
     setup = SETUPS[seed % len(SETUPS)]

@@ -123,10 +123,10 @@ class DemoResult:
 
 
 class Demo:
-    """One run of the durability demo, which kills AZs while clients write and then checks that no
-    acknowledged write was lost.
+    """One run of the durability demo, which kills AZs while clients write.
 
-    `run` keeps the progress in `view` up to date, and cleans up before it returns or raises.
+    The demo then checks that no acknowledged write was lost. While it runs, `view` holds its progress for
+    display. `run` cleans up before it returns or raises.
     """
 
     def __init__(
@@ -231,8 +231,10 @@ class Demo:
         return answers
 
     def _next_az(self, killed: Sequence[str]) -> Az:
-        """Choose the AZ to kill next: the one with the most primaries among those not in `killed`. Ties go to
-        the first by name."""
+        """Choose the next AZ for the demo to kill: the AZ with the most primaries.
+
+        AZs in `killed` are skipped. Ties are broken alphabetically.
+        """
         counts = Counter(answer.az for answer in self._statuses().values() if answer.serving == "primary")
         candidates = [az for az in sorted(self._launcher.topology.azs) if az not in killed]
         return max(candidates, key=lambda az: counts[az])
@@ -257,8 +259,10 @@ class Demo:
         return took_ms
 
     def _wait_caught_up(self, nodes: Sequence[NodeId]) -> None:
-        """Wait until each of `nodes` has applied its shard's log up to the commit offset that the primary
-        first reports during this call. Raises DemoFailed on timeout."""
+        """Wait until the restarted `nodes` have caught up with their primaries. Raises DemoFailed on timeout.
+
+        Each shard's target is fixed at the first commit offset that its primary reports during this call.
+        """
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S * slowness()
         goals: dict[str, int] = {}
         self._set_phase("waiting until the zone has caught up")
@@ -385,8 +389,11 @@ def has_caught_up(answer: "admin_pb2.StatusReply | None", goals: dict[str, int])
 def wait_equal_offsets(
     admin: AdminClient, shard: ShardId, nodes: Sequence[NodeId]
 ) -> "dict[NodeId, admin_pb2.DigestReply]":
-    """Poll the replicas `nodes` until all report a digest of their data at the same replication offset, and
-    return those replies by node. Raises DemoFailed on timeout."""
+    """Fetch data digests from the replicas `nodes`, retrying until all digests are for the same replication
+    offset.
+
+    Returns the replies by node. Raises DemoFailed on timeout.
+    """
     deadline = time.monotonic() + DIGEST_TIMEOUT_S * slowness()
     while True:
         found = admin.digests(nodes)
@@ -410,8 +417,10 @@ READERS: dict[Kind, Callable[[Any, str], Any]] = {
 
 
 def read_back(addresses: Sequence[tuple[str, int]], places: Iterable[tuple[Kind, str]]) -> Final:
-    """Read the keys `places`, given as (data type, key), from the cluster and return their values. Reads are
-    retried after errors. Raises DemoFailed on timeout."""
+    """Read the final values of the demo's keys from the cluster, and return them.
+
+    `places` lists the keys as (data type, key). Reads are retried after errors. Raises DemoFailed on timeout.
+    """
     todo = sorted(places)
     final: dict[tuple[Kind, str], Any] = {}
     deadline = time.monotonic() + READ_TIMEOUT_S * slowness()

@@ -51,8 +51,10 @@ class Users(Protocol):
 
 @dataclass(slots=True)
 class UserStats:
-    """The statistics of an example application's simulated users: served and unserved requests, errors by
-    type, and the longest wait."""
+    """Statistics on the simulated user requests to an example application.
+
+    They cover served and unserved requests, errors by type, and the longest wait.
+    """
 
     done: list[tuple[int, int]] = field(default_factory=list)
     unserved: list[tuple[int, int]] = field(default_factory=list)
@@ -122,12 +124,13 @@ def opened(name: str) -> Iterator[Users]:
 
 
 def run_example(name: str, kill: str | None, on_progress: Callable[[str], None]) -> ExampleResult:
-    """Run the example application `name` on a temporary cluster while an AZ is killed and restarted. Then
-    check that the application's own guarantee still holds.
+    """Run the example application `name` on a temporary cluster while an AZ is killed and restarted.
 
-    `kill` names the AZ. An empty string selects the AZ that serves the example's most important key (its KEY
-    constant), and None kills nothing. `on_progress` receives progress messages. Raises AzimuthError if the
-    example cannot run.
+    Afterwards, the application's invariants are checked. `on_progress` receives progress messages. Raises
+    AzimuthError if the example cannot run.
+
+    `kill` names the AZ to kill, and None kills nothing. An empty string selects the AZ that serves the key in
+    the example's KEY constant.
     """
     if name not in names():
         raise ConfigError(f"no example {name!r}; there are {', '.join(names())}")
@@ -169,8 +172,11 @@ def break_zone(cluster: AzimuthCluster, zone: str | None, on_progress: Callable[
 
 
 def use(users: Users, meanwhile: Callable[[], None], pause_s: float = PAUSE_S) -> UserStats:
-    """Call `meanwhile` while background threads send simulated user requests to an example application.
-    Return statistics about those requests. Each user pauses for `pause_s` between requests."""
+    """Send simulated user requests to an example application, and return statistics about them.
+
+    Background threads send the requests until the function `meanwhile` returns. Each user pauses for
+    `pause_s` between requests.
+    """
     stats, over = UserStats(), threading.Event()
     threads = [
         threading.Thread(target=_simulate_user, args=(user, users, pause_s, stats, over), daemon=True)

@@ -175,8 +175,10 @@ class AzimuthCluster:
     # -- failure and repair --------------------------------------------------------------------------------
 
     def kill_az(self, az: str) -> None:
-        """Send SIGKILL to every process of the AZ. The caller must restart it. Raises ConfigError for an
-        unknown AZ."""
+        """Send SIGKILL to every process of the AZ. The AZ stays down until the caller restarts it.
+
+        Raises ConfigError for an unknown AZ.
+        """
         self._launcher.kill(self._launcher.nodes_of_az(az))
 
     def start_az(self, az: str) -> None:
@@ -258,7 +260,8 @@ def placed(topology: Topology, hosts: Mapping[str, str]) -> Topology:
 def knows_all_slots(host: str, port: int) -> bool:
     """Return whether the node's CLUSTER SLOTS reply covers every slot.
 
-    A node learns the other shards' leaders shortly after it starts, and a client that connects earlier fails.
+    A node that has just started does not yet know the other shards' primaries. A cluster client that connects
+    during that time fails.
     """
     try:
         with redis.Redis(host=host, port=port, socket_timeout=5) as client:

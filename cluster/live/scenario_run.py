@@ -140,11 +140,11 @@ class LiveScene:
         return all(self.primaries_of(shard.id) for shard in self.topology.shards)
 
     def caught_up(self) -> bool:
-        """Return whether all running, unpaused nodes have reached the commit offsets that the previous call
-        of this method saw.
+        """Return whether all running, unpaused nodes have caught up with their primaries.
 
-        The current commit offsets cannot be the target, because replicas always lag while clients write.
-        Returns False if there was no recent previous call.
+        Replicas always lag while clients write, so they are compared with the commit offsets from the
+        previous call of this method. The caller must therefore poll. Returns False if there was no recent
+        previous call.
         """
         answers = self._cluster.statuses()  # poll now: cached replies may predate the fault
         goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
@@ -206,8 +206,11 @@ class LiveScene:
         return start
 
     def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int) -> Undo:
-        """Make the Valkey (engine) processes of `nodes` slow, by pausing them repeatedly for random times
-        below `stall_us_max`. This continues until the returned function is called or the run ends."""
+        """Slow down the Valkey (engine) processes of `nodes` by pausing them repeatedly.
+
+        Each pause lasts a random time below `stall_us_max`. Returns a function that ends the fault. The fault
+        also ends with the run.
+        """
         chance = random.Random(self.chance.random())  # the number of stalls must not change other draws
         is_slow = True
 
@@ -231,8 +234,10 @@ class LiveScene:
         return self._cluster.transfer(primary)
 
     def _ending(self, undo: Undo) -> Undo:
-        """Return a function that calls `undo` and then records, for the report, the time at which the fault
-        ended. The fault is the scenario step that began last before this call."""
+        """Wrap a fault's `undo` function so that it also records the fault's end time for the report.
+
+        The fault is the most recently started scenario step at the time of wrapping.
+        """
         done = self._record.steps[-1]
 
         def end() -> None:
@@ -242,11 +247,10 @@ class LiveScene:
         return end
 
     def _end_others(self, actions: Sequence[str], nodes: Sequence[NodeId] | None) -> None:
-        """Set the end time of ongoing faults to now, for the report, because a step such as `heal` or `start`
-        has ended them.
+        """Mark ongoing faults as ended in the report, after a step such as `heal` or `start` has undone them.
 
-        A fault is affected if its action is in `actions` and all its nodes are in `nodes`. If `nodes` is
-        None, only the action matters.
+        A fault is marked if its action is in `actions` and all its nodes are in `nodes`. If `nodes` is None,
+        only the action matters.
         """
         for done in self._record.steps:
             named = nodes is None or set(done.nodes) <= set(nodes)
@@ -381,11 +385,11 @@ class LiveRun:
             scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
 
     def _poll_recovery(self, scene: LiveScene, steps: StepRunner, record: Record) -> None:
-        """Record the recovery time if all faults have ended, every shard serves, and all nodes have caught
-        up. Otherwise schedule another check.
+        """Poll until the cluster has recovered from the scenario's faults, and then record the recovery time.
 
-        The check runs while the clients are still working, because they may continue long after the last
-        fault.
+        The cluster has recovered when all faults have ended, every shard serves, and all nodes have caught
+        up. Each call checks once and schedules the next check if needed. Polling does not wait for the
+        clients to finish, because they may run long after the last fault.
         """
         over = record.last_fault_us()
         healed = over is not None and not steps.missing() and not record.fault_lasts()

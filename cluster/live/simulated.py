@@ -37,8 +37,10 @@ class Listener:
 def result_of(
     outcome: Outcome, listener: Listener, config: SimConfig, scenario: Scenario | None, command: str
 ) -> dict[str, Any]:
-    """Convert the outcome of a simulated run to the JSON format of a run on real processes, so that the same
-    HTML report can show it."""
+    """Convert a simulator run's outcome to the JSON result format that tests on real clusters use.
+
+    The same HTML report can then show both kinds of run.
+    """
     assert outcome.topology is not None
     topology = outcome.topology
     named = scenario or Scenario(
@@ -72,11 +74,10 @@ def result_of(
 
 
 def _step(record: Record, config: SimConfig, after_us: int, text: str) -> StepDone:
-    """Parse a fault from the simulator's trace into a step for the report, with its start, its end and the
-    affected nodes.
+    """Convert a fault from the simulator's trace to a report entry with its start, end and affected nodes.
 
-    `text` looks like `isolate 0001-001` or `kill 0001-001 0002-003 (line 61)`. `after_us` is the fault's time
-    since the workloads began.
+    `text` looks like `isolate 0001-001` or `kill 0001-001 0002-003 (line 61)`. `after_us` is the time from
+    the start of the workloads to the fault.
     """
     words, _, line = text.partition(" (line ")
     known = {node.id for node in record.topology.nodes}

@@ -54,10 +54,11 @@ class OurCluster:
         wait_until(caught_up, "a node did not catch up")
 
     def side(self) -> Side:
-        """Return what the load generator needs to drive this cluster: a client port, the CA certificate, and
-        the pids whose CPU time is measured.
+        """Return the load generator's connection settings for this cluster, and the pids whose CPU time to
+        measure.
 
-        The temporary engines that write snapshots are left out, because they may exit at any time.
+        The temporary Valkey processes that write snapshots are not measured, because they may exit at any
+        time.
         """
         nodes = [ref.pid for ref in self.launcher.running().values()]
         answers = self.admin.statuses(self.launcher.node_ids())
@@ -85,8 +86,10 @@ class OurCluster:
 
 
 class PausedCluster:
-    """An Azimuth cluster that is paused (SIGSTOP) between its measurements, so that its idle nodes take no
-    CPU time from the system that it is compared with."""
+    """An Azimuth cluster under benchmark that is paused (SIGSTOP) between measurements.
+
+    Pausing keeps its idle nodes from taking CPU time while a competing system is measured.
+    """
 
     def __init__(self, ours: OurCluster) -> None:
         self.name = ours.name

@@ -151,7 +151,9 @@ def _follows(port: int, primary_id: str) -> bool:
 
 def _is_confirmed(port: int, confirm: str) -> bool:
     """Write a test key to the primary at `port`, and return whether both replicas confirm the write.
-    `confirm` is the WAIT or WAITAOF command to ask with."""
+
+    `confirm` is the WAIT or WAITAOF command that is sent after the write.
+    """
     with suppress(redis.ResponseError), client(port) as primary:
         primary.set("warm", "up")
         answer = primary.execute_command(*confirm.split())

@@ -61,11 +61,10 @@ class Measure:
 
 
 def _rounds(sides: int, *, curve: bool = False) -> Callable[[BenchSettings], float]:
-    """Return a function that estimates, from the benchmark settings, how many seconds it takes to compare
-    `sides` systems.
+    """Return a function that estimates a benchmark's duration in seconds from the benchmark settings.
 
-    The estimate allows 2 s of overhead per system and round. `curve` is true if the comparison may also
-    measure latency at several connection counts.
+    `sides` is the number of systems that the benchmark compares. Each gets 2 s of overhead per round. `curve`
+    is true if the benchmark may also measure latency at several connection counts.
     """
 
     def seconds(settings: BenchSettings) -> float:

@@ -106,8 +106,10 @@ def _has_output(watch: "subprocess.Popen[bytes]", timeout_s: float = 0.5) -> boo
 
 
 def _copied_at(watch: "subprocess.Popen[bytes]") -> float:
-    """Wait until the `etcdctl watch` process `watch` reports that its key has been copied, and return the
-    monotonic time in seconds. Raises BenchError on timeout."""
+    """Wait until an `etcdctl watch` process sees the benchmark's value written to the watched key.
+
+    Returns the monotonic time of that moment, in seconds. Raises BenchError on timeout.
+    """
     output = b""
     while VALUE not in output:
         if not _has_output(watch, PUT_TIMEOUT_S):

@@ -114,8 +114,11 @@ class GapProbe:
 
 
 def p6_failover(run: Run) -> list[Result]:
-    """Measure how long a client gets no write acknowledged during a failover. The primary's AZ is killed
-    several times, and then the same number of planned failovers is made."""
+    """Benchmark how long writes are unavailable during a failover.
+
+    The benchmark first kills the primary's AZ several times. It then performs the same number of planned
+    failovers.
+    """
     killed, planned = [], []
     kills = run.settings.kills
     with our_cluster(shards=1) as ours:

@@ -140,7 +140,7 @@ def is_good(reply: object) -> bool:
 
 
 class Connection:
-    """One connection of the load generator, which cycles through pre-built batches."""
+    """A client connection of the load generator. It sends pre-built batches of requests in rotation."""
 
     __slots__ = ("_at", "_batches", "_missing", "_reader", "_sent_ns", "_socket")
 
@@ -164,8 +164,11 @@ class Connection:
         self._socket.sendall(batch)
 
     def receive(self) -> int:
-        """Read the replies that have arrived. Return the current batch's latency in ns once all its replies
-        are in, and 0 until then. Raises BenchError if a reply indicates failure."""
+        """Read the available replies to the batch of requests that is in flight.
+
+        Returns the batch's latency in ns if it is now fully answered, and 0 otherwise. Raises BenchError if a
+        reply indicates failure.
+        """
         reader = self._reader
         reader.feed(self._socket.recv(RECEIVE_BYTES) or _closed())
         while (reply := reader.gets()) is not False:
@@ -235,8 +238,10 @@ def open_connections(load: Load) -> list[Connection]:
 
 
 def drive(load: Load) -> Figures:
-    """Run `load` in this process and return its figures. Raises BenchError on an error reply or a closed
-    connection."""
+    """Generate `load` from this process, and return the measured throughput, latency and CPU use.
+
+    Raises BenchError on an error reply or a closed connection.
+    """
     connections = open_connections(load)
     try:
         poll = polled(connections)
@@ -269,7 +274,7 @@ def drive(load: Load) -> Figures:
 
 
 def fill(load: Load) -> None:
-    """Write every key of `load` once, using pipelines."""
+    """Populate the server with all keys that the benchmark `load` uses, in pipelined batches."""
     rng = random.Random(load.seed)
     for address, has in shards_of(load):
         requests = [
@@ -328,7 +333,10 @@ def processes_of(watch: str) -> dict[str, list[psutil.Process]]:
 
 def processor_times(watched: Mapping[str, Sequence[psutil.Process]]) -> dict[str, float]:
     """Return the CPU seconds used so far by each group of processes in `watched`, such as "nodes" or
-    "engines". Exited child processes are included, because children write the snapshots."""
+    "engines".
+
+    The totals include exited child processes, because snapshots are written by child processes.
+    """
     try:
         return {role: sum(sum(each.cpu_times()[:4]) for each in group) for role, group in watched.items()}
     except psutil.NoSuchProcess:
@@ -336,8 +344,10 @@ def processor_times(watched: Mapping[str, Sequence[psutil.Process]]) -> dict[str
 
 
 def run_generator(load: Load) -> Figures:
-    """Run `load` in child processes, one for every two cores, and return the merged figures. Raises
-    BenchError on failure."""
+    """Generate `load` from several child processes, and return their combined measurements.
+
+    One process is started for every two cores. Raises BenchError on failure.
+    """
     count = min(max((os.cpu_count() or 1) // 2, 1), PROCESSES_MAX, load.connections)
     shares = [len(range(number, load.connections, count)) for number in range(count)]
     running: list[subprocess.Popen[str]] = []
@@ -350,8 +360,11 @@ def run_generator(load: Load) -> Figures:
 
 
 def start_process(load: Load) -> "subprocess.Popen[str]":
-    """Start a load generator process for `load`. The process gets its own session, as each server does,
-    because Linux divides CPU time among sessions."""
+    """Start a load generator process for `load`.
+
+    Linux shares CPU time equally among sessions. The process therefore runs in its own session, like the
+    servers under test.
+    """
     argv = [sys.executable, "-P", "-m", "azimuth.cluster.live.bench.generator"]
     for name, value in asdict(load).items():
         argv += [f"--{name.replace('_', '-')}", str(value)]
@@ -373,7 +386,8 @@ def answer_of(process: "subprocess.Popen[str]", load: Load) -> Figures:
 
 
 def merged(parts: Sequence[Figures]) -> Figures:
-    """Merge the figures of generator processes that drove the same servers at the same time."""
+    """Combine the measurements of several load generator processes that ran concurrently against the same
+    servers."""
     ops = sum(part.ops for part in parts)
     counted = added(part.histogram for part in parts)
     spent_us = {role: sum(part.cpu_us[role] * part.ops for part in parts) for role in parts[0].cpu_us}

@@ -42,14 +42,14 @@ PEER_LOAD = "the engine loads that RDB by itself"
 
 
 def key_count(megabytes: int) -> int:
-    """Return the number of keys whose values add up to `megabytes`."""
+    """Return how many keys the recovery benchmark must write to store `megabytes` of values."""
     return max(1, megabytes * 1_000_000 // VALUE_BYTES)
 
 
 def write(ours: OurCluster, count: int, seed: int) -> None:
-    """Fill the cluster with `count` keys, named as the load generator names them, with random values derived
-    from `seed`.
+    """Fill the cluster with `count` keys for the recovery benchmark.
 
+    The keys have the names that the load generator uses, and random values derived from `seed`.
     Unacknowledged writes are resent after a failover. Raises BenchError if there is no primary for
     WRITE_TIMEOUT_S.
     """
@@ -97,8 +97,10 @@ def _lost() -> bytes:
 
 
 class _Made(Exception):
-    """The exception that aborts the download of a snapshot once its manifest has arrived. The benchmark does
-    not need the snapshot's data."""
+    """An exception that aborts a snapshot download once the manifest has arrived.
+
+    The benchmark only needs to know that the snapshot was taken, and does not need its data.
+    """
 
 
 def take_snapshot(admin: AdminClient, node: NodeId) -> Snapshot:
@@ -136,8 +138,10 @@ def engine_load_s(rdb: Path) -> float:
 
 
 def restart_s(ours: OurCluster, node: NodeId) -> float:
-    """Kill and restart `node`, and return how many seconds it needed from its start until it served clients.
-    The node measures this time itself."""
+    """Kill and restart `node`, and return its startup time in seconds.
+
+    The node measures this time itself, from its start until it serves clients.
+    """
     ours.launcher.kill([node])
     ours.launcher.start([node])
     return wait_counter(ours, node, "serving_after_ms") / 1000

@@ -14,11 +14,11 @@ BUSY_CORES = 0.95
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """One row of the benchmark's results table: Azimuth's value (`ours`), optionally a baseline system's
-    value (`peer`), and the goal (`reach`).
+    """One row of the benchmark's results table: a measured value and its goal.
 
-    The goal applies to the ratio `ours / peer`, or to `ours` itself if there is no baseline. The goal is a
-    minimum if `at_least` is true, and otherwise a maximum.
+    `ours` is Azimuth's value, and `peer` is the value of a baseline system, if there is one. `reach` is the
+    goal for the ratio `ours / peer`, or for `ours` if there is no baseline. The goal is a minimum if
+    `at_least` is true, and otherwise a maximum.
     """
 
     id: str
@@ -94,12 +94,12 @@ class Comparison:
         id: str = "",
         of: str = "",
     ) -> Result:
-        """Build a row of the results table that compares Azimuth with the first of the other systems. Ratios
-        to further systems go into the row's note.
+        """Build a row of the benchmark's results table that compares Azimuth with the first baseline system.
 
-        `figure` extracts the value to compare from one round's measurements. `reach` is the goal for the
-        ratio: a minimum if `at_least` is true, and otherwise a maximum. `of` is appended to the row's
-        description.
+        The ratios to any other baselines go into the row's note. `figure` extracts the value to compare from
+        one round's measurements. `reach` is the goal for Azimuth's value divided by the baseline's. The goal
+        is a minimum if `at_least` is true, and otherwise a maximum. `of` is a suffix for the row's
+        description, such as ": p99".
         """
         found = {name: [figure(each) for each in rounds] for name, rounds in self.rounds.items()}
         (_, ours), (peer_name, peer), *others = found.items()
@@ -117,8 +117,11 @@ class Comparison:
         )
 
     def _processor_text(self) -> str:
-        """Return a note with each compared system's CPU time per operation, excluding the load generator.
-        This metric depends little on what else runs on the machine."""
+        """Return a note for the benchmark report that lists each system's CPU time per operation.
+
+        The load generator's CPU time is excluded. This metric is little affected by other load on the
+        machine.
+        """
         spent = {name: self._processor_us(name) for name in self.rounds}
         each = ", ".join(f"{sum(us.values()) - us[GENERATOR]:.0f} {name}" for name, us in spent.items())
         return f"µs of processor time an operation, without the load generator's: {each}"

@@ -34,11 +34,11 @@ class Run:
     def compare(
         self, id: str, work: str, load: Load, sides: Sequence[Contender], *, curve: bool = False
     ) -> Comparison:
-        """Run the same load on each of the systems `sides`, taking turns for several rounds. Return the
-        measurements, and keep them for the report.
+        """Benchmark the systems `sides` under the same load, and return the measurements.
 
-        Azimuth must be the first system. With `curve`, latency is also measured at several connection counts,
-        if the settings ask for that.
+        The systems take turns for several rounds. Azimuth must be the first system. The measurements are also
+        kept for the report. If both `curve` and the `curves` setting are true, latency is also measured at
+        several connection counts.
         """
         load = replace(load, seconds=self.settings.seconds)
         if load.work != "set":

@@ -60,10 +60,10 @@ def p12_set_with_tls(run: Run) -> list[Result]:
 
 
 def p2_one_connection(run: Run) -> list[Result]:
-    """Measure the latency of a durable SET on one connection.
+    """Benchmark the latency of a durable SET on one connection.
 
-    The goal is a fixed latency, so the latencies of Valkey and Redis Cluster appear only in the result's
-    note. A second result compares with etcd, if that is installed.
+    The goal is an absolute latency, so Valkey and Redis Cluster appear only in a note. If etcd is installed,
+    a second result compares Azimuth with etcd.
     """
     work = "SET 100 B, 1 connection, fsynced on a majority"
     load = Load(port=0, connections=1)

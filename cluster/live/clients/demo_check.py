@@ -46,8 +46,10 @@ class Outcome(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Op:
-    """One operation of the demo, as its client saw it: a write, or a GET of a key that is overwritten
-    repeatedly (a register)."""
+    """One client operation in the durability demo, with the outcome that the client saw.
+
+    The operation is either a write or a GET of a repeatedly overwritten key (a register).
+    """
 
     kind: Kind
     key: str
@@ -65,8 +67,11 @@ Final = Mapping[tuple[Kind, str], "str | int | list[str] | dict[str, str] | None
 
 @dataclass(slots=True)
 class Verdict:
-    """The result of checking the demo's data for lost, duplicated and unexplained writes. It holds complete
-    counts, and descriptions of the first EXAMPLES_MAX problems."""
+    """The result of the durability demo's check for lost writes, duplicated writes and values that should not
+    exist.
+
+    All problems are counted, but only the first EXAMPLES_MAX are described.
+    """
 
     acked: int = 0  # acknowledged writes
     in_doubt: int = 0  # writes with an unknown outcome
@@ -99,11 +104,11 @@ class Verdict:
 
 
 def check(ops: Iterable[Op], final: Final) -> Verdict:
-    """Compare the clients' operations with the data read at the end of the run (`final`), and report lost,
-    duplicated and unexplained writes.
+    """Check the durability demo's data for lost writes, duplicated writes and values that should not exist.
 
-    Each client's operations on a key must be in execution order. Raises KeyError if a written key is missing
-    from `final`, because the check would be incomplete.
+    `ops` are the clients' operations. Each client's operations on a key must be in execution order. `final`
+    is the data read at the end of the run. Raises KeyError if a written key is missing from `final`, because
+    the check would be incomplete.
     """
     verdict = Verdict()
     by_key: dict[tuple[Kind, str], list[Op]] = {}
@@ -226,8 +231,10 @@ def geo_score(longitude: float, latitude: float) -> int:
 
 
 def longest_gaps_ms(ack_times_us: Mapping[str, Iterable[int]], start_us: int, end_us: int) -> dict[str, int]:
-    """Return each shard's longest time without an acknowledged write between `start_us` and `end_us`, in
-    ms."""
+    """Return each shard's longest write outage between `start_us` and `end_us`, in ms.
+
+    An outage is an interval in which the shard acknowledged no write.
+    """
     gaps: dict[str, int] = {}
     for shard in sorted(ack_times_us):
         times = [start_us, *sorted(t for t in ack_times_us[shard] if start_us <= t <= end_us), end_us]

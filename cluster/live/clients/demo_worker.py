@@ -75,8 +75,10 @@ class Recorder:
 
 
 def read_history(path: Path) -> Iterator[tuple[str, Op, int, int]]:
-    """Yield (shard, operation, start_us, end_us) for each operation that a demo client has logged in the file
-    `path`, in file order."""
+    """Read the operations that a demo client has logged in the file `path`.
+
+    Yields (shard, operation, start_us, end_us) in file order.
+    """
     with open(path, "rb") as file:
         for shard, kind, key, member, value, outcome, reply, read, start_us, end_us in msgpack.Unpacker(file):
             yield shard, Op(kind, key, member, value, Outcome(outcome), reply, read), start_us, end_us

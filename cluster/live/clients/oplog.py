@@ -73,8 +73,10 @@ def _unpack_tuple(code: int, data: bytes) -> object:
 
 
 class OpLog:
-    """A thread-safe writer of the file in which a client process logs the start and the result of each
-    operation, for the consistency check after the run."""
+    """A thread-safe log file of one test client process's operations.
+
+    The start and the result of each operation are logged. The consistency check reads the log after the run.
+    """
 
     def __init__(self, path: Path) -> None:
         """Create the log file. Raises FileExistsError if `path` already exists."""
@@ -85,10 +87,10 @@ class OpLog:
         self._failed = False
 
     def begin(self, client: int, workload: str, request: Request, *, final: bool) -> int:
-        """Log the start of an operation and return its id. `final` marks the reads made after the workload
-        has ended.
+        """Log the start of a client operation, and return the operation's id.
 
-        Raises LogFailed if writing fails. The caller must then not send the operation.
+        `final` is true for the verification reads at the end of a run. Raises LogFailed if the log cannot be
+        written. In that case the caller must not send the operation.
         """
         began_us = now_us()
         with self._lock:
@@ -99,14 +101,14 @@ class OpLog:
         return number
 
     def end(self, number: int, result: Result, reply: object, by: str = "") -> None:
-        """Log the result of operation `number` with the current time, then count it in `totals`."""
+        """Log the result and end time of operation `number`, and add the result to the counts in `totals`."""
         record = _pack([END, number, result.value, reply, now_us(), by])
         with self._lock:
             self._write(record)
             self._totals[result] += 1
 
     def totals(self) -> Mapping[Result, int]:
-        """Return the number of finished operations for each result."""
+        """Return the number of finished operations by outcome (succeeded, failed or unknown)."""
         with self._lock:
             return dict(self._totals)
 
@@ -129,11 +131,10 @@ class OpLog:
 
 
 def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
-    """Merge the operation logs of several client processes into one history, sorted by start time and
-    renumbered from 0.
+    """Merge the operation logs of several client processes into one history.
 
-    Returns the history, and a mapping from each operation's number to its shard. The logs may still be
-    growing. Operations with the same client number count as one client's, even if they are in different logs.
+    Returns the history and a mapping from operation number to shard. The history is sorted by start time and
+    renumbered from 0. The logs may still be growing. A client number identifies the same client in all logs.
     Raises LogDamaged if a log is invalid, and FileNotFoundError if a log is missing.
     """
     found: list[tuple[int, int, int, Op, ShardId]] = []
@@ -194,10 +195,10 @@ def _result(path: Path, word: str) -> Result:
 
 
 def _finish(op: Op, result: Result, reply: object, ended_us: int) -> None:
-    """Store an operation's result, end time and reply in `op`, following the simulator's conventions.
+    """Complete the history entry `op` with its result, end time and reply.
 
-    An operation whose outcome is unknown gets no end time. The reply is stored only if the operation
-    succeeded or is a pipeline.
+    As in the simulator, an operation whose outcome is unknown gets no end time. The reply is stored only for
+    a successful operation or a pipeline.
     """
     op.result = result
     if result is not Result.DOUBT:

@@ -93,7 +93,8 @@ class Lost(AzimuthError):
 
 
 class Connection:
-    """A blocking connection to one node. No request is in flight between two calls of `exchange`."""
+    """A test client's blocking connection to one node. Each call of `exchange` sends requests and waits for
+    all their replies."""
 
     def __init__(self, address: Address, timeout_s: float, security: Security = OPEN) -> None:
         """Connect to `address` and log in if required. Raises OSError if connecting fails or the login is
@@ -237,8 +238,10 @@ def _redirect(word: str, text: str) -> Answer | Redirect:
 
 
 class RawClient:
-    """A cluster client on raw sockets that remembers each shard's presumed primary and keeps one connection
-    per node."""
+    """A Redis Cluster test client that uses plain sockets instead of a client library.
+
+    It caches the address of each shard's primary, and keeps one connection per node.
+    """
 
     def __init__(
         self, addresses: Sequence[Address], timeout_s: float, rng: random.Random, security: Security = OPEN
@@ -354,7 +357,7 @@ class RawClient:
         return self._primaries[shard]
 
     def _avoid(self, shard: ShardId, address: Address) -> None:
-        """Choose a node other than `address` for the shard's next attempt."""
+        """Pick a random node other than the failed `address` for the shard's next request."""
         others = [other for other in self._addresses if other != address]
         self._primaries[shard] = self._rng.choice(others or self._addresses)
 

@@ -61,9 +61,10 @@ def connect(
     make: Any = _make_cluster,
     **options: Any,
 ) -> Any:
-    """Return a RedisCluster that never retries silently. Raises RedisClusterException if no address answers.
+    """Return a redis-py RedisCluster client with automatic retries disabled.
 
-    `options`, such as `protocol`, are passed to redis-py. `make` may be a subclass of RedisCluster.
+    `make` is the client class to instantiate. `options`, such as `protocol`, are passed to that class. Raises
+    RedisClusterException if no address answers.
     """
     if timeout_s is None:
         timeout_s = SOCKET_TIMEOUT_S * slowness()
@@ -98,20 +99,23 @@ def classify(error: Exception) -> Outcome:
 
 
 def refused_before_sending(error: BaseException) -> bool:
-    """Return whether the redis-py exception `error` proves that the command was never sent, because
-    connecting was refused.
+    """Return whether the redis-py exception `error` is a refused connection, and the command certainly did
+    not run.
 
-    The refusal may come from a slot map refresh that redis-py began after an earlier error. The result is
-    therefore True only if every earlier exception in the chain, such as a redirect, also shows that the
-    command was not executed.
+    A refused connection alone does not prove this, because redis-py also connects to refresh its slot map
+    after an earlier error. Every earlier exception in the chain must therefore rule out execution too, as a
+    redirect does.
     """
     cause = error.__context__
     return isinstance(cause, ConnectionRefusedError) and only_redirects(cause.__context__)
 
 
 def only_redirects(error: BaseException | None) -> bool:
-    """Return whether `error` and all earlier exceptions in its `__context__` chain show that the command was
-    not executed. Examples are MOVED, ASK and a refused connection."""
+    """Return whether every exception in the `__context__` chain of `error` proves that the command was not
+    executed.
+
+    The chain includes `error` itself. Such exceptions include MOVED, ASK and a refused connection.
+    """
     harmless = (redis.exceptions.MovedError, redis.exceptions.AskError, ConnectionRefusedError, LookupError)
     while error is not None:
         if not (isinstance(error, harmless) or found_closed(error)):

@@ -162,8 +162,11 @@ class Job:
 
 
 class Scene:
-    """The information that workloads need to build requests for a real cluster: hash tags that map to each
-    shard, and a source of unique values. It implements the simulator's `Stage` interface."""
+    """The cluster details that a test workload needs to build its requests.
+
+    It provides a hash tag for each shard, and unique values to write. It implements the simulator's `Stage`
+    interface, so that the simulator's workloads also run on a real cluster.
+    """
 
     def __init__(
         self, worker: int, slots: Mapping[ShardId, Sequence[tuple[int, int]]], setup: Setup | None = None
@@ -185,8 +188,8 @@ class Scene:
         return f"{self._stem}-{next(self._count)}"
 
     def part(self, shards: Sequence[ShardId]) -> "Scene":
-        """Return a copy of this object that makes a workload use only `shards`. If `shards` is empty, return
-        this object unchanged."""
+        """Return a copy that restricts a test workload to the keys of `shards`. Returns `self` if `shards` is
+        empty."""
         if not shards:
             return self
         part = copy.copy(self)
@@ -210,8 +213,11 @@ class Shared:
 
 
 class Client(threading.Thread):
-    """A client thread that connects and works until it is stopped. `broken` is set if it ended with an
-    internal error."""
+    """The base class of a test client thread, which connects to the cluster and sends requests until it is
+    stopped.
+
+    `broken` is true if the thread ended with an internal error.
+    """
 
     def __init__(self, shared: Shared, number: int, workload: Workload) -> None:
         super().__init__(name=f"client {number}", daemon=True)
@@ -336,10 +342,10 @@ def make_clients(shared: Shared) -> Sequence[Client]:
 
 
 def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
-    """Create the client threads that read all keys back at the end of a run, one thread per kind of workload.
+    """Create the client threads that read all keys back for verification at the end of a run.
 
-    Each thread reads the keys of all clients of its kind, and logs its reads under the first such client's
-    number.
+    There is one thread per kind of workload, and it reads all keys of that kind. Its reads are logged under
+    the number of the first client of that kind.
     """
     deadline = time.monotonic() + shared.job.final_timeout_s
     readers: list[Reading] = []
@@ -376,10 +382,13 @@ class Supervisor:
         return EXIT_UNREAD if self._final and self._unread() else 0
 
     def _wait_for_stop(self) -> bool:
-        """Wait up to REPORT_S, then return whether the process should stop.
+        """Wait up to REPORT_S, then return whether this client process should stop.
 
-        It should stop if its parent has closed stdin or exited, if a thread has requested a stop, or if the
-        reads at the end of a run have finished.
+        It should stop in any of these cases:
+
+        * The parent process has closed stdin or exited.
+        * A client thread has requested a stop.
+        * The verification reads at the end of a run have finished.
         """
         if self._final:
             for client in self._clients:

@@ -164,9 +164,11 @@ class ProxyProcess:
 class ProxyLinks:
     """A network fault injector that routes all traffic between nodes through one TCP proxy process.
 
-    By default the proxy has one listener for each ordered pair of nodes, and `configs` points the nodes at
-    these listeners. Pass `listeners` if the nodes get each other's addresses in another way. The node names
-    are then taken from those listeners, and `configs` cannot be used.
+    By default, the proxy has one listener for each ordered pair of nodes. `configs` returns node
+    configurations that use these listeners.
+
+    A caller that configures the nodes' addresses itself can pass its own `listeners`, which then also supply
+    the node names. `configs` cannot be used in that case.
     """
 
     def __init__(
@@ -217,10 +219,10 @@ class ProxyLinks:
         }
 
     def write_configs(self, config: ClusterConfig, directory: Path) -> dict[NodeId, Path]:
-        """Write one configuration file per node, which makes that node connect to the other nodes through the
-        proxy. Return the paths by node.
+        """Write a configuration file for each node, and return the paths by node.
 
-        `directory` is created if needed. Raises ConfigError on failure.
+        Each file routes its node's connections to other nodes through the proxy. `directory` is created if
+        needed. Raises ConfigError on failure.
         """
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         paths = {}

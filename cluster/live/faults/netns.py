@@ -114,7 +114,10 @@ def _ask(*arguments: str) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """The network endpoint of a zone, of the clients, or of the root namespace."""
+    """The addresses and network interface of one namespace in the virtual test network.
+
+    The namespace is that of an AZ, that of the clients, or the root namespace.
+    """
 
     address: str
     mac: str
@@ -160,8 +163,11 @@ class NetnsNetwork:
             raise
 
     def _create_bridge(self) -> int:
-        """Create the bridge that joins the namespaces, with an unused name and an unused subnet
-        10.211.n.0/24. Return `n`."""
+        """Create the Linux bridge that connects the test network's namespaces.
+
+        The bridge gets an unused name and an unused subnet 10.211.n.0/24. Returns the subnet's third octet,
+        `n`.
+        """
         chance = random.SystemRandom()
         for _ in range(100):
             subnet = chance.choice(sorted(set(range(256)) - set(_subnets_in_use())))
@@ -312,15 +318,19 @@ def _mac(subnet: int, host: int) -> str:
 
 
 def _subnets_in_use() -> list[int]:
-    """Return the `n` of every address 10.211.n.x in the root namespace."""
+    """Return the third octet of every 10.211.x.x address in the root namespace. These subnets are already in
+    use."""
     addresses = [info["local"] for row in _ask("-4", "addr") for info in row["addr_info"]]
     parts = [address.split(".") for address in addresses]
     return [int(part[2]) for part in parts if part[:2] == _NETWORK.split(".")[:2]]
 
 
 def leftovers() -> list[str]:
-    """Return the names of all network namespaces and interfaces on this machine that any Azimuth test run has
-    created, including runs that are still active."""
+    """Return the names of all network namespaces and interfaces that Azimuth tests have created on this
+    machine.
+
+    Those that belong to running tests are included.
+    """
     found: list[str] = []
     for directory in ("/run/netns", "/sys/class/net"):
         if os.path.isdir(directory):
@@ -375,10 +385,10 @@ class NetnsLinks:
         self.network.close()
 
     def cut(self, pairs: Collection[Pair]) -> Undo:
-        """Cut the (sender, receiver) links `pairs`, and return the undo function.
+        """Cut the (sender, receiver) links `pairs` between nodes, and return the undo function.
 
-        Only whole zones can be cut from each other. Raises ConfigError if a link is within one zone, or if
-        `pairs` has only some of the links from one zone to another.
+        Network namespaces can only separate whole zones. `pairs` must therefore hold either all or none of
+        the links from one zone to another, and no link within a zone. Raises ConfigError otherwise.
         """
         return self.network.cut(self._between_zones(pairs))
 

@@ -50,8 +50,10 @@ _link, _pwrite = os.link, os.pwrite  # the shim replaces the names in `os`
 
 
 class Kind(IntEnum):
-    """The record types of the undo log, the file that lists a node's unsynced changes so that a simulated
-    power cut can revert them."""
+    """The record types of the undo log for simulated power cuts.
+
+    The undo log lists a node's unsynced file changes, so that they can be reverted.
+    """
 
     FILE = 0
     CHANGE = 1
@@ -109,8 +111,11 @@ class NameChange:
 
 
 class Unsynced:
-    """The file and directory changes that a node has made but not yet synced, and that a simulated power cut
-    may therefore revert. This state is built by applying the records of the undo log."""
+    """The file and directory changes that a node has not yet synced to disk.
+
+    A simulated power cut may revert these changes. They are reconstructed from the undo log, which records
+    the node's changes and syncs.
+    """
 
     def __init__(self) -> None:
         self.inodes: dict[int, int] = {}  # file number -> inode
@@ -125,8 +130,11 @@ class Unsynced:
         return not self.changes and not self.names
 
     def apply(self, record: Sequence[object]) -> list[NameChange]:
-        """Update the set of unsynced changes with one record of the undo log. If the record is a directory
-        sync, return the directory changes that are now durable; otherwise return an empty list."""
+        """Update the tracked unsynced changes with one logged file change, directory change or sync.
+
+        For a directory sync, returns the directory changes that became durable. Otherwise returns an empty
+        list.
+        """
         match record:
             case (Kind.FILE, int() as number, int() as inode):
                 self.inodes[number], self.numbers[inode] = inode, number
@@ -184,14 +192,14 @@ def read_record(data: bytes) -> Unsynced:
 
 
 class Recorder:
-    """The writer of the undo log, which saves the old state of each file change so that a simulated power cut
-    can revert unsynced changes.
+    """The writer of the undo log, which lets a simulated power cut revert a node's unsynced file changes.
 
-    Call `before_change` or `before_name_change` first, and then make the change. If the call raises OSError,
-    do not make the change. To record a sync, read `serial` before the sync, and afterwards pass that value to
-    `synced` as `upto`.
+    The caller must follow these rules:
 
-    The class is thread-safe, provided that each data file has one writer at a time.
+    * Call `before_change` or `before_name_change` before each change. If that raises OSError, do not make the
+      change.
+    * Read `serial` before each sync. After the sync, call `synced` with that value as `upto`.
+    * Write each data file from one thread at a time. The class is otherwise thread-safe.
     """
 
     def __init__(self, data: Path) -> None:
@@ -228,9 +236,11 @@ class Recorder:
         return self._state.serial
 
     def file_number(self, inode: int, *, fresh: bool = False) -> int:
-        """Return the number that identifies the file with this inode in the undo log, assigning one if
-        needed. Pass `fresh` for a newly created file: it gets a new number, because its inode may have
-        belonged to a deleted file."""
+        """Return the file's id in the undo log for simulated power cuts, assigning an id if needed.
+
+        `fresh` must be true for a newly created file. It forces a new id, because the inode may have been
+        reused from a deleted file.
+        """
         with self._lock:
             number = self._state.numbers.get(inode)
             if number is None or fresh:
@@ -241,11 +251,11 @@ class Recorder:
     def before_change(
         self, number: int, position: int, length: int, old: bytes, size_before: int | None
     ) -> None:
-        """Save the `length` bytes at `position` of the file `number` before they change, so that a simulated
-        power cut can restore them.
+        """Save a file's old bytes before a change, so that a simulated power cut can restore them.
 
-        `old` is their current content; missing bytes count as zeros. `size_before` is the file's current
-        length if the change alters the length, otherwise None.
+        The change affects `length` bytes at `position` in the file with the id `number`. `old` holds their
+        current content, and is treated as padded with zeros. `size_before` is the current file size if the
+        change alters the size, and otherwise None.
         """
         with self._lock:
             if number not in self._announced:
@@ -267,11 +277,10 @@ class Recorder:
     def before_name_change(
         self, directory: str, kind: str, name: str, to: str = "", inode: int = 0, keep: Path | None = None
     ) -> None:
-        """Record that the entry `name` of `directory` is about to be created, renamed or removed, so that a
-        simulated power cut can revert the change.
+        """Log an upcoming change to a directory, so that a simulated power cut can revert it.
 
-        `keep` is a file that the change will remove or replace. A hard link to it is made, so that it can be
-        restored.
+        The change creates, renames or removes the entry `name`. `keep` is the file that the change will
+        remove or replace, if any. That file is preserved with a hard link.
         """
         with self._lock:
             kept = ""
@@ -312,8 +321,11 @@ class Recorder:
 
 
 def _take(descriptor: int, data: Path, wait_s: float) -> None:
-    """Lock the undo log file open at `descriptor`, waiting up to `wait_s`. A running node holds this lock, so
-    a timeout raises ConfigError saying that a node still runs in `data`."""
+    """Take an exclusive lock on the log of a node's unsynced changes, which is open at `descriptor`.
+
+    A running node holds this lock. Raises ConfigError, naming the data directory `data`, if the lock is still
+    held after `wait_s`.
+    """
     deadline = time.monotonic() + wait_s
     while True:
         try:
@@ -359,12 +371,13 @@ class Lost:
 
 
 def lose_unsynced(data: Path, rng: random.Random, wait_s: float = 10.0) -> Lost:
-    """Simulate a power cut by reverting a random part of the unsynced changes in a killed node's directory.
-    Return what was lost.
+    """Simulate a power cut on a killed node, and return a description of the lost data.
 
-    A killed process exits only after its writes in progress finish, so this waits up to `wait_s` for the
-    exit. Raises ConfigError if the process is still running. Nothing is lost if the node ran without fault
-    injection, because its changes were not recorded.
+    A random subset of the unsynced changes in the directory `data` is reverted. Nothing is lost if the node
+    ran without fault injection, because its changes were not recorded.
+
+    A killed process may still be finishing a write, so this first waits up to `wait_s` for it to exit. Raises
+    ConfigError if it is still running then.
     """
     lost = Lost()
     side = data / SIDE_NAME
@@ -402,10 +415,10 @@ def _dead(log: Path, data: Path, wait_s: float) -> Iterator[int]:
 
 
 def _undo(directory: Path, change: NameChange, kept: Path) -> bool:
-    """Revert the creation, rename or removal of one entry of `directory`, and return True. Removed files are
-    restored from their hard links in `kept`.
+    """Revert one creation, rename or removal in `directory` for a simulated power cut.
 
-    Returns False if the change was recorded but never made, because the node died in between.
+    Removed files are restored from their hard links in `kept`. Returns True if the change was reverted.
+    Returns False if the node died after logging the change but before making it.
     """
     path = directory / change.name
     match change.kind:
@@ -487,7 +500,7 @@ def _kept_of(count: int, odds: float, rng: random.Random) -> int:
 
 
 def _by_sector(changes: Sequence[Change]) -> dict[int, list[Change]]:
-    """Return, for each disk sector number, the `changes` that have unsynced bytes in that sector, oldest
+    """Group the unsynced `changes` by the disk sectors that they touch. Each sector's list is ordered oldest
     first."""
     found: dict[int, list[Change]] = {}
     for change in changes:

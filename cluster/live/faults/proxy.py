@@ -56,8 +56,10 @@ class BadCommand(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Listener:
-    """The configuration of one proxy listener: its address, the address that it forwards to, and the names of
-    the connecting and the receiving node."""
+    """The configuration of one listener of the fault-injecting proxy.
+
+    It holds the address to listen on, the address to forward to, and the names of the nodes at both ends.
+    """
 
     listen: Address  # with port 0, the system chooses the port
     to: Address
@@ -66,8 +68,8 @@ class Listener:
     from_by_source: Mapping[str, str] = field(default_factory=dict)  # source address, or "*", to name
 
     def dialer(self, source: str) -> str | None:
-        """Return the name of the node that connects to this listener from the IP address `source`, or None if
-        it is unknown."""
+        """Return the name of the connecting node, given its IP address `source`. Returns None if the node is
+        unknown."""
         if self.from_node is not None:
             return self.from_node
         return self.from_by_source.get(source, self.from_by_source.get(ANY_SOURCE))
@@ -165,11 +167,11 @@ class Proxy:
         back.open()
 
     async def _shake_hands(self, forth: Flow, back: Flow) -> None:
-        """Delay a new connection as its TCP handshake would be delayed by the faults in both directions,
-        `forth` and `back`.
+        """Simulate the TCP handshake of a new proxied connection under the active network faults.
 
-        The wait continues while either direction is cut. If the connecting node disconnects meanwhile, the
-        current task is cancelled.
+        `forth` and `back` are the connection's two directions. Their delay and packet loss slow the
+        handshake, and a cut in either direction blocks it. The current task is cancelled if the connecting
+        node disconnects meanwhile.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -258,7 +260,8 @@ class Proxy:
 
 
 class _StdinClosed(Exception):
-    """Raised when stdin closes, to cancel the connections that are still being established."""
+    """An exception that shuts the proxy down when its stdin closes. It cancels all pending connection
+    attempts."""
 
 
 async def serve(stdin: TextIO, stdout: TextIO) -> None:

@@ -100,8 +100,8 @@ class Flow:
         link.flows.add(self)
 
     def open(self) -> None:
-        """Start forwarding, because the proxied connection is now established. Data that was queued earlier
-        is sent first."""
+        """Start forwarding data once the proxied connection is established. Data that is already queued is
+        sent first."""
         self._is_open = True
         for chunk in self.queue:
             self._send(chunk)
@@ -165,11 +165,11 @@ class Flow:
             self.source.read(True)
 
     def _wait_s(self, chunk: Chunk) -> float:
-        """Return how many seconds to hold `chunk` back, to simulate delay and packet loss. 0 or less means
-        that it can be delivered now.
+        """Return how many seconds the proxy must still hold `chunk` to simulate delay and packet loss.
 
-        If the retransmission of a lost chunk is due, this also decides whether the chunk is lost again. The
-        link's current delay is used, so delayed data is delivered at once when a slow link is healed.
+        A result of 0 or less means that the chunk can be delivered now. The link's current delay is used, so
+        healing a slow link releases its data at once. If a lost chunk is due for retransmission, this also
+        decides at random whether it is lost again.
         """
         now = time.monotonic()
         if chunk.timeout_s and chunk.sent <= now:

@@ -88,9 +88,9 @@ class Shim:
     def __init__(self, data: Path) -> None:
         """Prepare fault injection for the node whose data directory is `data`.
 
-        This opens or creates two files there: the log of unsynced changes, and the control file through which
-        a test sets faults. Raises ConfigError if the control file is unusable or another node runs in `data`,
-        and OSError if the real disk is full.
+        Two files in that directory are opened or created: a log of unsynced changes, and a control file
+        through which tests set faults. Raises ConfigError if the control file is unusable or another node
+        uses `data`. Raises OSError if the real disk is full.
         """
         self._data = os.path.abspath(data)
         data.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -146,7 +146,8 @@ class Shim:
     # -- watched files -------------------------------------------------------------------------------------
 
     def _watched(self, path: Any, dir_fd: int | None) -> tuple[str, str] | None:
-        """Return (directory, name) for `path` if disk faults apply to it, and None otherwise.
+        """Split `path` into (directory, name) if it is subject to disk fault injection. Returns None
+        otherwise.
 
         The directory is relative to the node's data directory. The data directory itself gives ("", "").
         """
@@ -494,11 +495,11 @@ def _bytes_of(buffers: Sequence[Any]) -> int:
 
 
 def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
-    """Write `data` at `position` on behalf of the node's C extension, so that its writes get the injected
-    disk faults too (Linux only). Return the number of bytes written.
+    """Perform a file write for the node's C extension, so that injected disk faults apply to it too.
 
-    If `syncs` is true, the write is made durable with RWF_DSYNC. A Python without that flag, such as
-    conda-forge's, which is built for an old C library, uses fdatasync instead.
+    Returns the number of bytes written. If `syncs` is true, the write is made durable with RWF_DSYNC. Some
+    Python builds, such as conda-forge's, lack that flag because they target an old C library. fdatasync is
+    used there instead. This function is for Linux only.
     """
     if hasattr(os, "RWF_DSYNC"):
         return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)

@@ -52,8 +52,10 @@ _real_monotonic_ns = time.monotonic_ns
 
 @dataclass(frozen=True, slots=True)
 class NodeCounters:
-    """The pid of a node that runs with fault injection, and the numbers of its disk calls that were refused
-    or stalled. The counts keep growing across restarts."""
+    """A node's fault injection statistics: its pid, and how many of its disk calls were refused or stalled.
+
+    The counts accumulate across restarts.
+    """
 
     pid: int  # of the node's latest run under the shim; 0 if it never started
     refused: int  # calls that failed with ENOSPC
@@ -61,8 +63,10 @@ class NodeCounters:
 
 
 class ShimControl:
-    """A handle on the memory-mapped control file through which a test injects disk and clock faults into one
-    node. Any number of processes may open the same file."""
+    """A handle through which a test injects disk and clock faults into one node.
+
+    The test and the node share a memory-mapped control file. Any number of processes may open that file.
+    """
 
     def __init__(self, path: Path) -> None:
         """Open and map a node's existing fault control file. Raises ConfigError if the file is missing or has
@@ -129,12 +133,11 @@ class ShimControl:
     # -- injecting faults ----------------------------------------------------------------------------------
 
     def disk_full(self, full: bool = True, *, reserved_blocks_hold: bool = False) -> None:
-        """Make the node's calls that allocate disk space fail with ENOSPC, or end that fault if `full` is
-        false.
+        """Simulate a full disk on the node, or end the simulation if `full` is false.
 
-        By default every write fails, as on a thin volume or a copy-on-write file system. With
-        `reserved_blocks_hold`, blocks reserved by posix_fallocate can still be written, as on ext4, so a node
-        does not notice until it needs a new WAL segment.
+        By default every write fails with ENOSPC, as on a thin volume or a copy-on-write file system. With
+        `reserved_blocks_hold`, blocks reserved by posix_fallocate can still be written, as on ext4. The node
+        then notices the fault only when it needs a new WAL segment.
         """
         self._fields[_FULL] = (FULL_RESERVED if reserved_blocks_hold else FULL_THIN) if full else 0
 
@@ -148,10 +151,10 @@ class ShimControl:
         self._fields[_FULL] = self._fields[_STALL_UNTIL] = 0
 
     def syncs_lie(self, lie: bool = True) -> None:
-        """Make the node's syncs report success without doing anything.
+        """Make the node's fsync calls report success without syncing anything.
 
-        No node can survive a power cut with such a disk. Tests use it to show that the simulated power cut
-        loses data.
+        Tests use this to show that a simulated power cut really loses unsynced data. No node can survive a
+        power cut with such a disk.
         """
         self._fields[_SYNCS_LIE] = lie
 
@@ -168,15 +171,18 @@ class ShimControl:
             self._put_clock(now_ns, ahead_ns, round(percent * 10_000))
 
     def lose_unsynced(self, rng: random.Random) -> Lost:
-        """Simulate a power cut by reverting a random part of the node's unsynced file changes, and return
-        what was lost. The node must have been killed."""
+        """Simulate a power cut by reverting a random subset of the node's unsynced file changes.
+
+        Returns a description of the lost data. The caller must kill the node first.
+        """
         return lose_unsynced(self.path.parent, rng)
 
     @contextmanager
     def _clock_change(self) -> Iterator[tuple[int, int, int]]:
-        """Hold the control file's lock while the caller changes the node's simulated clock.
+        """Lock the fault control file while the caller changes the node's simulated clock.
 
-        Yields (real CLOCK_BOOTTIME in ns, how far the node's clock is ahead in ns, its drift in ppm).
+        Yields three values: the real CLOCK_BOOTTIME in ns, the simulated clock's offset from it in ns, and
+        the simulated drift in ppm.
         """
         fcntl.flock(self._descriptor, fcntl.LOCK_EX)
         try:
@@ -210,7 +216,8 @@ class ShimControl:
         return bool(self._fields[_SYNCS_LIE])
 
     def clock_ahead_ns(self, real_boottime_ns: int) -> int:
-        """Return how far the node's clocks are ahead of the real ones at the real time `real_boottime_ns`."""
+        """Return the offset of the node's simulated clocks from real time, in ns, at the moment
+        `real_boottime_ns`."""
         fields = self._fields
         changes = fields[_CLOCK_CHANGES]
         if not changes:
@@ -225,8 +232,11 @@ class ShimControl:
 
     @property
     def clock_fields(self) -> tuple[memoryview, memoryview]:
-        """The shared memory from which the node's C extension reads the simulated clock: a view of the number
-        of clock changes, and a view of the ring buffer with each change's offset and drift."""
+        """Two views of shared memory from which the node's C extension reads the simulated clock.
+
+        The first view starts with the number of clock changes so far. The second is a ring buffer with the
+        offset and drift that each change set.
+        """
         return self._fields[_CLOCK_CHANGES:], self._fields[_RING:]
 
     @property

@@ -109,14 +109,16 @@ class SmallDisk:
 
     @staticmethod
     def leftovers(directory: Path = Path("/")) -> list[Path]:
-        """Return the mount points at or below `directory` of the tmpfs file systems that any `SmallDisk` has
-        mounted."""
+        """Return the mount points of all `SmallDisk` file systems that are still mounted at or below
+        `directory`."""
         return leftovers(directory)
 
 
 def leftovers(directory: Path = Path("/")) -> list[Path]:
-    """Return the mount points at or below `directory` of the tmpfs file systems that were mounted for
-    full-disk tests. A path appears once for each mount on it."""
+    """Return the mount points at or below `directory` where a full-disk test still has a tmpfs mounted.
+
+    A path that is mounted several times is listed once per mount.
+    """
     try:
         lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines()
     except OSError:

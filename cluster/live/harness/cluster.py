@@ -68,8 +68,11 @@ def nothing() -> None:
 
 @dataclass(frozen=True, slots=True)
 class FaultTools:
-    """The fault injection mechanisms to enable for a test run: a TCP proxy, network namespaces, patched file
-    and clock calls, and small file systems that can be filled."""
+    """The fault injection mechanisms that are enabled for a test run.
+
+    The choices are a TCP proxy, network namespaces, patched file and clock calls, and small file systems for
+    full-disk faults.
+    """
 
     proxy: bool = False  # links go through a proxy process that can cut and delay them
     namespaces: bool = False  # each AZ has a network namespace, and the kernel cuts links
@@ -77,7 +80,7 @@ class FaultTools:
     small_disks: bool = False  # node directories are on small file systems that can be filled
 
     def words(self) -> list[str]:
-        """Return a one-line description of each enabled tool, to show to the user."""
+        """Return a one-line description of each enabled fault injection mechanism, to show to the user."""
         found = []
         if self.namespaces:
             found.append("each AZ in a network namespace of its own; links are cut for real")
@@ -112,7 +115,10 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
 
 
 def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
-    """Return the reason why `step` cannot run on real processes with these settings, or None if it can."""
+    """Return why the scenario step `step` is unsupported on a real cluster, or None if it is supported.
+
+    Support depends on the durability mode and on whether network namespaces are used (`netns`).
+    """
     if durability == "async" and step.action in NOT_ASYNC:
         return "disk and clock faults cannot be injected into stock Valkey without persistence"
     if step.options.clients and not netns:
@@ -141,7 +147,8 @@ class LiveLauncher(Launcher):
 
 
 class LiveCluster:
-    """A cluster of real processes in its own `directory`, with a method for each fault. `close` stops it."""
+    """A test cluster of real processes, with methods that inject faults. Its files are in `directory`, and
+    `close` stops it."""
 
     def __init__(
         self, scenario: Scenario, directory: Path, *, durability: Durability, tools: FaultTools, seed: int,
@@ -327,10 +334,10 @@ class LiveCluster:
     # -- processes -------------------------------------------------------------------------------------
 
     def restart(self, node: NodeId) -> bool:
-        """Restart a node that has exited, and return True. Return False if the node is still running.
+        """Restart a node that has exited. Returns True if it was restarted, and False if it is still running.
 
-        Raises LaunchError if the node cannot be started now, and the caller should then retry later. For
-        example, another command may have stopped the node and still hold the cluster directory's lock.
+        Raises LaunchError if the node cannot be started now, for example because another command holds the
+        cluster directory's lock. The caller should then retry later.
         """
         return bool(self._supervisor.start([node]))
 
@@ -557,12 +564,11 @@ class LiveCluster:
 
 
 def async_links(topology: Topology) -> dict[str, object]:
-    """Return the contents of the `--links` file, which makes nodes with stock asynchronous replication
-    connect to each other through the fault-injecting proxy.
+    """Return the `--links` file contents that route traffic between nodes through the fault-injecting proxy.
 
-    Each node announces one of the proxy's addresses as its own. It also connects from a distinct source
-    address, by which the proxy identifies it. Both are loopback addresses, which Linux provides without
-    setup.
+    The file is for clusters that use Valkey's own asynchronous replication. Each node announces one of the
+    proxy's addresses as its own. Each node also connects from a distinct source address, so that the proxy
+    can identify it. All these are loopback addresses, which Linux provides without setup.
     """
     nodes = {
         node.id: {

@@ -45,8 +45,7 @@ class Draining(Work):
     def __init__(self, launcher: Launcher, az: str, on_return: Callable[[], None]) -> None:
         """Start draining the zone `az` in a background thread.
 
-        When `come_back` later reverses the drain, it calls `on_return` just before the zone's nodes are
-        started again.
+        `on_return` is called when the drain is later undone, just before the zone's nodes restart.
         """
         super().__init__(launcher)
         self._az = az

@@ -25,8 +25,11 @@ DISMISS_TIMEOUT_S = 10.0
 
 
 class Reaper:
-    """A handle on a child process that kills the clusters in `directory` and deletes it if this process dies.
-    Call `dismiss` after removing the directory yourself."""
+    """A handle on a watchdog process that cleans up test clusters if the current process dies.
+
+    The watchdog kills the clusters in `directory` and deletes the directory. After a normal cleanup, the
+    caller must call `dismiss`.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory

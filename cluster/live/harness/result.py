@@ -72,8 +72,8 @@ class StepDone:
 
     @property
     def lasts(self) -> bool:
-        """Whether the step's action has a duration, like a pause, and is not instantaneous, like a clock
-        jump."""
+        """Whether this scenario step has a duration. For example, a pause has a duration and a clock jump
+        does not."""
         return self.step.action not in (
             "start", "resume", "heal", "disk_heal", "clock_jump", "engine_kill", "transfer"
         )  # fmt: skip
@@ -144,8 +144,10 @@ class Record:
         self.primaries.sort(key=lambda seen: seen.at_us)
 
     def note(self, at_us: int, node: NodeId, what: str, fields: Mapping[str, object]) -> None:
-        """Keep the log event `what` of `node` for the report and its metrics, if it is relevant (such as an
-        election, a start or a change of primary). Other events are ignored."""
+        """Record a node's log event for the test report, if the report uses events of that kind.
+
+        `what` is the event's name. Elections, starts and changes of primary are among the recorded events.
+        """
         if what in EVENTS:
             self.events.append(Event(at_us, node, what))
         if what == "became_candidate" and at_us >= self.began_us and not fields.get("transfer"):
@@ -165,8 +167,10 @@ class Record:
 
     @property
     def acked_by_workloads(self) -> int:
-        """The number of acknowledged operations of the clients that the scenario file defines. The extra
-        clients that only measure each shard's downtime are excluded."""
+        """The number of acknowledged operations from the scenario's workloads.
+
+        Operations of the probe clients, which only measure each shard's downtime, are excluded.
+        """
         clients = sum(work.clients for work in self.scenario.workloads)
         return sum(op.result is Result.OK and op.client < clients for op in self.worked)
 
@@ -183,11 +187,11 @@ class Record:
         return max((done.until_us or done.began_us for done in self.steps), default=None)
 
     def gaps(self, ops: Sequence[Op]) -> dict[str, Any]:
-        """Return how long shards acknowledged none of `ops`: a list of these gaps, with their p50, p99 and
-        maximum in ms.
+        """Return the shards' outages, with their p50, p99 and maximum duration in ms.
 
-        For each fault that hit a shard's primary, the list has the longest gap around that fault. If no fault
-        hit a primary, it has each shard's longest gap of the whole run.
+        An outage is an interval in which a shard acknowledged none of `ops`. Each fault that hit a primary
+        contributes the longest outage around that fault. If no fault hit a primary, each shard contributes
+        its longest outage of the whole run.
         """
         ends: dict[ShardId, list[int]] = {shard.id: [self.began_us] for shard in self.topology.shards}
         for op in ops:
@@ -303,11 +307,10 @@ class Record:
 
     @property
     def minority_acked(self) -> int:
-        """The number of operations that nodes acknowledged while a partition isolated them in a minority of
-        the AZs.
+        """The number of operations acknowledged by nodes on the minority side of a network partition.
 
-        An operation counts only if it began at least one leader lease after the partition, and if its client
-        knows which node answered.
+        An operation counts only if it began at least one leader lease duration after the partition began.
+        Operations whose answering node is unknown are not counted.
         """
         lease_us = self.scenario.raft.lease_ms * 1000 + LEASE_SLACK_US
         address = {node.id: f"{node.host}:{node.port}" for node in self._nodes()}
@@ -463,10 +466,10 @@ def is_read(op: Op) -> bool:
 
 
 def is_write(op: Op) -> bool:
-    """Return whether `op` counts as a write in the metrics.
+    """Return whether `op` counts as a write in the test report's metrics.
 
-    Subscriptions and blocking queue pops that timed out count as neither reads nor writes. A PUBLISH does not
-    count because any node accepts it, even without a primary.
+    Reads, subscriptions and timed-out blocking pops do not count. PUBLISH does not count either, because any
+    node accepts it even without a primary.
     """
     if op.command == "LISTEN" or op.workload == "broadcast":
         return False

@@ -14,10 +14,10 @@ SHORT_WAIT_MS = 100
 
 
 def configured(config: ClusterConfig, setup: Setup, directory: Path) -> ClusterConfig:
-    """Return a copy of `config` with the settings that a scenario's `setup` asks for: TLS, the limit on
-    command size, and whether the cluster looks like a single Redis server.
+    """Return a copy of `config` with a test scenario's `setup` options applied.
 
-    `directory` is the cluster's directory, which holds the TLS certificates.
+    The options are TLS, the limit on command size, and whether clients see the cluster as a standalone Redis
+    server. `directory` is the cluster's directory, which holds the TLS certificates.
     """
     limits = config.limits
     if setup.command_bytes_max:

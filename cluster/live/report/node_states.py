@@ -80,7 +80,8 @@ class Interval:
 
 @dataclass(frozen=True, slots=True)
 class PrimaryPeriod:
-    """A period in which `node` is the primary of a shard. If `node` is empty, the shard has none."""
+    """A period during which `node` is the primary of a shard. An empty `node` means that the shard has no
+    primary."""
 
     shard: str
     node: str
@@ -232,8 +233,10 @@ def _events_by_node(run: Result) -> dict[str, list[tuple[float, str]]]:
 
 
 def _deaths(run: Result) -> dict[str, list[Interval]]:
-    """Return, for each node, the intervals in which it was not running: after a scenario step killed it, or
-    after it logged its own exit."""
+    """Return the intervals in which each node was down.
+
+    An interval begins when a scenario step kills the node, or when the node logs its own exit.
+    """
     end = duration_of(run)
     seen = _events_by_node(run)
     found: dict[str, list[Interval]] = {}

@@ -210,7 +210,7 @@ def tiles(run: Result) -> Html:
 
 
 def contrast(runs: Sequence[tuple[str, Result]]) -> Html:
-    """Render one tile per run with its number of lost writes, side by side."""
+    """Render side-by-side HTML tiles that show how many acknowledged writes each compared system lost."""
     found = []
     for subject, run in runs:
         lost = run.get("lost")
@@ -268,8 +268,7 @@ def comparison_section(runs: Sequence[tuple[str, Result]]) -> Html:
 
 
 def numbers_section(run: Result) -> Html:
-    """Render the report section that shows the throughput, and how long shards acknowledged no writes and no
-    reads."""
+    """Render the report section on a run's throughput and on the duration of its read and write outages."""
     gap_keys = (("p50", "p50"), ("p99", "p99"), ("max", "longest"))
     gap_rows = (("write_gap_ms", "no write, ms"), ("read_gap_ms", "no read, ms"))
     rate_keys = (("before", "before"), ("during", "during"), ("after", "after"))

@@ -49,8 +49,10 @@ def timeline(run: Result) -> go.Figure:
 
 
 def nodes(run: Result) -> go.Figure:
-    """Plot the faults and the state of each node over the time of one run. A report that compares runs needs
-    this separate plot, because its main plot omits the node states."""
+    """Plot the injected faults and each node's state over time, for one run.
+
+    Reports that compare several runs use this plot, because their main plot omits the node states.
+    """
     sheet = Sheet(lanes.duration_of(run))
     first = last = add_faults(sheet, run)
     if lanes.nodes_of(run):
@@ -76,8 +78,11 @@ def comparison(runs: Sequence[tuple[str, Result]]) -> go.Figure:
 
 
 def add_bands(sheet: Sheet, run: Result, first: str, last: str) -> None:
-    """Shade the time range of each fault, across the panels from the y axis `first` to the y axis `last`. If
-    there are many faults, overlapping ranges are merged so that the shading does not get too dark."""
+    """Shade the time range of each fault in the report's timeline plot.
+
+    The shading spans several panels: `first` and `last` name the y axes of the top and bottom ones. If there
+    are many faults, overlapping ranges are merged so that the shading does not get too dark.
+    """
     faults = lanes.faults_of(run)
     if len(faults) <= STEPS_NAMED_MAX:
         sheet.bands += [(fault.from_ms, fault.until_ms, first, last) for fault in faults]
@@ -374,8 +379,10 @@ def area_under(
 
 
 def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> None:
-    """Draw a bar at the height `floor` for each reported period in which `shard` acknowledged no write. The
-    longest bars are labelled with their duration."""
+    """Draw the write outages of `shard` as horizontal bars in the report's timeline plot.
+
+    `floor` is the y position of the bars. The longest bars are labelled with their duration.
+    """
     gaps = [
         each for each in (run.get("write_gap_ms") or {}).get("each") or () if str(each.get("shard")) == shard
     ]
@@ -417,11 +424,10 @@ def add_gaps(sheet: Sheet, run: Result, shard: str, floor: float, axis: str) -> 
 
 
 def add_elections(sheet: Sheet, run: Result, floors: Mapping[str, float], axis: str) -> None:
-    """Add markers above each shard's throughput curve where a node was elected, became primary or stepped
-    down.
+    """Mark leadership changes above each shard's throughput curve in the report's timeline plot.
 
-    `floors` maps each shard to the y of its baseline. If markers overlap, the one for becoming primary is
-    drawn on top.
+    A marker shows that a node was elected, became primary or stepped down. If markers overlap, "became
+    primary" is drawn on top. `floors` maps each shard to the y position of its baseline.
     """
     changes: list[tuple[float, str, str, str, str]] = []  # at_ms, shard, symbol, color, text
     for event in run.get("events") or ():
@@ -496,10 +502,10 @@ def node_bars(
     row: Mapping[str, float],
     axis: str,
 ) -> go.Bar:
-    """Return a plotly bar trace for the intervals `each_of` in which nodes of the zone `az` were in `state`.
-    `leads` says whether the nodes were primaries in these intervals.
+    """Return a plotly bar trace that shows when the nodes of the zone `az` were in `state`.
 
-    Each zone and state needs its own trace, because plotly allows one pattern colour per trace.
+    `each_of` holds the (node, interval) pairs to draw. `leads` is true if the nodes were primaries in these
+    intervals. Each zone and state needs its own trace, because plotly allows one pattern colour per trace.
     """
     color = light("surface") if state == lanes.DEAD else az_color(run, az, tint=not leads)
     marker: dict[str, Any] = {"color": color, "line": {"width": 0}}
@@ -526,8 +532,10 @@ def node_bars(
 
 
 def add_node_events(sheet: Sheet, run: Result, row: Mapping[str, float], axis: str) -> None:
-    """Add a marker to a node's row wherever the node logged that it started, that it stopped, or that its
-    engine died. `row` maps each node to its y position."""
+    """Mark node starts, node stops and Valkey (engine) crashes in the report's timeline plot.
+
+    `row` maps each node to its y position.
+    """
     ends = lanes.STOPPED | lanes.ENGINE_DIED
     seen = [
         event

@@ -159,8 +159,10 @@ def _run_sentence(run: Result) -> str:
 
 
 def repeat_commands(result: Result) -> Iterator[tuple[str, str]]:
-    """Yield (description, shell command) for each command with which a report's reader can repeat the run or
-    see its scenario's steps."""
+    """Yield the shell commands that a report suggests, as (description, command).
+
+    The commands repeat the test run or show the steps of its scenario.
+    """
     seen = set()
     _, first = runs_of(result)[0]
     for subject, run in runs_of(result):

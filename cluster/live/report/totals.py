@@ -16,8 +16,10 @@ COUNTS = ("acked", "in_doubt", "lost", "stale_reads")
 
 
 def totals(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Sum up the results of many runs into one row for each scenario and tested system, in order of first
-    appearance. A run that ended in an error counts as failed."""
+    """Aggregate the results of many test runs into one row per scenario and tested system.
+
+    Rows are in order of first appearance. A run that ended in an error counts as failed.
+    """
     groups: dict[tuple[str, str], list[Result]] = {}
     for result in results:
         for subject, run in runs_of(result):
