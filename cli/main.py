@@ -38,7 +38,7 @@ class Ending:
         self._came: int | None = None
 
     def listen(self) -> None:
-        """Install the signal handlers. Until `ready` is called, a signal is only remembered."""
+        """Install the signal handlers. A signal raises no exception until `ready` has been called."""
         for number in SIGNALS:
             if signal.getsignal(number) not in (signal.SIG_IGN, None):
                 signal.signal(number, self.on_signal)

@@ -35,7 +35,10 @@ def two_columns() -> Table:
 @contextmanager
 def progress(text: str) -> Iterator[Callable[[str], None]]:
     """Show a spinner on stderr if that is a terminal, and yield a callback that updates the spinner's text.
-    If a text also carries the amount done (`Part`), a bar and a time estimate are shown."""
+
+    If the callback gets a `Part` (a string with `done` and `total`), a progress bar and a time estimate
+    appear too.
+    """
     console = Console(stderr=True, soft_wrap=True)  # commands printed above the bar stay one line
     if not console.is_terminal:
         yield lambda text: None

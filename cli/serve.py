@@ -128,8 +128,11 @@ def serve(
 
 
 def clusters_of_up() -> list[Path]:
-    """Return the directories of clusters that `azimuth up` created: the cluster in the default directory, and
-    all running clusters of this user."""
+    """Return the directories of existing clusters for `azimuth serve` to manage.
+
+    These are the default cluster directory, if it holds a cluster, and the directories of all running
+    clusters of this user.
+    """
     from azimuth.cluster.service.registry import running_clusters
 
     directory = Path(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY)
@@ -138,10 +141,10 @@ def clusters_of_up() -> list[Path]:
 
 
 def host_of_clusters(host: str, names: tuple[str, ...]) -> str:
-    """Return the address on which new clusters listen when `azimuth serve` is reachable from other machines.
+    """Choose the listening address for the clusters that `azimuth serve --host` creates.
 
-    This is `host`, unless that is a wildcard address, to which clients cannot connect. Then it is the first
-    of `names` that is an address of this machine. Raises ConfigError if there is no such address.
+    Returns the first of `host` and `names` that is an address of this machine. Wildcard addresses such as
+    0.0.0.0 are skipped, because clients cannot connect to them. Raises ConfigError if no address qualifies.
     """
     from azimuth.cluster.control.local.ports import is_here
 

@@ -35,8 +35,10 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
 
 
 def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
-    """Return the table of nodes. To save width, slots go below the shard's id and the engine goes in the
-    caption."""
+    """Build the table of nodes for `azimuth status`.
+
+    To save width, slot ranges appear below the shard's id, and engine versions appear in the caption.
+    """
     table = Table(title=f"{overview['name']} ({overview['cluster_id']})", box=None, padding=(0, 1, 0, 0))
     table.title_justify = table.caption_justify = "left"
     for name in columns:

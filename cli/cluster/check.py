@@ -49,7 +49,8 @@ def check(shards: tuple[str, ...], directory: Path, as_json: bool) -> None:
 
 
 def _lines(result: ShardCheck) -> list[str]:
-    """Describe one shard's outcome: a summary, then a line for each mismatch and each skipped replica."""
+    """Format one shard's result of `azimuth check`: a summary, then a line per mismatch and per skipped
+    replica."""
     if result.error:
         summary = f"not checked: {result.error}"
     elif result.mismatches:

@@ -47,8 +47,10 @@ def hosts_by_zone(places: Iterable[str]) -> dict[Az, list[str]]:
 
 
 def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
-    """Prepare a new node that the operator must start on another host, and print the commands that start it.
-    Records that a supervisor such as systemd runs the node, and collects the files to copy to its host."""
+    """Print the commands with which the operator starts the new `node` on another host.
+
+    Also marks the node as run by a supervisor such as systemd, and collects the files to copy to that host.
+    """
     launcher.mark_supervised(node.id)
     packed = pack(launcher.config_path, node.host)
     start = f"{PREPARE}; systemctl enable --now /etc/azimuth/{unit_name(node.id)}"
@@ -63,8 +65,11 @@ def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
 
 
 def last_steps(launcher: Launcher, gone: Iterable[NodeSpec]) -> list[str]:
-    """Return the shell commands that the operator must run after a membership change under systemd. They stop
-    the removed nodes `gone`, and copy the new cluster.toml to all hosts."""
+    """Return the shell commands that complete a membership change on hosts that use systemd.
+
+    The operator runs the commands. They stop the removed nodes `gone`, and copy the new cluster.toml to all
+    hosts.
+    """
     described = quote(str(launcher.config_path))
     hosts = sorted({node.host for node in launcher.topology.nodes})
     return [
@@ -197,8 +202,10 @@ def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) ->
 
 
 def _record_supervised(config: Path, node: NodeId, data: Path) -> None:
-    """Record that a supervisor runs `node`, if `data` is not the node's default data directory. The record
-    keeps other commands from starting the node on the default directory, which lacks its data."""
+    """Mark `node` as run by a supervisor such as systemd, if `data` is not its default data directory.
+
+    The mark keeps other `azimuth` commands from starting the node without its data, in the default directory.
+    """
     launcher = Launcher(config.parent)
     if config.name == launcher.config_path.name and data.resolve() != launcher.node_directory(node).resolve():
         with suppress(OSError):  # no command can start a node in a read-only directory either

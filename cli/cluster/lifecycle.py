@@ -236,9 +236,11 @@ def status(watch: bool, wait_s: float | None, directory: Path, as_json: bool) ->
 
 
 def wait_until_healthy(poll: Callable[[], dict[str, Any]], wait_s: float) -> tuple[dict[str, Any], bool]:
-    """Call `poll` for the cluster's status until the cluster is healthy or `wait_s` seconds have passed.
-    Returns the last status, and whether the cluster is healthy. Healthy also requires that every replica has
-    applied what was committed at the first poll."""
+    """Wait up to `wait_s` seconds for the cluster to be healthy and for its replicas to catch up.
+
+    `poll` returns the cluster's status. The replicas must reach the commit offsets seen at the first poll.
+    Returns the last status, and whether the wait succeeded.
+    """
     deadline, targets = time.monotonic() + wait_s, dict[str, int]()
     with progress("waiting") as on_progress:
         while True:

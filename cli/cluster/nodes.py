@@ -46,8 +46,10 @@ def node() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Acted:
-    """The result of killing, starting, pausing or resuming nodes. `not_ours` lists nodes to check after the
-    result is printed: the command fails if a supervisor such as systemd runs one of them."""
+    """The result of killing, starting, pausing or resuming nodes.
+
+    If a supervisor such as systemd runs a node in `not_ours`, the command prints this result and then fails.
+    """
 
     did: str
     nodes: Sequence[NodeId]
@@ -103,7 +105,7 @@ NODE_ACTIONS: dict[str, tuple[Callable[[Launcher, str, Sequence[NodeId]], Acted]
 
 
 def add_node_action(name: str) -> None:
-    """Register the action `name` as a command of both `azimuth az` and `azimuth node`."""
+    """Register the subcommand `name`, such as "kill", under both `azimuth az` and `azimuth node`."""
     text = NODE_ACTIONS[name][1]
 
     @az.command(

@@ -152,8 +152,8 @@ def warn_about_silent_nodes(reader: "Reader", known: "set[NodeId]") -> None:
 
 
 class Sent:
-    """A file-backed record of how far each log has been sent to one destination, so that the next run
-    continues from there."""
+    """A checkpoint of log delivery, saved in a file so that the next run can resume. It holds the position up
+    to which each log was sent to one destination."""
 
     def __init__(self, path: Path, place: str) -> None:
         self._path = path
@@ -177,10 +177,10 @@ class Sent:
 def deliver(
     reader: "Reader", send: "Callable[[list[dict[str, object]]], None]", sent: Sent, *, follow: bool
 ) -> None:
-    """Pass the new log lines from `reader` to `send`, and save in `sent` how far the logs were sent. With
-    `follow`, keep sending new lines.
+    """Read new log lines from `reader`, deliver them with `send`, and checkpoint the position in `sent`.
 
-    A failure of the first send is raised, because it suggests wrong options. Later failures are retried.
+    With `follow`, keep sending new lines. If the first send fails, the error is raised, because the options
+    are probably wrong. Later sends are retried.
     """
     from azimuth.cluster.control.aws import NotSent
 

@@ -135,8 +135,10 @@ def _print_remaining_steps(launcher: Launcher, packed: list[Path], *, as_json: b
 
 
 def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
-    """Print the encryption key state of all nodes and snapshots. Exit with code 1 unless all of the cluster's
-    own are verified to need only the current master key."""
+    """Print the encryption key state of all nodes and snapshots.
+
+    Exits with code 1 if a node or snapshot of this cluster may still need an older master key.
+    """
     provider = launcher.config.encryption
     if as_json:
         nodes = [{"node": each.node, "key": each.provider, "trouble": each.trouble} for each in found.nodes]

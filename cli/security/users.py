@@ -89,8 +89,8 @@ def carry_out(
 
 
 def admission(access: Access, name: str) -> str:
-    """Return a message that states whether the user `name` can log in, and whether a login is required at
-    all."""
+    """Return a message about whether the newly created user `name` can log in. The message also warns if
+    clients need no login."""
     if access.is_open:
         end = f"`azimuth acl apply {ALL_USERS}` changes that"
         return f"made, but {OPEN_ACCESS} is in force, so no login is required: {end}"

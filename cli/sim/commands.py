@@ -175,8 +175,11 @@ def run(
 
 
 def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> tuple[RunChoice, str]:
-    """Return the simulation that the options select, and the name of the system to simulate by default
-    (subject). That name is "azimuth", unless a replay file gives another."""
+    """Resolve `--seed`, `--scenario` and `--replay` to the simulation to run.
+
+    Also returns the default for `--subject`, the system under test: "azimuth", unless the replay file names
+    another.
+    """
     if replay is not None:
         if seed is not None or scenario is not None:
             raise click.UsageError("--replay cannot be used with --seed or --scenario")

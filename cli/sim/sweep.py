@@ -160,8 +160,10 @@ def sweep(
 def sweeping(
     seeds: Sequence[int], jobs: int, subject: str, scenario: Scenario | None, tally: Tally
 ) -> "Generator[Summary]":
-    """Simulate each of `seeds` in worker processes, add the summary of each run to `tally`, and yield the
-    summary. Shows a progress bar. Closing the generator kills the workers."""
+    """Simulate `seeds` in worker processes, and yield the summary of each run.
+
+    Also adds each summary to `tally` and shows a progress bar. Closing the generator kills the workers.
+    """
     from azimuth.cli.sim.pool import Pool
 
     tasks = ((seed, subject, scenario) for seed in seeds)
@@ -183,8 +185,10 @@ def ended_workers_cpu_s() -> float:
 
 @contextmanager
 def sweep_progress(tally: Tally) -> "Iterator[Callable[[Summary], None]]":
-    """Yield a callback that prints each failing seed to stderr, and updates a progress bar if stderr is a
-    terminal."""
+    """Yield a callback that reports each finished simulation of `azimuth sim sweep` on stderr.
+
+    The callback prints the seed if the run failed. On a terminal it also updates a progress bar.
+    """
     console = Console(stderr=True)
     with Progress(
         TextColumn("sweeping"),
@@ -327,8 +331,11 @@ def determinism(
 def comparing(
     seeds: Sequence[int], subject: str, scenario: Scenario | None
 ) -> "Iterator[list[dict[str, Any]]]":
-    """Simulate each seed twice, with different values of PYTHONHASHSEED, to check determinism. For each seed,
-    yield an empty list if the two runs agree, or else a list with one dict of the differing fields."""
+    """Check determinism by simulating each seed twice, with different values of PYTHONHASHSEED.
+
+    Yields one list per seed. The list is empty if the two runs agree. Otherwise it holds one dict of the
+    differing fields.
+    """
     from azimuth.cli.sim.pool import Pool
 
     tasks = [(seed, subject, scenario) for seed in seeds]

@@ -52,8 +52,10 @@ def trace_line(when_us: int, source: str, what: str) -> Text:
 
 
 def outcome_view(outcome: Outcome, wall_s: float) -> RenderableType:
-    """Render the result of a simulation: whether it passed, each violated guarantee with the client
-    operations that show it, and statistics."""
+    """Render the verdict, violations and statistics of a simulation.
+
+    Each violation is followed by the client operations that demonstrate it.
+    """
     parts: list[RenderableType] = [verdict_text(outcome)]
     for violation in outcome.violations[:VIOLATIONS_SHOWN_MAX]:
         parts.append(violation_text(violation))
@@ -129,7 +131,8 @@ def op_json(op: Op, origin_us: int) -> dict[str, Any]:
 
 
 def subjects_table(outcomes: Sequence[Outcome]) -> Table:
-    """Render a table that compares how several simulated systems (subjects) did in the same run."""
+    """Render a table that compares the simulation results of several systems, such as Azimuth and
+    asynchronous Valkey."""
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("subject", no_wrap=True, style="bold")
     for name in ("acknowledged", "lost", "stale reads", "unavailable", "in doubt"):

@@ -142,8 +142,10 @@ def restore(
 
 
 def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
-    """Return the options with which to create the cluster to restore into, or None if that cluster already
-    exists. Raises UsageError if options for a new cluster were given for an existing one."""
+    """Return the options for creating the target cluster of a restore, or None if the target already exists.
+
+    Raises UsageError if the target exists and the user gave options for a new cluster.
+    """
     if not launcher.exists():
         return UpOptions(**options)
     if any(value not in (None, False) for value in options.values()):

@@ -265,8 +265,8 @@ def facts(scenario: Scenario) -> Table:
 
 
 def timeline(scenario: Scenario) -> Table:
-    """Render one row per step. A step with a fixed start time gets a bar that shows its start and
-    duration."""
+    """Render a scenario's timeline as a table with one row per step. A step with a fixed start time gets a
+    bar that shows its start and duration."""
     end = seconds(scenario.duration_ms)
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("line", justify="right", style="dim", no_wrap=True)
@@ -307,8 +307,10 @@ def doing(step: Step) -> str:
 
 
 def bar(scenario: Scenario, step: Step) -> str:
-    """Return a step's timeline bar: `●` where a repetition starts and `━` while it lasts. Returns "" if a
-    condition triggers the step."""
+    """Draw a scenario step's timeline bar: `●` at the start of each repetition, and `━` for its duration.
+
+    Returns "" if the step has no fixed start time.
+    """
     if step.trigger.at_ms is None:
         return ""
     cells = [" "] * (BAR_CELLS + 1)

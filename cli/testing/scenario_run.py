@@ -53,7 +53,7 @@ LEFT_TO_REPORT: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class RunSettings:
-    """The options that apply to every run of one command."""
+    """The options of `azimuth scenario run` that are the same for all scenarios and seeds."""
 
     on: str = "live"
     compare: str | None = None
@@ -182,7 +182,7 @@ class Run:
     seed: int
 
     def failed(self, how: RunSettings, error: str) -> dict[str, Any]:
-        """Print `error` and return a result row that marks this run as failed."""
+        """Print `error`, and return the JSON result that marks this scenario run as failed."""
         click.echo(f"{self.scenario.name}, seed {self.seed}: {one_line(error)}", err=True)
         return {"scenario": self.scenario.name, "on": how.on, "seed": self.seed, "ok": False, "error": error}
 
@@ -217,7 +217,8 @@ def run_together(runs: Sequence[Run], how: RunSettings, jobs: int) -> list[dict[
 
 
 def arguments_for(each: Run, how: RunSettings) -> list[str]:
-    """Return the arguments with which `azimuth scenario run` executes the run `each`."""
+    """Build the command line arguments for a child `azimuth scenario run` process that runs one scenario with
+    one seed."""
     words = [str(each.path), "--on", how.on, "--seed", str(each.seed)]
     words += ["--compare", how.compare] if how.compare is not None else []
     words += ["--netns"] if how.netns else []
@@ -337,8 +338,10 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
 
 @contextmanager
 def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
-    """Show the progress of the scenario run `live` on stderr during the block: a line per event, and a
-    progress bar on a terminal."""
+    """Show the progress of a running scenario on stderr during the `with` block.
+
+    Prints a line per event. On a terminal it also shows a progress bar.
+    """
     console = Console(stderr=True)
     printed = 0
 

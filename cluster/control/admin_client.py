@@ -100,7 +100,8 @@ class AdminClient:
         self._thread: _CallThread | None = None
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
-        """Record the addresses of nodes that may have been added since the client was created."""
+        """Add the addresses of `nodes` to this client, so that it can call nodes that joined the cluster
+        later."""
         self._addresses |= {node.id: f"{node.host}:{node.peer_port}" for node in nodes}
 
     def __enter__(self) -> "AdminClient":
@@ -153,8 +154,10 @@ class AdminClient:
     def keys(
         self, nodes: Sequence[NodeId], provider: str = "", timeout_s: float = 60.0
     ) -> dict[NodeId, admin_pb2.KeysReply]:
-        """Return the encryption key state of each node that answers. If `provider` names a source of a master
-        key, the nodes first re-encrypt (wrap) their own keys with that master key."""
+        """Return the encryption key state of each of `nodes` that answers.
+
+        If `provider` is given, the nodes first re-encrypt their own keys with the master key that it names.
+        """
         request = admin_pb2.KeysRequest(provider=provider)
         return self._ask_all(nodes, lambda stub: stub.Keys, request, timeout_s)
 
@@ -197,9 +200,11 @@ class AdminClient:
         can_serve: bool,
         timeout_s: float = 5.0,
     ) -> admin_pb2.ChangeMembersReply:
-        """Ask the leader `node` to take the next step of a membership change that adds the nodes `comes` and
-        removes the nodes `goes`. `can_serve` states that the new nodes are ready to become voters. Raises
-        Unreachable."""
+        """Ask the leader `node` to advance a Raft membership change by one step.
+
+        The change adds the nodes `comes` and removes the nodes `goes`. `can_serve` means that the new nodes
+        are ready to become voters. Raises Unreachable.
+        """
         request = admin_pb2.ChangeMembersRequest(
             comes=members_of(comes).encode() if comes else b"", goes=goes, can_serve=can_serve
         )
@@ -231,8 +236,10 @@ class AdminClient:
         return self._ask_all(nodes, lambda stub: stub.Slots, admin_pb2.SlotsRequest(), timeout_s)
 
     def load(self, node: NodeId, step: Mapping[str, Any], timeout_s: float = 15.0) -> bool:
-        """Send one request of a bulk load, which uploads a data file to a shard, to the primary `node`.
-        `step` holds the fields of the `LoadRequest`. Returns False if the node refuses or does not answer."""
+        """Send one request of a data file upload (bulk load) to the primary `node`.
+
+        `step` holds the fields of the `LoadRequest`. Returns False if the node refuses or does not answer.
+        """
         answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
         return node in answers and answers[node].accepted
 
@@ -251,11 +258,10 @@ class AdminClient:
     def check(
         self, node: NodeId, on_reply: Callable[[admin_pb2.CheckReply], None], silent_s: float = 30.0
     ) -> None:
-        """Ask the primary `node` to compare its keys with those of its replicas, and pass each streamed reply
-        to `on_reply`.
+        """Run a consistency check, in which the primary `node` compares its keys with those of its replicas.
 
-        `on_reply` runs in the client's thread. Raises Unreachable if the node is down, refuses, or sends
-        nothing for `silent_s` seconds.
+        `on_reply` is called with each streamed reply, in the client's thread. Raises Unreachable if the node
+        is down, refuses, or sends nothing for `silent_s` seconds.
         """
         request = admin_pb2.CheckRequest()
         self._stream(node, lambda stub: stub.Check, request, on_reply, silent_s, "did not finish the check")

@@ -57,8 +57,10 @@ def user() -> str:
 
 
 def asker() -> Asker:
-    """Return the user to whom the audit log attributes the current operation. The caller can save the result,
-    to continue the operation for that user in another thread or after a restart."""
+    """Return the user who requested the current operation, for the audit log.
+
+    Pass the result to `on_behalf` to act as the same user in another thread or after a restart.
+    """
     return _current_asker.get()
 
 
@@ -81,11 +83,10 @@ def metadata() -> tuple[tuple[str, str | bytes], ...]:
 
 @contextmanager
 def act(directory: Path, what: str, given: Mapping[str, object]) -> Iterator[None]:
-    """Write an audit log line for the command `what` and its arguments `given` when the block ends, even if
-    the block fails.
+    """Record the command `what` and its arguments `given` in the audit log.
 
-    A nested block shares the event id of the outer one. Nothing is written unless `directory` belongs to a
-    cluster or to `azimuth serve`.
+    The line is written when the `with` block ends, even if the block fails. Nested blocks share one event id.
+    Nothing is written unless `directory` belongs to a cluster or to `azimuth serve`.
     """
     now = _current_asker.get()
     with on_behalf(replace(now, act=now.act or secrets.token_hex(8))):

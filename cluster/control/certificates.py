@@ -53,8 +53,11 @@ def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = Fa
 
 
 def _is_valid(directory: Path, name: str, subject: str, until: datetime) -> bool:
-    """Return whether certificate `name` exists, is valid for `subject` until `until`, matches its private
-    key, and was signed by the authority in `directory`."""
+    """Return whether the certificate `name` in `directory` can still be used.
+
+    It must exist, be issued for `subject`, last until `until`, match its private key, and be signed by the
+    directory's certificate authority.
+    """
     path, key = directory / f"{name}.crt", directory / f"{name}.key"
     if not path.exists() or not key.exists():
         return False
@@ -80,8 +83,7 @@ def _key_matches(key: Path, certificate: x509.Certificate) -> bool:
 
 
 def _is_signed(chain: Sequence[x509.Certificate], authority: Path) -> bool:
-    """Return whether a certificate in the file `authority` signed `chain`, directly or through the chain's
-    intermediates."""
+    """Return whether the certificate `chain` leads to a CA certificate in the file `authority`."""
     authorities = load_chain(authority) if authority.exists() else []
     for certificate, above in zip_longest(chain, chain[1:]):
         if any(_is_issued_by(certificate, one) for one in authorities):
@@ -102,8 +104,8 @@ def _is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bo
 def ensure_authority(directory: Path, name: str) -> None:
     """Create a certificate authority in `directory` unless there is one already. Raises ConfigError.
 
-    Several clusters share this authority. Each cluster gets a copy of its files before the cluster is
-    created.
+    This is for an authority that several clusters share. Each new cluster gets a copy of the authority's
+    files.
     """
     make_directories(directory)
     try:

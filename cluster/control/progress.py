@@ -6,7 +6,8 @@ Progress = Callable[[str], None]
 
 
 class Part(str):
-    """A progress text that also carries the amount done and the total."""
+    """A progress message (a `str`) with the numbers `done` and `total`, from which a progress bar can be
+    drawn."""
 
     __slots__ = ("done", "total")
     done: float

@@ -22,8 +22,11 @@ from azimuth.cluster.shard.acl import OPEN_ACCESS
 
 
 def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[str]) -> None:
-    """Copy the ACL named `acl` and its users from the service's database into a cluster, and make it the
-    cluster's active ACL. Also delete the users in `gone` from the cluster. Idempotent."""
+    """Activate the ACL named `acl` in a cluster.
+
+    The ACL and its users are first copied from the service's database. Also deletes the users in `gone` from
+    the cluster. Idempotent.
+    """
     known = read_access(launcher)
     if acl == OPEN_ACCESS:
         if not known.is_open:

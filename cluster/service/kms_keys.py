@@ -29,8 +29,11 @@ def provider_for_key(key_id: str) -> str:
 
 
 def key_of(provider: str) -> str | None:
-    """Return the AWS KMS key id for the master key source `provider`, which is `kms:KEY` or a key file that
-    stands in for a KMS key. Returns None for any other source."""
+    """Return the AWS KMS key id of a master key, or None if it has none.
+
+    `provider` names the master key. It has an id if it is `kms:KEY`, or a local key file that emulates a KMS
+    key.
+    """
     kind, _, rest = provider.partition(":")
     if kind == "kms":
         return rest

@@ -248,8 +248,11 @@ def set_access(task: Task) -> None:
 
 
 def set_retention(task: Task) -> None:
-    """Configure the cluster's daily snapshots. The task argument `daily_at` is the time of day from which one
-    is due, and `days` is how long each is kept."""
+    """Configure the cluster's daily snapshots.
+
+    The task argument `daily_at` is the earliest time of day for the snapshot, and `days` is the retention
+    period.
+    """
     launcher, arguments_given = task.launcher(), task.arguments
     with launcher.locked(task.on_progress):
         settings = replace(

@@ -60,8 +60,10 @@ class NoSuchCluster(AzimuthError):
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """A cluster that the service manages: its database record as read for the current request, and its cached
-    status."""
+    """A cluster that `azimuth serve` manages, with its database record and its cached status.
+
+    The record is read anew for each request.
+    """
 
     record: ClusterRecord
     cache: CachedStatus
@@ -234,8 +236,10 @@ class Registry:
 
 
 def _is_gone(record: ClusterRecord) -> bool:
-    """Return whether a cluster was deleted outside the service, for example by `azimuth down --wipe`. That is
-    assumed if its cluster.toml is missing although the parent of its directory exists."""
+    """Return whether a cluster was deleted outside the service, for example by `azimuth down --wipe`.
+
+    A cluster counts as deleted if its cluster.toml is missing while its directory's parent still exists.
+    """
     return (
         record.status == "available"
         and record.directory.parent.is_dir()

@@ -49,9 +49,9 @@ class Service(Registry):
     ) -> Cluster:
         """Register a new cluster, queue the background job that creates it, and return the cluster.
 
-        `details` are settings to store for API clients. `begin_with` holds further arguments for the job,
-        such as a snapshot to restore. A cluster that other machines can reach always has TLS. Raises
-        ConfigError or NameTaken.
+        `details` holds attributes for the MemoryDB API to report. `begin_with` holds further arguments for
+        the job, such as a snapshot to restore. TLS is forced on if other machines can reach the cluster.
+        Raises ConfigError or NameTaken.
         """
         name = check_name(name)
         with self.records.changing():

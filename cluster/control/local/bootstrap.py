@@ -40,9 +40,12 @@ class FormationProblem:
 def formation_problem(
     directory: ClusterDirectory, shard: ShardSpec, answers: Answers
 ) -> FormationProblem | None:
-    """Return why `shard` cannot bootstrap, or that it has restarted empty after losing all its disks. Returns
-    None if neither is the case. Also saves the nodes' bootstrap ids (founder ids), so that a later call can
-    detect such a restart."""
+    """Diagnose problems with the bootstrap of `shard`, using its nodes' status replies `answers`.
+
+    Detects a shard that has not bootstrapped yet, and a shard that restarted empty after losing all its
+    disks. Returns None if there is no problem. Also saves the ids that the nodes got at bootstrap, because a
+    changed id reveals an empty restart to a later call.
+    """
     if _has_formed_again(directory, shard, answers):
         return FormationProblem(
             f"shard {shard.id} lost all its disks and has started again empty: check that its volumes are "
@@ -126,9 +129,9 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
 def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
     """Return whether the shard has lost all its disks and bootstrapped again without data.
 
-    Each node reports a bootstrap id (founder id), which changes when the node bootstraps its shard. This
-    function compares the ids in `answers` with those saved in the cluster's directory, and updates that file.
-    A detected loss stays recorded until a majority of the nodes runs on the original disks again.
+    A node gets a new id whenever it bootstraps its shard, so a changed id proves the loss. The ids in
+    `answers` are compared with those saved in the cluster's directory. Also updates the saved record. A
+    detected loss stays recorded until a majority of the nodes runs on the original disks again.
     """
     path = _record_path(directory, shard)
     recorded = _read_record(path)
@@ -145,8 +148,11 @@ def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: An
 
 
 def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
-    """Return the id that a node got when it bootstrapped its shard (founder id), or None if the id is not
-    known yet. Returns 0 for a node of version 0.2.0, which has no such id and gets 0 when it is upgraded."""
+    """Extract from a node's status reply the id that the node got when it bootstrapped its shard.
+
+    Returns None if the id is not known yet. Returns 0 for a node of version 0.2.0, which has no such id and
+    gets 0 when it is upgraded.
+    """
     if answer is None:
         return None
     if "bootstrap_phase" not in answer.counters and answer.commit_offset:

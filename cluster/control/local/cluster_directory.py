@@ -237,8 +237,10 @@ class ClusterDirectory:
             raise ConfigError(f"--dir {path}: {error.strerror}") from None
 
     def _only_marked(self) -> bool:
-        """Return whether `nodes/` holds no data, but at most the directories and marker files that an
-        interrupted `azimuth up` leaves behind."""
+        """Return whether `nodes/` contains only directories and marker files, and thus no data.
+
+        An interrupted `azimuth up` leaves it in this state.
+        """
         return all(path.name == NEW_NAME or path.is_dir() for path in (self.directory / "nodes").rglob("*"))
 
     def node_ids(self) -> list[NodeId]:
@@ -344,12 +346,11 @@ class ClusterDirectory:
         state.write(self.directory / STATE_NAME)
 
     def note_begun(self, command: str, found: dict[str, int]) -> None:
-        """Save in state.json that `command` has begun, so that it can resume after an interruption. `found`
-        holds a value for each node or shard that the command changes, such as the replica count before the
-        change.
+        """Checkpoint `command` in state.json, so that it can resume after an interruption.
 
-        An empty `found` marks the command as finished. Saved commands with the same first word are dropped,
-        because the user has abandoned them.
+        `found` maps each affected node or shard to a value that the command needs to resume, such as the
+        original replica count. An empty `found` deletes the checkpoint. Checkpoints of other commands with
+        the same first word are always deleted, because the user has abandoned those commands.
         """
         with self.locked():
             state, kind = self.state(), command.split()[0]

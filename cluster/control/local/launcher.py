@@ -112,11 +112,10 @@ class Launcher(ClusterDirectory):
         return {node: ref for node, ref in sorted(self.state().nodes.items()) if is_alive(ref)}
 
     def supervised(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return the nodes among `nodes` (default all) that a supervisor such as systemd runs, on any
-        machine.
+        """Return those of `nodes` (default all) that a supervisor such as systemd runs, on any machine.
 
-        A node counts if the cluster's files record it as supervised, or if it answers although no launcher
-        started it. Only the supervisor may start and stop these nodes.
+        Only the supervisor may start and stop these nodes. They are either marked as supervised in the
+        cluster's files, or they answer requests without having been started by a `Launcher`.
         """
         running = self.running()
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
@@ -124,8 +123,10 @@ class Launcher(ClusterDirectory):
         return sorted(recorded.union(self.answering_elsewhere(set(others) - recorded)))
 
     def answering_elsewhere(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
-        """Return the nodes among `nodes` (default all) that answer a status request although no launcher
-        started them, for example because systemd did."""
+        """Return those of `nodes` (default all) that are running but were not started by a `Launcher`.
+
+        For example, systemd may have started them. They are detected by a status request.
+        """
         running, ours = self.running(), self.topology.cluster_id
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
         if not others:
@@ -156,13 +157,12 @@ class Launcher(ClusterDirectory):
     # -- starting ------------------------------------------------------------------------------------------
 
     def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
-        """Start those of `nodes` that are not running and return them, without waiting until they serve.
+        """Start the stopped nodes among `nodes` and return them. Does not wait until they serve.
 
-        With `on_progress`, first wait for ports that are held only by connections in TIME_WAIT.
-
-        Raises ConfigError if a supervisor runs one of the nodes, a port is taken or the placement is not
-        allowed. Raises LaunchError if a process cannot be started, after killing the processes that this call
-        started.
+        If `on_progress` is given and a port is in TIME_WAIT, waits for the port to become free. Raises
+        ConfigError if a node is run by a supervisor, a port is taken, or the cluster could not survive the
+        loss of a zone. If a process cannot be started, kills the processes started so far and raises
+        LaunchError.
         """
         with self.locked():
             check_survives_a_zone(self.config, self.config_path)
@@ -282,10 +282,11 @@ class Launcher(ClusterDirectory):
         *,
         spare_the_rest: bool = False,
     ) -> dict[NodeId, str]:
-        """Wait until `nodes` answer, and every shard with a running majority has a serving primary.
+        """Wait until `nodes` answer and the shards have serving primaries.
 
-        `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if one of `nodes` exits, if
-        the engines of a shard without a primary crash repeatedly, or at the timeout.
+        Shards without a running majority are ignored. `nodes` defaults to all nodes that no supervisor runs.
+        Raises LaunchError at the timeout, if one of `nodes` exits, or if engine crashes keep a shard without
+        a primary.
 
         With `spare_the_rest`, exited nodes are tolerated as long as every shard keeps a majority. The result
         then maps each exited node to its last line of output.
@@ -469,8 +470,11 @@ class Launcher(ClusterDirectory):
             return changes
 
     def apply_isolation(self, timeout_s: float = 5.0) -> None:
-        """Send every running node the list of availability zones to which it must cut its links, as `azimuth
-        az isolate` requested. Call this again after a node starts, because a new process has no links cut."""
+        """Make all running nodes enforce the network partition that `azimuth az isolate` has configured.
+
+        The caller must call this again after a node starts, because a new process does not know about the
+        partition.
+        """
         isolated = self.state().isolated
         # Paused nodes are updated when they resume
         awake = {*self.running(), *self.answering_elsewhere()} - self.paused()

@@ -19,11 +19,11 @@ STATUS_TIMEOUT_S: Final = 2.0
 def removed_on_error(
     launcher: Launcher, *, made_directory: bool, has_writes: Callable[[], bool] | None = None
 ) -> Iterator[None]:
-    """Stop and delete the new cluster if the block fails or is interrupted.
+    """Stop and delete a newly created cluster if the `with` block fails or is interrupted.
 
-    The data are kept if a client may have written to the cluster, and the error then gets a note that says
-    so. The callback `has_writes` decides that. Without a callback, the nodes are asked whether a write has
-    committed.
+    If a client may have written to the cluster, it is only stopped, and a note on the exception explains why.
+    `has_writes` returns whether a client may have written. By default, the nodes are asked for committed
+    writes.
     """
     try:
         yield
@@ -49,11 +49,10 @@ def removed_on_error(
 
 
 def freeze_and_find_writes(launcher: Launcher) -> bool:
-    """Stop all commits by cutting the links between zones, and return whether any shard has committed a
-    write.
+    """Return whether a client write has committed in any shard of a new cluster.
 
-    Data that a restore put on the nodes before they started do not count as a write. The caller must kill the
-    nodes afterwards.
+    First cuts the links between all zones, so that nothing more can commit. The caller must kill the nodes
+    afterwards. Data restored before the nodes started do not count as a write.
     """
     running = sorted(launcher.running())
     if not running:

@@ -28,9 +28,11 @@ class PortsLinger(ConfigError):
 
 
 def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] | None) -> _T:
-    """Call `action` and return its result, retrying while it fails because closed connections in TIME_WAIT
-    hold a port (`PortsLinger`). Retries last up to RELEASED_WITHIN_S and are reported to `on_progress`. If
-    `on_progress` is None, there are no retries."""
+    """Call `action` and return its result, retrying while a port that it needs is in TIME_WAIT.
+
+    `action` signals that condition by raising PortsLinger. Retries last up to RELEASED_WITHIN_S and are
+    reported to `on_progress`. If `on_progress` is None, there are no retries.
+    """
     deadline = time.monotonic() + RELEASED_WITHIN_S
     while True:
         try:

@@ -160,10 +160,10 @@ def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
 
 
 def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) -> bool:
-    """Return whether all nodes serve and every replica has applied its shard's log up to a target offset.
+    """Return whether all nodes serve and all replicas have reached their shard's offset in `targets`.
 
-    `targets` maps shard ids to those offsets. A shard that is missing from `targets` is added with its
-    primary's current commit offset, so repeated calls wait for a fixed point.
+    Also fills in `targets`: a missing shard gets its primary's current commit offset. Repeated calls with the
+    same dict therefore wait for the same offsets, even while writes continue.
     """
     for shard in shards:
         offsets = {node["id"]: node["commit_offset"] for node in shard["nodes"]}

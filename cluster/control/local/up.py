@@ -159,9 +159,11 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
 
 
 def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
-    """Wait until the cluster serves, for an `azimuth up` that finds all nodes already running. An earlier
-    `up` may have been killed before the cluster served. Raises LaunchError if a shard cannot serve because
-    nodes are paused."""
+    """Wait until a cluster whose nodes are already running serves.
+
+    `azimuth up` needs this because an earlier `up` may have been killed before the cluster served. Raises
+    LaunchError if a shard cannot serve because nodes are paused.
+    """
     paused = launcher.paused()
     awake = [node for node in launcher.node_ids() if node not in paused]
     launcher.wait_serving(awake, on_progress=on_progress)
@@ -338,11 +340,11 @@ def asked_provider(asked: str, config: ClusterConfig) -> str:
 def free_base_port(
     shards: int, replicas: int, azs: Sequence[str], within: Sequence[int] = BASE_PORTS, host: str = HOST
 ) -> int:
-    """Return a first client port at which all ports of a new cluster of this size are free, whether the
-    cluster is durable or asynchronous.
+    """Find a free range of ports for a new cluster of this size, and return the first client port.
 
-    The client ports are chosen from `within`. No port is in the kernel's ephemeral range, so outgoing
-    connections cannot take the ports of stopped nodes. Raises ConfigError if no such port is found.
+    The range suits both a durable and an asynchronous cluster. The client ports are chosen from `within`.
+    Ephemeral ports are avoided, because an outgoing connection could take the port of a stopped node. Raises
+    ConfigError if no range is found.
     """
     chance = random.Random()
     for _ in range(100):

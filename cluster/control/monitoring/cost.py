@@ -222,8 +222,11 @@ def _line(what: str, quantity: float, unit: str, price: float) -> Line:
 
 
 def _nodes(usage: Usage, prices: Prices, table: str) -> tuple[Line, str]:
-    """Return the bill item for node hours, using the smallest AWS node type with enough memory for the
-    largest shard. Also return a warning if no type is large enough, otherwise ""."""
+    """Estimate the monthly AWS cost of the cluster's nodes, and return the bill item and a warning.
+
+    Uses the smallest node type with enough memory for the largest shard. The warning is "" unless every type
+    is too small.
+    """
     nodes = prices.nodes(table)
     needed = usage.shard_memory_bytes / GB
     name, memory, hour = next((node for node in nodes if node[1] >= needed), nodes[-1])

@@ -79,8 +79,11 @@ def merge_events(lines: Iterable[Line], topology: Topology) -> list[Event]:
 
 
 def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
-    """Sort the nodes' event `lines` by time, and return (time, line) pairs. Clocks differ between nodes, so a
-    role change that seems to precede the promotion of its term's primary gets the time of that promotion."""
+    """Sort the nodes' event `lines` by time, and return (time, line) pairs.
+
+    Corrects for clock skew between nodes: no role change is dated earlier than the promotion of the primary
+    in the same shard and term.
+    """
     primaries = {
         (line["shard"], line.get("term")): line["timestamp"] for line in lines if line.get("new") == "primary"
     }
@@ -176,9 +179,11 @@ class _History:
             self.events.append(Event(at, "node_recovered", message, shard, node))
 
     def _on_missed(self, at: str, shard: str, node: str, *, is_lost: bool) -> None:
-        """Add a history event when `node` stops answering (`is_lost`) or answers again. Add another event if
-        its whole zone is thereby lost or back. Repeated reports are ignored, because each new leader reports
-        the same lost nodes again."""
+        """Add a history event for a node that has become unreachable (`is_lost`) or reachable again.
+
+        Also adds a zone event when a zone loses its last node or regains its first. Duplicate reports are
+        ignored, because each new leader reports the same unreachable nodes again.
+        """
         if (node in self._lost) == is_lost:
             return
         spec = self._topology.find(NodeId(node))

@@ -99,7 +99,8 @@ class ServiceLogs:
 
 
 def _pieces(path: Path, positions: dict[str, str], name: str) -> Iterator[bytes]:
-    """Yield the contents of `path` after `positions[name]` in chunks, and advance that position."""
+    """Yield the unread part of the log file `path` in chunks. `positions[name]` holds the read position and
+    is advanced."""
     while True:
         data, positions[name] = read_after(path, positions.get(name, ""))
         if not data:
@@ -117,9 +118,11 @@ def _parsed(data: bytes) -> Iterator[Line]:
 
 
 def _once(lines: Iterable[Line]) -> list[Line]:
-    """Return the audit log `lines` without duplicates. An operation is logged both by the `azimuth` command
-    and by each node that the command calls; if the command's line is present, the nodes' lines are
-    dropped."""
+    """Remove duplicates from the audit log `lines`.
+
+    An `azimuth` command logs its operation, and so does each node that it calls. If the command's own line is
+    present, the nodes' lines are dropped.
+    """
     lines = list(lines)
     logged = {line["act"] for line in lines if "node" not in line and "act" in line}
     return [line for line in lines if "node" not in line or line.get("act") not in logged]

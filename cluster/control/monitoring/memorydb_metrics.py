@@ -212,8 +212,11 @@ METRICS: Final = (
 
 
 class _Part(NamedTuple):
-    """One node's contribution to a cluster-wide metric: its value for the period, the denominator if the
-    metric is a ratio, and its total since the start."""
+    """One node's measurement of a metric, in a form that can be aggregated over the cluster.
+
+    `value` covers one sampling period, `per` is the denominator if the metric is a ratio, and `total` is the
+    cumulative value.
+    """
 
     value: float
     per: float
@@ -254,11 +257,11 @@ def calls_in(info: Mapping[str, str], categories: Mapping[str, str]) -> tuple[Ca
 def measure(
     topology: Topology, before: Mapping[NodeId, NodeSample], now: Mapping[NodeId, NodeSample]
 ) -> Iterator[Datum]:
-    """Yield the value of every MemoryDB metric over one period, for each node that reports it and for the
-    whole cluster.
+    """Compute the MemoryDB metrics for one sampling period, and yield them per node and for the whole
+    cluster.
 
-    `before` and `now` hold the nodes' samples from the start and the end of the period. For a node that is
-    missing from `before`, the period begins when the node started.
+    `before` and `now` hold the nodes' samples from the start and the end of the period. If a node is missing
+    from `before`, its period begins when the node started.
     """
     pairs = {node.id: (before.get(node.id), now[node.id]) for node in topology.nodes if node.id in now}
     asked = {node: _asked(*pair) for node, pair in pairs.items()}

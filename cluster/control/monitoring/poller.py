@@ -29,8 +29,11 @@ Reports = Mapping[NodeId, admin_pb2.EngineInfoReply]
 
 @dataclass(frozen=True, slots=True)
 class ClusterSample:
-    """The result of one poll, for the nodes that answered. `before` holds the samples of the previous
-    poll."""
+    """The statuses and statistics from one poll of a cluster's nodes.
+
+    Nodes that did not answer are left out. `before` holds the statistics from the previous poll, for
+    computing rates.
+    """
 
     topology: Topology
     answers: Answers
@@ -81,8 +84,11 @@ class ClusterPoller:
             return ClusterSample(topology, answers, reports, before, now)
 
     def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
-        """Return the status of each node that answers. If a replica seems to lag, poll a second time, because
-        a node reports the applied offset that it fetched from its engine during the previous request."""
+        """Return the status of each node that answers.
+
+        If a replica seems to lag, all nodes are polled a second time. The first reply may be stale, because a
+        node reports the applied offset that it read from its engine at the previous poll.
+        """
         nodes = [node.id for node in topology.nodes]
         answers = ask(topology, admin, nodes)
         self._mark(topology, answers)

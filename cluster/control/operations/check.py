@@ -37,7 +37,7 @@ class ShardCheck:
 
     @property
     def is_complete(self) -> bool:
-        """Whether every key was compared on every member that has an engine."""
+        """Whether the consistency check compared all keys of the shard on all replicas."""
         return not (self.error or self.skipped or self.stopped_early)
 
 

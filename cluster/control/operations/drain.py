@@ -138,8 +138,11 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: flo
 
 
 def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
-    """Sleep until clients have had time to reconnect to restarted nodes. `away_s` maps each such node to the
-    seconds that it was down, which is an upper bound for a client's reconnect backoff."""
+    """Sleep until clients have had time to reconnect to restarted nodes.
+
+    `away_s` maps each restarted node to its downtime in seconds. A client's reconnect backoff is assumed to
+    be no longer than that downtime.
+    """
     answers = admin.statuses(list(away_s)).items()
     left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)
     if left_s > 0:
@@ -182,9 +185,10 @@ def await_caught_up(
 
 
 def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progress) -> list[FailedOver]:
-    """Fail over shards so that the primaries are spread evenly over the zones, and return the failovers. The
-    new primaries are chosen in the same way as when nodes rebalance by themselves after a zone has
-    returned."""
+    """Balance the primaries evenly over the zones by failing over shards, and return the failovers.
+
+    Uses the same placement rule as the automatic rebalancing after a zone outage.
+    """
     moved: list[FailedOver] = []
     topology = launcher.topology
     for shard in topology.shards:

@@ -40,10 +40,10 @@ def fail_over(
     to: str | None = None,
     avoid: Collection[NodeId] = (),
 ) -> FailedOver:
-    """Make `to` the shard's primary and wait until it serves. The default is the most caught-up replica that
-    is not in `avoid`.
+    """Make the node `to` the shard's primary, and wait until it serves.
 
-    Raises ConfigError or LaunchError, in which case the old primary keeps serving.
+    `to` defaults to the most caught-up replica outside `avoid`. On failure, raises ConfigError or
+    LaunchError, and the old primary keeps serving.
     """
     shard = check_shard(launcher, shard_id)
     if to is not None:
@@ -103,11 +103,10 @@ def _wait_ready(
     avoid: Collection[NodeId],
     on_progress: Progress,
 ) -> NodeId:
-    """Wait until a replica is ready to take over from the primary `old`, and return that replica. Only `to`
-    is considered if it is given, otherwise any replica not in `avoid`.
+    """Wait until a replica has caught up with the primary `old`, and return that replica.
 
-    The replica must have applied everything that was committed at the time of the call. Otherwise writes
-    would have to wait for it during the failover.
+    The candidate is `to` if given, otherwise any replica outside `avoid`. It must reach the commit offset
+    that `old` has at the time of the call, because a lagging replica would stall writes during the failover.
     """
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]

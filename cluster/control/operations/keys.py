@@ -36,15 +36,15 @@ class NodeKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyReport:
-    """The encryption key state of a cluster's nodes and snapshots, whose own keys are encrypted (wrapped)
-    with the master key."""
+    """A report on which master encryption key each node and snapshot of a cluster needs."""
 
     nodes: list[NodeKey]
     snapshots: list[SnapshotKey]
 
     @property
     def is_complete(self) -> bool:
-        """Return whether the cluster's nodes and snapshots need no other master key than the current one."""
+        """Return whether all of the cluster's nodes and snapshots can be decrypted with the current master
+        key alone."""
         ours = [each for each in self.snapshots if not each.other_cluster]
         return not any(each.trouble for each in self.nodes) and not any(each.trouble for each in ours)
 
@@ -56,8 +56,10 @@ def check_keys(launcher: Launcher, stores: Sequence[str] = ()) -> KeyReport:
 
 
 def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
-    """Return the encryption key state of every node. If `provider` names a source of a master key, the nodes
-    first re-encrypt (wrap) their own keys with that master key."""
+    """Return the encryption key state of every node.
+
+    If `provider` is given, the nodes first re-encrypt their own keys with the master key that it names.
+    """
     with launcher.admin() as admin:
         answers = admin.keys(launcher.node_ids(), provider)
     current = _current_master_key(launcher.config.encryption) if launcher.config.encryption else ""
@@ -65,12 +67,12 @@ def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
 
 
 def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, current: str) -> NodeKey:
-    """Return one node's encryption key state, with any reason why it could not restart with only the current
-    master key.
+    """Check whether `node` could restart with only the current master key, and return its key state and any
+    problems.
 
-    `current` is the name of that master key, or "" if this machine cannot determine it. Besides the node's
-    `answer`, its key file is read if it is on this machine. The file is needed because the node may be down,
-    and because version 0.2 may name the wrong key provider in its answer.
+    `current` is the name of that master key, or "" if unknown. `answer` is the node's own report. The node's
+    key file is checked too if it is on this machine, because the node may be down, and because version 0.2
+    may report the wrong key provider.
     """
     wanted = launcher.config.encryption
     provider, problems = "", ["does not answer, or is of a version without encryption"]
@@ -93,9 +95,11 @@ def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, curr
 
 
 def _local_key(launcher: Launcher, node: NodeId) -> tuple[str, str] | None:
-    """Read a node's key file on this machine, and return the encrypted (wrapped) key and the provider of its
-    master key. Returns None if there is no such file, or if a supervisor runs the node, because its data are
-    then elsewhere."""
+    """Read a node's local key file, and return the node's encrypted key and the source of its master key.
+
+    Returns None if the file is missing. Also returns None if a supervisor such as systemd runs the node,
+    because such a node keeps its data elsewhere.
+    """
     return None if launcher.is_supervised(node) else read_wrapped(launcher.node_directory(node))
 
 
@@ -107,12 +111,11 @@ def rotate(
     *,
     all_snapshots: bool = False,
 ) -> KeyReport:
-    """Rotate the master key: re-encrypt (wrap) the keys of all nodes and snapshots with a new master key, or
-    with the master key that `to` names.
+    """Rotate the master encryption key while the nodes keep running.
 
-    No node stops. A node that does not answer keeps its old key, and the returned report is then not
-    complete. With `all_snapshots`, snapshots of other clusters in the same stores are included. Raises
-    ConfigError.
+    The keys of all nodes and snapshots are re-encrypted with the master key that `to` names, by default a
+    newly generated one. An unreachable node keeps its old key, and the returned report shows that. With
+    `all_snapshots`, snapshots of other clusters in the same stores are included. Raises ConfigError.
     """
     with launcher.locked(on_progress):
         config = launcher.config
@@ -190,9 +193,11 @@ def _check_snapshot(
 
 
 def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:
-    """Enable encryption in cluster.toml for a cluster whose nodes a supervisor runs. `asked` names the master
-    key. The operator must restart the nodes. Returns one directory per host for the operator to copy there.
-    Raises ConfigError."""
+    """Enable encryption at rest in cluster.toml, for nodes that a supervisor such as systemd runs.
+
+    `asked` names the master key. Returns one configuration directory per host. The operator must copy each
+    directory to its host and restart the nodes. Raises ConfigError.
+    """
     if asked == NEW_KEY_FILE and not launcher.config.encryption:
         raise ConfigError(
             "a supervisor runs the nodes: name a key that all their hosts have, such as "

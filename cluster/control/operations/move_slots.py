@@ -112,11 +112,10 @@ def _move(
     hold_ms: int,
     on_given: Callable[[int], None],
 ) -> tuple[str, bool]:
-    """Ask the primary of shard `source` to move `slots` to shard `to`, and wait until the move ends.
-    `on_given` is called repeatedly with the number of slots moved so far.
+    """Move `slots` from shard `source` to shard `to`, and wait until the migration ends.
 
-    Returns an error message ("" on success), and whether the error is a refusal that a retry would probably
-    get too.
+    `on_given` is called repeatedly with the number of slots moved so far. Returns an error message ("" on
+    success), and whether the error is non-retryable.
     """
     primaries = {shard: find_primary(client, launcher, shard) for shard in (to, source)}
     node = primaries[source]

@@ -108,12 +108,13 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
 def write_out_seeded(
     config: ClusterConfig, directory: Path, seed: Callable[[Launcher], object]
 ) -> tuple[list[Path], list[Path]]:
-    """Write the files for a new cluster on several hosts into `directory`, including initial data for its
-    nodes. The callback `seed` creates these data, for example from a snapshot. Returns a list of
-    configuration directories and a list of data directories, each with one entry per host.
+    """Write the configuration and initial data of a new multi-host cluster into `directory`.
 
-    On failure, `directory` is removed. If the operator does not copy a node's data, the node gets them from
-    the other members. If no node of a shard has its data, the shard does not bootstrap.
+    The callback `seed` creates the data, for example from a snapshot. Returns the hosts' configuration
+    directories and the hosts' data directories, for the operator to copy. On failure, `directory` is removed.
+
+    A node whose data were not copied gets them from the other members of its shard. If no member has the
+    data, the shard does not bootstrap.
     """
     if directory.exists():
         raise ConfigError(f"--out {directory}: exists already; choose a new directory")
@@ -130,9 +131,11 @@ def write_out_seeded(
 
 
 def pack(described: Path, host: str) -> Path:
-    """Collect the configuration, certificates and systemd units that `host` needs in one directory, and
-    return that directory. `described` is the path of cluster.toml, next to which the directory is created.
-    Raises OSError."""
+    """Collect the configuration, certificates and systemd units for `host` in one directory, and return the
+    directory.
+
+    `described` is the path of cluster.toml. The directory is created next to that file. Raises OSError.
+    """
     config, directory = load(described), described.absolute().parent
     packed = directory / HOSTS_NAME / host
     make_directories(packed)

@@ -104,12 +104,11 @@ def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tupl
 
 
 def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | None, NodeSpec | None]) -> None:
-    """Save committed membership changes in cluster.toml, and kill and delete the removed nodes. Each change
-    is a pair (added node, removed node).
+    """Save committed membership changes in cluster.toml, and kill and delete the removed nodes.
 
-    All changes are saved in one write, because a partial configuration may have too many voters in one zone,
-    and no node would start with it. The function is idempotent, because a concurrent run of the same command
-    may have saved the changes first.
+    Each change is a pair (added node, removed node). All changes are saved at once, because an intermediate
+    configuration may have too many voters in one zone, which nodes reject at startup. The function is
+    idempotent, because a concurrent command may already have saved the changes.
     """
     came = {comes.id for comes, _ in changes if comes is not None}
     gone = sorted(node.id for _, node in changes if node is not None)
@@ -201,8 +200,11 @@ def _already_coming(shard: ShardSpec, gone: NodeSpec) -> NodeSpec | None:
 
 
 def newcomer(launcher: Launcher, admin: AdminClient, shard: ShardSpec, gone: NodeSpec, host: str) -> NodeSpec:
-    """Return the spec of a node on `host` to replace `gone`, with an id that was never used. Its ports are
-    free as far as this machine can check."""
+    """Choose an unused id and ports on `host` for the node that will replace `gone`, and return the new
+    node's spec.
+
+    If `host` is another machine, the ports are checked only against cluster.toml.
+    """
     answers = admin.statuses([node.id for node in shard.nodes])
     if 2 * len(answers) <= len(shard.nodes):
         raise ConfigError(f"shard {shard.id} has no majority: start more of its nodes first")
@@ -231,8 +233,8 @@ def change_members(
     *,
     ours: bool = True,
 ) -> None:
-    """Add the nodes `comes` to the shard and remove the nodes `goes`, by sending requests to its leader until
-    the change has committed.
+    """Add the nodes `comes` to the shard, remove the nodes `goes`, and wait until the membership change
+    commits.
 
     `ours` means that this launcher started the new nodes. In that case LaunchError is raised if one of them
     exits.
@@ -272,11 +274,10 @@ def change_members(
 
 
 def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
-    """Return whether a joining node is ready to vote, judging by its status `answer`: it must serve, and must
-    have finished recovering its log.
+    """Return whether a joining node's status `answer` shows that it is ready to become a voter.
 
-    Recovery must finish first, because a recovering voter needs an answer from every other voter, and one of
-    those may be gone for good.
+    The node must serve, and must have finished recovering its log. A voter could get stuck in recovery,
+    because it needs an answer from every other voter, and one of those may be permanently down.
     """
     return answer.serving in SERVING_ROLES and not answer.counters.get("recovering")
 
@@ -284,9 +285,11 @@ def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
 def _how_far(
     text: str, newcomer: admin_pb2.StatusReply | None, answers: Iterable[admin_pb2.StatusReply]
 ) -> str:
-    """Return the progress message `text`, annotated with how far the joining node has caught up. `newcomer`
-    is that node's status. Progress is measured by its snapshot download while there is one, and otherwise by
-    its applied offset."""
+    """Attach a joining node's catch-up progress to the message `text`, for a progress bar.
+
+    `newcomer` is the joining node's status. During a snapshot download, progress is the bytes received.
+    Otherwise it is the node's applied offset, out of the highest commit offset in `answers`.
+    """
     if newcomer is None:
         return text
     if total := newcomer.counters["installing_total"]:

@@ -160,11 +160,11 @@ def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) ->
 
 
 def _node_for_place(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
-    """Return the node for the planned shard member `place`. If an interrupted command has not already added
-    that node to cluster.toml, add a new one.
+    """Return the node that will fill `place`, a position for a new member of the shard.
 
-    A new node goes to the host with the fewest nodes. The candidates are `hosts`, or if that is empty, the
-    hosts in the member's zone.
+    Reuses the node that an interrupted command added to cluster.toml, if any. Otherwise adds a new node on
+    the host with the fewest nodes. The host is chosen from `hosts`, or from the zone of `place` if `hosts` is
+    empty.
     """
     if place.taken is not None:
         return place.taken

@@ -87,8 +87,11 @@ def _check_can_change(launcher: Launcher) -> None:
 
 
 def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
-    """Raise ConfigError if any node has keys outside database 0, left from when the cluster acted as a single
-    Redis (plain mode). Cluster clients cannot reach these keys, and moving slots would leave them behind."""
+    """Raise ConfigError if any node has keys outside database 0.
+
+    Such keys remain from plain mode, in which the cluster acts as a standalone Redis. Cluster clients cannot
+    reach them, and a slot migration would leave them behind.
+    """
     for node, report in sorted(admin.engine_reports(launcher.node_ids()).items()):
         others = {name: text for name, text in parse_info(report.info).items() if name != "db0"}
         if left := int(in_databases(others, "keys")):
@@ -99,9 +102,11 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
 
 
 def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
-    """Return the cluster's newest shard if the attempt to add it was interrupted, otherwise None. The sign of
-    this is that some node does not know the shard's id. An interrupted removal is not mistaken for it,
-    because all nodes know the id then."""
+    """Return the shard that an interrupted `azimuth shard add` left half added, or None.
+
+    The newest shard counts as half added if some node does not know its id. A half-removed shard does not
+    match, because all nodes know its id.
+    """
     last = launcher.topology.shards[-1]
     others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
     known = [answer.counters["shards_numbers_used"] for answer in admin.statuses(others).values()]
@@ -109,8 +114,10 @@ def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
 
 
 def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
-    """Return the spec of a new shard with an unused id. It has as many nodes with an engine, and as many
-    nodes that only store the log, as the first shard."""
+    """Return the spec of a new shard with an unused id.
+
+    The new shard has as many full nodes and log-only nodes as the first shard.
+    """
     topology = launcher.topology
     for shard in topology.shards:
         if find_primary(admin, launcher, shard.id) is None:
@@ -180,11 +187,10 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
 
 
 def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
-    """Check that the shard `gone` owns no slots, and return the current map of slots to shards. Raises
-    ConfigError if the shard owns slots, or if that cannot be ruled out.
+    """Check that the shard `gone` owns no slots, and return the current map of slots to shards.
 
-    The primaries of all other shards must answer, because a shard that has just moved slots to `gone` may be
-    the only one that knows it.
+    Raises ConfigError if the shard owns slots or might own some. The primaries of all other shards must
+    answer, because a recent migration to `gone` may be known only to its source shard.
     """
     others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
     for other in others:

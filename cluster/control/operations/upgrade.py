@@ -180,14 +180,19 @@ def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: Node
 
 
 def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
-    """Return whether the status `answer` shows another Azimuth version or engine version than `wanted`. For a
-    node without an engine, only the Azimuth version counts."""
+    """Return whether a node needs an upgrade, because its Azimuth or engine version differs from `wanted`.
+
+    `answer` is the node's status. For a node without an engine, only the Azimuth version counts.
+    """
     return answer.version != wanted.version or answer.engine_version not in ("", wanted.engine)
 
 
 def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, engine: str) -> None:
-    """Raise ConfigError if installing `version` and `engine` would be a downgrade. That is the case if a node
-    runs a newer Azimuth version, or if `engine` cannot apply the writes of a node's current engine."""
+    """Raise ConfigError if installing Azimuth `version` and the engine version `engine` would be a downgrade.
+
+    It is a downgrade if a node runs a newer Azimuth, or if the new engine cannot replay the writes of a
+    node's current engine.
+    """
     for answer in answers:
         if _release(answer.version) > _release(version):
             raise ConfigError(

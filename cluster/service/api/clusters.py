@@ -102,9 +102,10 @@ def described(call: Call, cluster: Cluster, *, shards: bool = False) -> Answer:
 
 
 def _acl_in_force(cluster: Cluster) -> str:
-    """Return the name of the cluster's active ACL as its nodes report it, or "open-access" if they cannot be
-    asked. This is for clusters that were not created through the API, whose ACL the service has not
-    stored."""
+    """Ask the cluster's nodes for the name of the active ACL. Returns "open-access" if they are unreachable.
+
+    The service needs this for clusters created outside the API, because it has no record of their ACL.
+    """
     try:
         return cluster.cache.acl() if cluster.cache.runs() else OPEN_ACCESS
     except AzimuthError:
@@ -357,8 +358,10 @@ def update_cluster(call: Call) -> Answer:
 
 
 def _wanted_work(call: Call, cluster: Cluster, details: dict[str, Any]) -> list[tuple[str, Answer]]:
-    """Return the jobs that an UpdateCluster request needs, in execution order, and store the requested values
-    in `details`."""
+    """Translate an UpdateCluster request into background jobs, and return them in execution order.
+
+    Also writes the requested settings into `details`, the cluster's attributes that the API reports.
+    """
     work: list[tuple[str, Answer]] = []
     topology = cluster.cache.launcher().topology
     if "Engine" in call.parameters or "EngineVersion" in call.parameters:

@@ -111,10 +111,10 @@ def perform(service: Service, wire: Wire, name: str, body: bytes, signed: Signed
 
 
 def page_of(response: Answer, result: str, parameters: Mapping[str, Any]) -> Answer:
-    """Paginate an API response: cut the list `response[result]` to the page that the request's `parameters`
-    select.
+    """Return one page of an API response, as selected by `MaxResults` and `NextToken` in `parameters`.
 
-    `NextToken` identifies the position by name or date, so it stays valid when rows are added or removed.
+    `response[result]` is the list to paginate. `NextToken` identifies a row by name or date, so it stays
+    valid when rows are added or removed.
     """
     size = parameters.get("MaxResults", PAGE_MAX)
     if size < 1:
@@ -131,14 +131,17 @@ def page_of(response: Answer, result: str, parameters: Mapping[str, Any]) -> Ans
 
 
 def _mark(row: Answer) -> str:
-    """Return the sort key of a row: its date if it has one, otherwise its name."""
+    """Return the pagination sort key of an item in an API response: its date if it has one, otherwise its
+    name."""
     return str(row["Date"].isoformat(timespec="microseconds") if "Date" in row else row.get("Name", ""))
 
 
 def _place(marks: list[str], token: str) -> int:
-    """Return the index in the sorted keys `marks` at which the next page of a response starts. The pagination
-    `token` encodes the last key of the previous page, and how many rows with that key were already
-    returned."""
+    """Decode the pagination `token`, and return the index in `marks` at which the next page starts.
+
+    `marks` holds the sorted keys of all rows. The token holds the last key of the previous page, and the
+    number of rows with that key that were already returned.
+    """
     try:
         count, last = json.loads(base64.urlsafe_b64decode(token))
         return min(bisect_left(marks, last) + max(0, int(count)), bisect_right(marks, last))

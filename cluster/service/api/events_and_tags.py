@@ -23,8 +23,10 @@ EVENTS_MINUTES_MAX: Final = 14 * 24 * 60
 
 
 def _events(call: Call, name: str | None) -> Iterator[Answer]:
-    """Yield API events: all of the service's own, then those of the clusters. If `name` is given, only the
-    cluster with that name, or with a node of that name, is read."""
+    """Yield the events for a DescribeEvents request: first the service's own, then those of the clusters.
+
+    `name` may name a cluster or one of its nodes. The events of other clusters are then skipped.
+    """
     for event in call.service.records.events():
         yield _event(event.source, event.kind, event.message, at(event.at_ms))
     for cluster in call.service.clusters():
@@ -143,9 +145,11 @@ def untag_resource(call: Call) -> Answer:
 
 
 def _none_of(name: str, result: str, wanted: str = "", fault: str = "") -> None:
-    """Register the API operation `name` as a stub that returns an empty list under the key `result`. If a
-    request sets the parameter `wanted` to ask for a specific resource, the stub raises the error code `fault`
-    instead."""
+    """Register a stub for the API operation `name`, which lists resources that Azimuth does not have.
+
+    The stub returns an empty list under the key `result`. If the request parameter `wanted` names a specific
+    resource, the stub raises the error code `fault` instead.
+    """
 
     @operation(name, "refused")
     def answer(call: Call) -> Answer:
@@ -186,7 +190,9 @@ def create_multi_region_cluster(call: Call) -> Answer:
 
 @operation("BatchUpdateCluster", "refused")
 def batch_update_cluster(call: Call) -> Answer:
-    """Refuse the request, because there are no service updates. `azimuth upgrade` and UpdateCluster install
-    new versions."""
+    """Reject BatchUpdateCluster, because Azimuth has no equivalent of MemoryDB's service updates.
+
+    New versions are installed with `azimuth upgrade` or UpdateCluster.
+    """
     update = call.get("ServiceUpdate", {}).get("ServiceUpdateNameToApply", "")
     raise Fault("ServiceUpdateNotFoundFault", f"There is no service update {update[:80]!r}.")

@@ -127,8 +127,11 @@ def reset_parameter_group(call: Call) -> Answer:
 
 
 def _changed(call: Call, name: str, change: Any) -> Answer:
-    """Update the parameter group `name`, start a job to reconfigure each cluster that uses it, and return the
-    API response. `change` gets the group's old values and returns the new ones."""
+    """Update the parameter group `name`, and return the API response.
+
+    `change` gets the group's old values and returns the new ones. Also queues a job to reconfigure each
+    cluster that uses the group.
+    """
     with call.service.records.changing():
         group = found_parameter_group(call, name)
         group["values"] = change(group["values"])

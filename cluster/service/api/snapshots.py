@@ -86,8 +86,10 @@ def _answer(
 
 
 def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
-    """Raise Fault if `name` is not a valid snapshot name. With `is_here`, which means that the snapshot goes
-    to the service's own store, also raise Fault if the name is taken there."""
+    """Raise Fault if the snapshot name `name` is invalid or already taken.
+
+    Pass `is_here=False` for a snapshot that goes to an external store. Then only validity is checked.
+    """
     try:
         check_name(name)
     except ConfigError as error:
@@ -97,7 +99,7 @@ def check_free(call: Call, name: str, *, is_here: bool = True) -> None:
 
 
 def encryption_of(call: Call) -> str | None:
-    """Return the master key source (key provider) that stands for the request's `KmsKeyId`, or None if the
+    """Return the local key file that emulates the request's `KmsKeyId`, as `file:PATH`. Returns None if the
     request has no `KmsKeyId`."""
     key_id = call.get("KmsKeyId")
     try:

@@ -79,7 +79,8 @@ def _user_answer(call: Call, name: str, user: dict[str, Any], status: str = "") 
 
 
 def _default_user(call: Call) -> Answer:
-    """Return the API's `User` structure for the default user of clusters with open access."""
+    """Describe the built-in `default` user, which needs no password, as the MemoryDB API's `User`
+    structure."""
     return {
         "Name": DEFAULT_USER,
         "Status": "active",

@@ -26,10 +26,11 @@ Report = dict[str, Any]
 def job_for(
     launcher: Launcher, shards: Mapping[str, list[str]], login: Mapping[str, str], pause_ms: int
 ) -> dict[str, Any]:
-    """Return the settings (job) for the worker process that writes test keys to a cluster and verifies them.
+    """Build the settings for the worker process of the web console's durability test.
 
-    `shards` maps each shard to its slot ranges, such as "0-5460". `login` holds the client's credentials, if
-    the cluster has users. `pause_ms` is the pause after each write to a shard.
+    The worker writes test keys to the cluster and verifies them. `shards` maps each shard to its slot ranges,
+    such as "0-5460". `login` holds the client's credentials, if the cluster has users. `pause_ms` is the
+    pause after each write to a shard.
     """
     config = launcher.config
     tls = {"ssl": True, "ssl_ca_certs": str(config.tls_in(launcher.directory) / f"{AUTHORITY}.crt")}
@@ -50,9 +51,11 @@ def _ends(run: str) -> list[int]:
 
 
 class Proof:
-    """A manager of the worker process that writes test keys to one cluster and verifies them, to show in the
-    web console that no write is lost. A background thread calls `on_report` with each report of the worker's
-    counts."""
+    """The web console's durability test for one cluster, which shows that no acknowledged write is lost.
+
+    This class manages a worker process that writes test keys and verifies them. A background thread passes
+    each report of the worker to `on_report`.
+    """
 
     def __init__(self, on_report: Callable[[Report], None]) -> None:
         self._on_report = on_report
@@ -63,8 +66,11 @@ class Proof:
         self._last: Report = {}
 
     def run(self, job: dict[str, Any]) -> None:
-        """Make sure that the worker process runs with the settings `job`: start the process, or send it the
-        settings if they have changed. Call this from one thread only."""
+        """Start the durability test's worker process with the settings `job`.
+
+        If the worker is already running, it is sent the settings if they have changed. The caller must always
+        use the same thread.
+        """
         if self._process is not None and self._process.poll() is not None:
             self._forget()
         if self._process is None:

@@ -62,7 +62,8 @@ class Gap:
 
 @dataclass
 class Tally:
-    """The counts of test writes to all shards by outcome, and the results of verifying them. Thread-safe."""
+    """The counters of the web console's durability test, such as acknowledged, in-doubt and lost writes.
+    Thread-safe."""
 
     acked: int = 0
     in_doubt: int = 0
@@ -99,20 +100,25 @@ class Tally:
             self._usual_us.append(gap_us)
 
     def expect(self, shard: str, at_us: int) -> None:
-        """Restart the shard's timer for the time without an acknowledged write at `at_us`. The writer calls
-        this around a deliberate pause, so that the pause does not count as an outage."""
+        """Reset the shard's outage timer to `at_us`, as if a write had been acknowledged then.
+
+        The test writer calls this around a deliberate pause, so that the pause is not reported as an outage.
+        """
         with self.lock:
             self._acked_at_us[shard] = at_us
 
     def _least_us(self) -> int:
-        """Return how many microseconds must pass between two acknowledged writes for the interval to be
-        reported as an outage (gap)."""
+        """Return the outage threshold in microseconds. A longer wait between two acknowledged writes counts
+        as an outage."""
         usual = sorted(self._usual_us)[len(self._usual_us) // 2] if self._usual_us else 0
         return max(GAP_MS_LEAST * 1000, GAP_FACTOR * usual)
 
     def _note_gap(self, gap: Gap) -> None:
-        """Record `gap`, a period without acknowledged writes, as the most recent outage to report. If it
-        overlaps the previous gap, as when several shards fail over together, keep the longer one."""
+        """Record `gap` as the latest write outage, for display in the web console.
+
+        If it overlaps the previous outage, the longer of the two is kept. Outages overlap when several shards
+        fail over together.
+        """
         last = self.last_gap
         if last is None or gap.ms >= last.ms or gap.ended_at - gap.ms / 1000 > last.ended_at:
             self.last_gap = gap
@@ -126,11 +132,10 @@ class Tally:
             self.findings = [*self.findings, *verdict.findings][:20]
 
     def report(self, shards: Sequence[str]) -> dict[str, Any]:
-        """Return the total write counts, and the write latencies since the last report. Then start a new
-        reporting period.
+        """Return the durability test's statistics, and start a new reporting period.
 
-        `gaps_ms` in the result holds each shard's longest time without an acknowledged write in this period,
-        including a wait that has not ended yet.
+        Write counts are cumulative, while latencies cover only the period. `gaps_ms` holds each shard's
+        longest wait for an acknowledged write in the period, including a wait that is still going on.
         """
         with self.lock:
             now = now_us()
@@ -193,8 +198,8 @@ class Client:
         self._turn = 0
 
     def use(self, job: dict[str, Any]) -> None:
-        """Switch to the worker settings `job`. If their connection options differ from the current ones,
-        disconnect, so that the next use reconnects."""
+        """Replace this client's settings with `job`. If the connection options have changed, disconnect, so
+        that the next command reconnects."""
         if job["options"] != self.job["options"]:
             self.close()
         self.job = job
@@ -211,9 +216,10 @@ class Client:
         return self._client
 
     def failed(self) -> None:
-        """Handle a failed command. If the cluster acts as a single Redis (plain mode), disconnect and use the
-        next node's address from now on. Otherwise do nothing, because a cluster client finds another node by
-        itself."""
+        """Switch to the next node after a failed command, if this is a standalone Redis client (plain mode).
+
+        Does nothing for a cluster client, which finds another node by itself.
+        """
         if self.job["plain"]:
             self._turn += 1
             self.close()
@@ -341,8 +347,10 @@ class ShardProof:
         client.close()
 
     def _read(self, client: Client, this: Round) -> dict[tuple[Kind, str], Any] | None:
-        """Read back all keys that the batch of test writes `this` has written, retrying until that succeeds.
-        Returns None if the worker is shutting down and its time has run out."""
+        """Read back all test keys of the write batch `this`, retrying on errors.
+
+        Returns None if the worker's shutdown deadline passes first.
+        """
         todo = this.places
         found: dict[tuple[Kind, str], Any] = {}
         while len(found) < len(todo):
@@ -358,8 +366,10 @@ class ShardProof:
 
 
 def remove(client: Client, this: Round) -> None:
-    """Delete the keys that the batch of test writes `this` has written, ignoring errors. Any leftover keys
-    are few, and recognizable by their prefix."""
+    """Delete the test keys of the write batch `this`, ignoring errors.
+
+    Keys that remain after an error are few, and recognizable by their prefix.
+    """
     try:
         with client.get().pipeline() as pipe:
             for _, key in this.places:

@@ -176,8 +176,11 @@ class Console:
     async def _run_audited(
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
-        """Run `do` in a thread and return its result. Log the action `what` under the requesting user in the
-        service's audit log, and also in the audit log of `cluster` if that is given."""
+        """Run the console action `do` in a thread, record it in the audit log, and return its result.
+
+        The log entry has the action's name `what` and the requesting user. It goes to the service's audit
+        log, and also to the audit log of `cluster` if one is given.
+        """
         asker = by_login(request.headers.get("authorization", ""), request.client)
         given = without_passwords(body | request.path_params)
         places = [self._service.root, *([cluster.directory] if cluster is not None else [])]

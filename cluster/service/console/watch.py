@@ -259,9 +259,11 @@ class Watch:
         return POLL_S
 
     def _keep_up(self) -> bool:
-        """Publish the cluster's jobs, events and status to the open console pages, and keep the worker that
-        writes and verifies test keys up to date. Returns whether to poll faster, because a job is running or
-        the cluster is unhealthy."""
+        """Publish the cluster's current jobs, events and status to the open console pages.
+
+        Also starts or reconfigures the console's durability test. Returns True if the next poll should come
+        sooner, because a job is running or the cluster is unhealthy.
+        """
         jobs = self._service.records.jobs(self._name, last=JOBS)
         self._publish(jobs=[as_job(job) for job in jobs])
         launcher = self._current()
