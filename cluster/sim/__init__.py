@@ -4,7 +4,7 @@
     outcome = run_scenario(scenario, seed)             # scenario_run.py
 
 Real: `cluster/node/` and everything it imports (Raft core, shard, front), the WAL's format and recovery, and
-RESP between client and node. Every fourth seed also runs the C core and the peer message codec.
+RESP between client and node. Every fourth seed also runs the C extension and the peer message codec.
 
 Simulated: the networks between nodes and to clients, the disk, the clocks, event loop turns, and the engine
 (model/engine.py, which passes the same contract tests as Valkey).

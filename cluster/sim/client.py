@@ -41,7 +41,7 @@ LOGIN = pack([b"AUTH", WRITER.encode(), PASSWORD.encode()])
 
 
 class Pending:
-    """An operation that is waiting for its replies."""
+    """A simulated client's in-flight operation, with its encoded commands and the replies received so far."""
 
     __slots__ = (
         "came_us",
@@ -188,7 +188,11 @@ class Connection:
         self._sim.world.at(when, partial(self._deliver, replies))
 
     def _note_redirect(self, reply: object) -> None:
-        """Remember a MOVED reply to MULTI or a queued command, because EXEC will only report an abort."""
+        """Save a MOVED error that a transaction receives before its EXEC.
+
+        The client needs it to follow the redirect, because EXEC itself only reports that the transaction was
+        aborted.
+        """
         if isinstance(reply, hiredis.ReplyError):
             following = next(pending for pending in self.expected if pending is not None)
             text = str(reply)
@@ -214,7 +218,8 @@ class Connection:
                 self._closed()
 
     def _needs_reconnect_after(self, pending: Pending) -> bool:
-        """Return whether the finished operation left the connection with an unknown user or database."""
+        """Return whether the client must reconnect after the operation `pending`, because an AUTH or SELECT
+        failed."""
         if pending.op.command == PIPELINE:
             return pending.done and (
                 self.login_failed or needs_reconnect(pending.op.argument, pending.received)
@@ -222,7 +227,10 @@ class Connection:
         return self.login_failed
 
     def on_process_ended(self, *, reset: bool) -> None:
-        """Handle the end of the node's process. The client is notified only if `reset` is true."""
+        """Detach this connection from a node process that has ended.
+
+        If `reset` is true, the client sees a connection reset. Otherwise the client is not notified.
+        """
         self._session = None
         if reset:
             self._sim.world.after(self._client.delay(), self._closed)
@@ -440,10 +448,10 @@ class SimClient:
 
 
 class Driver:
-    """A load generator that issues one workload's operations through a client.
+    """A load generator that sends one workload's operations through a simulated client.
 
-    It averages `ops_per_second`, with at most `depth` operations outstanding. If `probe` is true, it ignores
-    the run's limit on the number of operations, because its purpose is to test whether any node still serves.
+    It averages `ops_per_second`, with at most `depth` operations outstanding. If `probe` is true, it serves
+    as an availability probe and ignores the run's limit on the number of operations.
     """
 
     def __init__(

@@ -118,7 +118,10 @@ class SimCluster(Environment):
         return found
 
     def primary_of(self, shard: ShardId) -> Machine | None:
-        """Return the shard's primary, or None. If several nodes claim the role, return the most advanced."""
+        """Return the shard's primary, or None if it has none.
+
+        If several nodes claim to be primary, returns the one with the highest replication position.
+        """
         found = self.primaries_of(shard)
         if len(found) < 2:
             return found[0] if found else None

@@ -102,8 +102,8 @@ def drill_config(name: str, seed: int) -> SimConfig:
 
 @dataclass(slots=True)
 class DrillResult:
-    """The totals over many seeds, such as lost writes, for one kind of zone failure (a drill) and one system
-    under test."""
+    """The results of one zone failure scenario (a drill) for one system under test, summed over many
+    seeds."""
 
     drill: str
     subject: str

@@ -68,7 +68,8 @@ class ScenarioSimulation(Simulation):
         super()._safety_phase()
 
     def _liveness_phase(self) -> None:
-        """Skip the liveness phase, because the scenario's steps decide what heals."""
+        """Do nothing. A scenario run skips the usual repair of faults and liveness check, because its own
+        steps decide which faults end."""
 
     def _outcome(self) -> Outcome:
         outcome = super()._outcome()
@@ -182,8 +183,11 @@ def _isolate(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
 
 
 def minority_after_us(sim: Simulation, machines: Sequence[Machine]) -> int:
-    """Return the delay after which an isolated minority must stop replying, because its leases have
-    expired."""
+    """Return the microseconds after which `machines` must stop replying once they are partitioned into a
+    minority.
+
+    By then their leader leases have expired.
+    """
     leases_us = (machine.clock.true_delay(sim.config.raft.lease_ms * 1000) for machine in machines)
     return max(leases_us, default=0) + 2 * sim.config.delay_max_us
 

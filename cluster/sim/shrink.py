@@ -44,7 +44,8 @@ _RAISED_IN: Final = re.compile(r"(\w+): .*\((\w+), line \d+\)", re.DOTALL)
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A simplification of a failing run's configuration after which the run still failed."""
+    """One successful step in minimizing a failing simulation run: a simplification that kept the run
+    failing."""
 
     run: int  # number of the run that tested the change
     text: str
@@ -74,8 +75,10 @@ def sort_of(violation: Violation) -> str:
 
 
 def same_failure(first: Summary) -> Fails:
-    """Return a predicate that tests whether a run reproduces the first violation of the run `first`, or one
-    of the same kind."""
+    """Return a predicate that tests whether another run fails in the same way as the run `first`.
+
+    The other run must have a violation of the same kind as the earliest violation in `first`.
+    """
     wanted = sort_of(first.violations[0])
     return lambda summary: any(sort_of(violation) == wanted for violation in summary.violations)
 

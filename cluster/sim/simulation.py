@@ -157,7 +157,8 @@ class Simulation(SimCluster):
         self.world.after(fault.duration_us, end)
 
     def _liveness_phase(self) -> None:
-        """Heal only a quorum of AZs and check that every shard serves before the deadline."""
+        """Repair the faults in just enough availability zones for a quorum, and check that every shard
+        recovers in time."""
         azs = list(self.config.azs)
         damaged = {
             machine.az
@@ -231,7 +232,10 @@ class Simulation(SimCluster):
         return all(self._serves(shard.id) for shard in self.topology.shards)
 
     def _holds_quorums(self, azs: Sequence[str]) -> bool:
-        """Return whether `azs` hold a majority of every shard's members, including one with an engine."""
+        """Return whether the availability zones `azs` contain a majority of every shard's members.
+
+        Each majority must include a node that stores data in an engine, not only the log.
+        """
         for shard in self.topology.shards:
             inside = [node for node in shard.nodes if node.az in azs]
             if len(inside) * 2 <= len(shard.nodes) or all(node.journal_only for node in inside):

@@ -30,7 +30,8 @@ _PART: Final = re.compile(r"(\d{1,18})(?:\.\.(\d{1,18}))?", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """The small, picklable part of a run's `Outcome`, which is kept for each seed when many seeds are run."""
+    """A small, picklable summary of one simulation run. When many seeds are run, only these summaries are
+    kept."""
 
     seed: int
     subject: str

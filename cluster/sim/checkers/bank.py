@@ -24,8 +24,7 @@ Balances = dict[int, int]
 
 
 def check_bank(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Return all violations in the transfers and audits of one bank, the `bank` workload's set of
-    accounts."""
+    """Check the history of the `bank` workload for one set of accounts, and return the violations."""
     findings = Findings(key)
     ledger: list[Op] = []
     audits: list[tuple[Op, Sequence[object], Sequence[object]]] = []
@@ -69,9 +68,10 @@ def _as_push(op: Op, findings: Findings) -> Op:
 
 
 def _audited(op: Op, findings: Findings) -> tuple[Sequence[object], Sequence[object]] | None:
-    """Return the account balances and the ledger of transfers that the AUDIT operation `op` read.
+    """Parse the reply of an AUDIT operation into the account balances and the list of all transfers.
 
-    Returns None if `op` was not acknowledged. A malformed reply is reported and also gives None.
+    Returns None if `op` was not acknowledged or its reply is malformed. A malformed reply is also reported to
+    `findings`.
     """
     if op.result is not Result.OK:
         return None
@@ -90,7 +90,8 @@ def apply_entry(balances: Balances, entry: tuple[int, int, int]) -> None:
 
 
 def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], findings: Findings) -> None:
-    """Check that an audit's balances equal the result of replaying its ledger."""
+    """Check that the account balances read by an audit match the list of transfers (`entries`) that it also
+    read."""
     expected: Balances = {}
     for each in entries:
         entry = parse_entry(each)
@@ -113,10 +114,11 @@ def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], 
 
 
 def _check_transfers(check: ListCheck, ops: Sequence[Op], findings: Findings) -> None:
-    """Check that each transfer returned the balances that result from replaying the ledger up to its entry.
+    """Check that each bank transfer returned the correct account balances.
 
-    The ledger is the list of all transfers. The check uses the longest ledger that a client read, and extends
-    it with the acknowledged transfers that directly follow.
+    The expected balances are computed by replaying the list of all transfers up to that transfer. The check
+    uses the longest such list that a client read, extended with the acknowledged transfers that directly
+    follow.
     """
     acked = {op.argument: op for op in ops if op.command == "TRANSFER" and op.result is Result.OK}
     ledger: list[object] = list(check.list)

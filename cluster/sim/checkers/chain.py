@@ -34,10 +34,10 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Link:
-    """One value in a history of `SET k v GET` writes, linked to the value it replaced and to those that
-    replaced it.
+    """One value of a key that is written with `SET k v GET`, as a node in a tree of overwrites.
 
-    The link also holds the write of the value and the reads that returned it.
+    Its parent (`before`) is the value that it overwrote, and its children (`after`) are the values that
+    overwrote it. The node also holds the write of the value and the reads that returned it.
     """
 
     write: Op | None  # None for the initial value
@@ -56,8 +56,10 @@ class Link:
 
 
 def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
-    """Return all violations on one key of the `chain` workload, in which each `SET k v GET` returns the value
-    it replaced."""
+    """Check the history of one key of the `chain` workload, and return the violations.
+
+    That workload writes with `SET k v GET`, so each write returns the previous value.
+    """
     check = ChainCheck(key, ops)
     check.add_claims()
     check.add_reads()
@@ -69,8 +71,10 @@ def check_chain(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def subtree(link: Link) -> Iterator[Link]:
-    """Yield `link` and all values that replaced it, directly or indirectly. Skips the branches that are
-    marked as dropped."""
+    """Yield the written value `link` and all values that overwrote it, directly or indirectly.
+
+    A value that is excluded from the checks (`dropped`) is skipped, together with its descendants.
+    """
     waiting = [link]
     while waiting:
         link = waiting.pop()
@@ -91,10 +95,10 @@ class ChainCheck:
     # Building the runs.
 
     def find(self, op: Op) -> Link | None:
-        """Return the `Link` that records the write of the value which `op` returned.
+        """Look up the value that `op` returned, and return the record (`Link`) of the write that stored it.
 
-        Reports a violation and returns None if the reply is malformed, or if no other write can have stored
-        that value.
+        Reports a violation and returns None if the reply is malformed, or if no other operation can have
+        written the value.
         """
         value = op.reply
         if value is not None and not isinstance(value, str):
@@ -132,10 +136,10 @@ class ChainCheck:
                     link.reads.append(op)
 
     def roots(self) -> list[Link]:
-        """Return the values for which it is not known which value they replaced, except those marked as
-        dropped.
+        """Return the written values that have no known predecessor.
 
-        Examples are the initial value and the values of writes with an unknown outcome.
+        Examples are the key's initial value and the values of writes with an unknown outcome. Values that are
+        excluded from the checks (`dropped`) are skipped.
         """
         return [link for link in self.links.values() if link.before is None and not link.dropped]
 
@@ -161,10 +165,10 @@ class ChainCheck:
                 one.dropped = True
 
     def drop_lost(self) -> None:
-        """Report the acknowledged writes that were lost, and exclude them from later checks.
+        """Report lost acknowledged writes, and exclude them from later checks.
 
-        A write is lost if it ended before a read at the end of the run, yet cannot be older than the value
-        which that read returned.
+        The evidence is a final read, made at the end of the run. A write is lost if it ended before that read
+        began, but the read returned a value that cannot be the same or newer.
         """
         finals = [
             (op, link) for link in self.links.values() for op in link.reads if op.final and not link.dropped
@@ -217,9 +221,10 @@ class ChainCheck:
                 one.dropped = True
 
     def check_forks(self) -> None:
-        """Report each case in which two `SET k v GET` writes returned the same old value.
+        """Report pairs of `SET k v GET` writes that returned the same old value.
 
-        Only the write that ended first, and the writes that follow it, stay in later checks.
+        The write that ended first is kept. The other write, and all writes that overwrote it, are excluded
+        from later checks.
         """
         for link in list(self.links.values()):
             link.after = [one for one in link.after if not one.dropped]
@@ -248,8 +253,11 @@ class ChainCheck:
             self.findings.add(ORDER, text, *ops)
 
     def check_writes(self, run: list[Link]) -> None:
-        """Check that no write ended before an older write began. `run` lists values in the order in which
-        they replaced each other."""
+        """Check that the order of overwrites agrees with real time.
+
+        `run` lists a key's values, each of which overwrote the previous one. No write may end before the
+        write of an earlier value begins.
+        """
         latest = run[0]
         for link in run[1:]:
             if link.ended_us < latest.began_us and latest.write and link.write:
@@ -260,11 +268,10 @@ class ChainCheck:
                 latest = link
 
     def check_reads(self, run: list[Link]) -> None:
-        """Check the reads of the values in `run` against real time. `run` lists values in the order in which
-        they replaced each other.
+        """Check that no read returned a stale value or a value from the future.
 
-        A read must not end before the write of an older value begins. A read must not begin after a client
-        has observed a newer value.
+        `run` lists a key's values, each of which overwrote the previous one. A read must not begin after a
+        client has observed a newer value. A read must not end before the write of an older value begins.
         """
         latest = run[0]
         for link in run:

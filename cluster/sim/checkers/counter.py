@@ -69,9 +69,9 @@ def _given_twice(increments: list[Rung], findings: Findings) -> set[int]:
 
 
 def _lost(increments: list[Rung], reads: list[Rung], findings: Findings) -> set[int]:
-    """Report as lost each acknowledged increment that a read at the end of the run does not include.
+    """Report acknowledged increments that are missing from a final read of the counter.
 
-    Returns the operation numbers of the reads that lacked an increment.
+    Returns the operation numbers of the final reads that missed an increment.
     """
     highest_first = sorted(increments, key=lambda rung: -rung.height)
     lost: set[int] = set()

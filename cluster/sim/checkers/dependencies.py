@@ -16,10 +16,11 @@ from azimuth.cluster.sim.workloads.history import Op, Result
 
 
 class Graph:
-    """A graph whose edges mean that one transaction must precede another.
+    """The dependency graph of a history's transactions. An edge means that one transaction must precede
+    another.
 
-    The first nodes are the transactions. The remaining nodes are auxiliary and only reduce the number of
-    edges.
+    The lowest-numbered nodes are the transactions. The other nodes are auxiliary and only reduce the number
+    of edges.
     """
 
     def __init__(self, ops: Sequence[Op]) -> None:
@@ -89,12 +90,14 @@ class Graph:
         reads: list[tuple[int, int]],
         unplaced: list[int],
     ) -> None:
-        """Add edges for the transactions in `unplaced`, which pushed to the list `key` at an unknown
+        """Add dependency edges for the transactions (`unplaced`) that pushed to the list `key` at an unknown
         position.
 
-        They must follow the pushes that fill the start of the list without a gap, and the reads that returned
-        all those pushes. `known` holds (list position, node) pairs of pushes, and `reads` holds (list length,
-        node) pairs.
+        These transactions must come after all pushes in the list's known prefix. They must also come after
+        each read that returned that whole prefix.
+
+        `known` holds (list position, graph node) pairs of pushes. `reads` holds (list length, graph node)
+        pairs of reads.
         """
         taken = {check.position(value) for value in check.pushes}
         filled = len(check.list)

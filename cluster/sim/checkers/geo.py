@@ -80,10 +80,10 @@ def _check_place(op: Op, member: str, place: Place, put: dict[str, Place], findi
 def _check_positions(
     asked: Sequence[Op], set_ops: Sequence[Op], put: dict[str, Place], adds: dict[str, Op], findings: Findings
 ) -> None:
-    """Check the GEOPOS operations in `asked` against the history.
+    """Check the replies of the GEOPOS operations in `asked`.
 
-    GEOPOS must not return a position before the member's GEOADD began. It must return the right position once
-    that GEOADD was acknowledged or a read has returned the member.
+    GEOPOS must not find a member before its GEOADD began. It must return the correct position after the
+    GEOADD was acknowledged, or after any read returned the member.
     """
     proofs: dict[str, Op] = {}  # member -> the first operation that proved it exists
     searches = [op for op in set_ops if op.command == "SMEMBERS" and op.result is Result.OK]

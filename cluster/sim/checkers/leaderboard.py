@@ -121,10 +121,10 @@ def _check_atomic(boards: Sequence[Board], ops: Sequence[Op], findings: Findings
 
 
 def _latest(scores: list[tuple[int, Op]]) -> tuple[list[int], list[Op]]:
-    """Sort one player's (score, increment) pairs by score, and return two parallel lists.
+    """Build an index of one player's (score, increment operation) pairs, for binary search by score.
 
-    The first holds the scores. The second holds, for each score, the increment that began last among those up
-    to that score.
+    Returns two parallel lists. The first holds the scores in ascending order. Item i of the second is the
+    operation with the latest start time among the first i + 1 pairs. Also sorts `scores` in place.
     """
     scores.sort(key=lambda one: one[0])
     begins: list[Op] = []

@@ -54,7 +54,7 @@ def reads_of(ops: Sequence[Op]) -> Iterator[Read]:
 
 
 class ListCheck:
-    """The check of one list key: its pushes, its reads, and the findings so far."""
+    """The consistency checker for the RPUSH and LRANGE history of one list key."""
 
     def __init__(self, key: str, ops: Sequence[Op]) -> None:
         self.findings = Findings(key)
@@ -95,8 +95,10 @@ class ListCheck:
                     self.findings.invalid_reply(op)
 
     def check_agreement(self) -> None:
-        """Check that every read is a prefix of the longest. A deviation shared by many reads is reported
-        once."""
+        """Check that every read of the list is a prefix of the longest read.
+
+        If several reads have the same mismatch, it is reported only once.
+        """
         best, reported = self.longest, set[str]()
         for read in self.reads:
             if best is None or list(read.values) == list(best.values[: len(read.values)]):
@@ -147,8 +149,11 @@ class ListCheck:
             places[value] = place
 
     def check_positions(self, view: Read) -> None:
-        """Check that each acknowledged value is at the position its push returned, if the read is long
-        enough."""
+        """Check that the list read `view` has each acknowledged value at the position that its RPUSH
+        returned.
+
+        A value may be absent if the read is too short to include that position.
+        """
         places: dict[str, int] = {}
         for place, value in enumerate(view.values, 1):
             if isinstance(value, str):

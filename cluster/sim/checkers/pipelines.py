@@ -43,7 +43,7 @@ _LOGIN_ERRORS = ("-WRONGPASS", "-NOAUTH")  # from a restarted node that has not 
 
 @dataclass(slots=True)
 class _Unit:
-    """Values that are appended together or not at all: those of one command or one transaction."""
+    """A group of values that a pipeline appends to a list atomically, with one command or one transaction."""
 
     op: Op
     database: int
@@ -84,7 +84,7 @@ def check_pipelines(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _steps(op: Op) -> Iterator[tuple[str, str, object, int]]:
-    """Yield the name, argument and reply of each command, and the database that it is meant for."""
+    """Yield (command name, argument, reply, selected database) for each command of the pipeline `op`."""
     steps: Any = op.argument
     database = 0
     replies = op.reply if isinstance(op.reply, list) else []
@@ -94,7 +94,10 @@ def _steps(op: Op) -> Iterator[tuple[str, str, object, int]]:
 
 
 def _check_errors(op: Op, findings: Findings) -> None:
-    """Report errors that nothing in the pipeline explains, and oversized commands that got no error."""
+    """Check the error replies of the pipeline `op`.
+
+    Reports unexpected errors, and commands that exceeded the size limit but were not rejected.
+    """
     is_reader = has_failed = False
     for name, argument, reply, _ in _steps(op):
         is_reader = argument == READER if name == "AUTH" else is_reader
@@ -156,18 +159,20 @@ def _units(op: Op) -> Iterator[_Unit]:
 
 
 def _may_follow(unit: _Unit, read: Op) -> bool:
-    """Return whether the acknowledged write `unit` may have been executed after `read`, which would explain
-    why `read` lacks its values."""
+    """Return whether the acknowledged write `unit` may have been executed after `read`.
+
+    If so, the write is not lost, although `read` lacks its values.
+    """
     length = max(len(reply) for _, _, reply, _ in _steps(read) if isinstance(reply, list))
     first = unit.positions[0]
     return unit.op.ended_us >= read.began_us and is_count(first, length + 1)
 
 
 def _check_unit(unit: _Unit, found: list[list[tuple[int, int]]], read: Op | None, findings: Findings) -> None:
-    """Check that the values of one command or transaction were appended as its replies require.
+    """Check that the final contents of a list agree with the replies to one atomic write (`unit`).
 
-    `found` lists, for each value, the (database, position) pairs at which the reads at the end of the run
-    found it. `read` is that read for the expected database, if there is one.
+    `found` lists, for each written value, the (database, position) pairs at which the final reads found it.
+    `read` is the final read of the database that the write was meant for, or None.
     """
     op, values = unit.op, " ".join(unit.values)
     if unit.forbidden:

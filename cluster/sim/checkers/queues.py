@@ -30,7 +30,7 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Item:
-    """A value that a client took, or that remained in the queue at the end."""
+    """One queue value's history: the operation that pushed it, and the pop or final read that returned it."""
 
     push: Op
     take: Op
@@ -73,7 +73,10 @@ def _values(op: Op, findings: Findings) -> Sequence[object]:
 
 
 def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], findings: Findings) -> None:
-    """Record that `op` returned `value`, and check that the value was pushed and is not taken twice."""
+    """Record in `items` that the operation `op` returned `value` from the queue.
+
+    Reports a violation if the value was never pushed or is popped twice.
+    """
     push = pushes.get(value) if isinstance(value, str) else None
     if push is None or push.result is Result.FAIL:
         whose = f"of #{push.number}, which failed" if push else "which no client pushed"
@@ -93,10 +96,9 @@ def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], 
 
 
 def _seen_before_taken(one: Op, other: Op) -> Op | None:
-    """Decide whether two operations may both have returned the same queue value.
+    """Return the pop if two operations that returned the same queue value are a legal pair, otherwise None.
 
-    That is allowed if one is a pop (TAKE), and the other is a read of the remaining values (REST) that may
-    have run before the pop. Returns the pop in that case, otherwise None.
+    A legal pair is a pop (TAKE) and a read of the queue's contents (REST) that may have run before the pop.
     """
     rest, take = (one, other) if one.command == "REST" else (other, one)
     both = (rest.command, take.command) == ("REST", "TAKE")
@@ -106,10 +108,10 @@ def _seen_before_taken(one: Op, other: Op) -> Op | None:
 def _check_lost(
     ops: Sequence[Op], pushes: dict[str, Op], items: dict[str, Item], quiesce_us: int, findings: Findings
 ) -> None:
-    """Report acknowledged pushes whose values were neither popped nor still in the queue at the end.
+    """Report acknowledged pushes whose values were neither popped nor found by the final read of the queue.
 
-    Each pop with an unknown outcome excuses one missing value. Only pushes that ended before `quiesce_us`
-    count, which is when the read of the remaining values began.
+    `quiesce_us` is the time at which the final read began. Only pushes that ended before then are checked.
+    Each pop with an unknown outcome accounts for one missing value.
     """
     ended = [
         (value, op) for value, op in pushes.items() if op.result is Result.OK and op.ended_us < quiesce_us

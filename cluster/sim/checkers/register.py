@@ -37,10 +37,12 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Zone:
-    """The time span between the earliest end and the latest start among the write and the reads of one value.
+    """The time interval that the linearizability check tracks for one written value (a "zone" in Gibbons and
+    Korach).
 
-    Gibbons and Korach call this a zone. chain.py also uses it for a sequence of writes that must be adjacent
-    in the linearization.
+    It covers the write and the reads of that value. One bound is their earliest end time, and the other is
+    their latest start time. chain.py also uses it for a sequence of writes that must be adjacent in the
+    linearization.
     """
 
     write: Op | None  # None for the initial value
@@ -51,8 +53,10 @@ class Zone:
     last: Op | None = None  # the operation that began last
 
     def include(self, op: Op) -> None:
-        """Add `op` to the operations whose earliest end and latest start this object tracks. The end of `op`
-        counts only if `op` was acknowledged."""
+        """Update the earliest end time and the latest start time with the times of `op`.
+
+        The end time of `op` counts only if `op` was acknowledged.
+        """
         if op.result is Result.OK and op.ended_us < self.first_end_us:
             self.first_end_us, self.first = op.ended_us, op
         if op.began_us > self.last_begin_us:
@@ -60,15 +64,15 @@ class Zone:
 
 
 def first_zone() -> Zone:
-    """Return the time span (zone) of a key's initial value, which precedes all operations."""
+    """Return the time interval (`Zone`) of a key's initial value. It lies before all operations."""
     return Zone(None, BEFORE_ALL_US, first_end_us=BEFORE_ALL_US)
 
 
 def conflicts(zones: Iterable[Zone]) -> Iterator[tuple[Zone, Zone]]:
-    """Yield pairs of values, given by their time spans (zones), of which each must be older than the other.
+    """Yield pairs of written values that cannot be linearized in either order.
 
-    Such a pair proves that the history is not linearizable. At most one pair is yielded per zone. Cost: O(n
-    log n).
+    Each value is represented by the time interval of its write and reads (`Zone`). At most one pair is
+    yielded per interval. Cost: O(n log n).
     """
     zones = list(zones)
     forward = [zone for zone in zones if zone.first_end_us < zone.last_begin_us]
@@ -103,8 +107,10 @@ def check_register(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _zones(ops: Sequence[Op], findings: Findings) -> dict[str | None, Zone]:
-    """Map the initial value and each written value to its time span (zone). The spans cover only the writes,
-    not yet the reads."""
+    """Return a map from each value of a register to the time interval (`Zone`) of its write.
+
+    The key None stands for the initial value. The caller adds the reads to the intervals later.
+    """
     zones: dict[str | None, Zone] = {None: first_zone()}
     for value, op in writes_of(ops, "SET", findings).items():
         zone = Zone(op, op.began_us, last_begin_us=op.began_us, last=op)
@@ -117,10 +123,10 @@ def _zones(ops: Sequence[Op], findings: Findings) -> dict[str | None, Zone]:
 
 
 def _reads(ops: Sequence[Op], zones: dict[str | None, Zone], findings: Findings) -> list[tuple[Op, Zone]]:
-    """Pair each valid GET with the time span (zone) of the value that it returned, and report impossible
-    replies.
+    """Match each valid GET to the write whose value it returned, and report impossible replies.
 
-    Also lowers each zone's `first_end_us` to the earliest end among its reads.
+    Returns (read, zone) pairs, where the zone holds the write and the time bounds of the value. Also lowers
+    each zone's `first_end_us` to the earliest end among its reads.
     """
     reads: list[tuple[Op, Zone]] = []
     for op in ops:

@@ -39,7 +39,8 @@ CLOCKS_APART_US = 50_000  # also covers the rounding of a TTL to milliseconds
 
 @dataclass(slots=True, eq=False)
 class Span:
-    """One written value, with its TTL and the time at which it took effect."""
+    """One value that the `session` workload wrote with a TTL, with its reads and the time by which it took
+    effect."""
 
     write: Op
     value: str
@@ -97,7 +98,7 @@ def _span(op: Op, findings: Findings) -> Span | None:
 
 
 def _blamed(violation: Violation) -> tuple[int, ...]:
-    """Return the numbers of the reads that a violation discredits, which later checks must ignore."""
+    """Return the operation numbers of the faulty reads in `violation`, so that later checks can skip them."""
     if violation.kind == ABORTED_READ:
         return violation.ops
     return violation.ops[-1:] if violation.kind in (STALE_READ, LOST_WRITE) else ()
@@ -118,7 +119,8 @@ def _check_late(spans: Sequence[Span], findings: Findings) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Proof:
-    """Evidence that a value was present at some instant between `at_us` and `by_us`."""
+    """An operation which proves that a key held a certain value at some instant between `at_us` and
+    `by_us`."""
 
     at_us: int
     by_us: int
@@ -127,7 +129,10 @@ class _Proof:
 
 
 class _Empty:
-    """The check that every read which returned null can be explained by an expiry or by the initial state."""
+    """A checker for GETs that returned null on a key with a TTL.
+
+    Such a reply is valid only if the key may have expired or may not have been written yet.
+    """
 
     def __init__(self, key: str, spans: Sequence[Span]) -> None:
         proofs = [_Proof(span.write.began_us, span.by_us, span, span.write) for span in spans]
@@ -172,10 +177,11 @@ class _Empty:
                 findings.add(STALE_READ, text, span.write, last, op)
 
     def newest(self, op: Op, *, acked: bool) -> _Proof | None:
-        """Return the latest evidence that the read `op` should have found a value, or None.
+        """Return the latest evidence that the key existed during the GET `op`, or None if there is no
+        evidence.
 
-        The evidence is a write or read of a value that was present before `op` began and cannot have expired
-        before `op` ended. If `acked` is true, only values of acknowledged writes count.
+        The evidence is a write or read of a value that was stored before `op` began. That value must not be
+        able to expire before `op` ends. If `acked` is true, only values of acknowledged writes count.
         """
         for at in range(bisect_left(self.begins, op.began_us) - 1, -1, -1):
             proof = self.proofs[at]
@@ -190,7 +196,11 @@ class _Empty:
         return None
 
     def may_have_expired(self, op: Op, after_us: int) -> bool:
-        """Return whether some write can have taken effect after `after_us` and expired by the end of `op`."""
+        """Return whether an expiry can explain why the GET `op` returned null.
+
+        That requires a SET that may have taken effect after `after_us`, with a TTL that may have run out
+        before `op` ended.
+        """
         for ttl_us, (begins, ends) in self.ends.items():
             latest_us = op.ended_us - ttl_us + CLOCKS_APART_US
             count = bisect_right(begins, latest_us)

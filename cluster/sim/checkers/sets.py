@@ -57,7 +57,10 @@ def check_set(key: str, ops: Sequence[Op]) -> list[Violation]:
 
 
 def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[Read]:
-    """Return the acknowledged reads with their valid members, and report the impossible members."""
+    """Parse the replies of the acknowledged SMEMBERS operations, and return one `Read` for each.
+
+    Members that are duplicated or cannot have been added are reported to `findings` and left out.
+    """
     reads: list[Read] = []
     reported: set[str] = set()
     for op in ops:
@@ -93,10 +96,11 @@ def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[R
 
 
 def _check_freshness(reads: list[Read], adds: dict[str, Op], findings: Findings) -> None:
-    """Check that each SMEMBERS contains every member that was acknowledged or read before that SMEMBERS can
-    have taken effect.
+    """Check that no SMEMBERS reply is stale.
 
-    A read cannot take effect before it began, or before the SADD of any member in its reply began.
+    A reply must contain every member that was acknowledged or read before the SMEMBERS took effect. The check
+    assumes the earliest possible time for that: the latest start among the SMEMBERS itself and the SADDs of
+    the members in its reply.
     """
     added = sorted((op for op in adds.values() if op.result is Result.OK), key=lambda op: op.ended_us)
     ended = sorted(reads, key=lambda read: read.op.ended_us)

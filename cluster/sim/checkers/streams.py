@@ -41,7 +41,7 @@ class Read:
 
     @property
     def whole(self) -> bool:
-        """Whether the read reaches back to the stream's first entry."""
+        """Whether the reply covers the whole stream, including its first entry."""
         count = self.op.argument
         return self.op.command == "XRANGE" or (isinstance(count, int) and len(self.entries) < count)
 

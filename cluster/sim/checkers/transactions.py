@@ -162,11 +162,12 @@ class TransactionCheck:
                     break
 
     def check_inside(self) -> Iterator[Violation]:
-        """Check that, between two commands of one transaction, a list grows only by that transaction's own
+        """Check transaction isolation: within a transaction, a list may grow only by that transaction's own
         pushes.
 
-        If the list is too short, the violation is recorded. If it is too long, another transaction was
-        interleaved. That violation is only yielded, so that the caller can report a dependency cycle instead.
+        A list that is too short is recorded as a violation. A list that is too long means that another
+        transaction was interleaved. That violation is yielded but not recorded, so that the caller can report
+        a dependency cycle instead.
         """
         for txn in self.txns:
             lengths: dict[str, int] = {}  # key -> its length as this transaction must see it

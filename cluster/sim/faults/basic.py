@@ -57,11 +57,11 @@ class Faults:
             machine.boot()
 
     def kill_at(self, machine: Machine, point: int, *, lose_unsynced: bool) -> Undo:
-        """Arrange for the node's process to be killed when it next reaches a certain step, such as sending or
-        persisting.
+        """Set a crash point: kill the node's process the next time it reaches a given step, such as a send or
+        a log write.
 
-        `point` selects the step from `KILL_POINTS`. The process is then restarted automatically. Returns a
-        function that cancels the kill.
+        `point` is an index into `KILL_POINTS`. The killed process restarts automatically. Returns a function
+        that removes the crash point.
         """
         machine.kill_at = KILL_POINTS[point % len(KILL_POINTS)]
         machine.kill_loses = lose_unsynced
@@ -95,7 +95,8 @@ class Faults:
         return wake
 
     def flip(self, machine: Machine) -> Undo:
-        """Simulate a memory bit flip that corrupts the start offset of the next entry the node applies."""
+        """Simulate memory corruption: flip a bit in the replication offset of the next log entry that the
+        node applies."""
         process = machine.process
         if process is not None and process.node is not None and self.sim.is_azimuth:
             process.node.flip()  # type: ignore[attr-defined]  # Azimuth nodes only
@@ -157,11 +158,10 @@ class Faults:
         return repair
 
     def topple(self, shard: ShardId, lag_us: int) -> Undo:
-        """Keep cutting each newly elected leader of `shard` off from the other nodes, but not from its
-        clients.
+        """Force repeated elections in `shard` by partitioning each new leader from the other nodes.
 
-        `lag_us` after a leader is cut off, the previous leader is reconnected. Returns a function that ends
-        the fault.
+        Clients can still reach the partitioned leader. Each leader is reconnected `lag_us` after its
+        successor is partitioned. Returns a function that ends the fault.
         """
         rng = random.Random(f"topple {self.sim.config.seed} {self.sim.world.now}")
         members = [machine for machine in self._members if machine.shard == shard]
@@ -344,7 +344,8 @@ class Faults:
         return nothing
 
     def misread(self, machines: Sequence[Machine]) -> Undo:
-        """Flip a bit in the next snapshot chunk that each machine reads, unnoticed by that machine."""
+        """Inject silent read corruption: flip a bit in the next snapshot chunk that each machine reads from
+        disk."""
         for machine in machines:
             machine.disk.misread_next = True
 

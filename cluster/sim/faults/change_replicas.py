@@ -48,10 +48,11 @@ class Scaling:
         sim.world.after(ASK_US, self.work)
 
     def _plan(self) -> bool:
-        """Choose the next nodes to add and remove, and start the new ones. Plans nothing while the shard has
-        no primary.
+        """Plan the next step of changing a shard's replica count, and return whether the count still needs to
+        change.
 
-        Returns False if the shard already has the requested number of replicas, otherwise True.
+        Chooses the nodes to add and to remove, and starts the new nodes. Chooses none while the shard has no
+        primary.
         """
         sim = self._sim
         nodes, primary = sim.topology.shard(self._shard).nodes, sim.primary_of(self._shard)

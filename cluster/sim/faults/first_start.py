@@ -22,8 +22,11 @@ DOWN_US_MAX = 300_000
 
 
 class NoHistoryFiles:
-    """A `HistoryStore` that forgets whether the shard was ever formed, like a node whose cluster.toml is on a
-    read-only volume."""
+    """A `HistoryStore` that stores nothing, so a node cannot remember that its shard has already been
+    bootstrapped.
+
+    It models a node whose cluster.toml is on a read-only volume.
+    """
 
     @property
     def history(self) -> ShardHistory:
@@ -37,10 +40,11 @@ class NoHistoryFiles:
 
 
 def draw_first_start(config: SimConfig) -> SimConfig:
-    """Return `config`, with `first_start` enabled for some seeds, so that the nodes bootstrap their shards
-    themselves under faults.
+    """Decide from the seed whether this run tests cluster bootstrap, and return `config` with `first_start`
+    set if so.
 
-    Only runs with snapshots are eligible, because a node that loses its disk needs a snapshot to recover.
+    In such a run, the nodes bootstrap their shards themselves while faults are injected. Only runs with
+    snapshots are eligible, because a node that loses its disk needs a snapshot to recover.
     """
     is_drawn = random.Random(f"first start {config.seed}").random() < SHARE
     return replace(config, first_start=True) if is_drawn and config.snapshot_bytes else config

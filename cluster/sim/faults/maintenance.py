@@ -18,7 +18,10 @@ def _leads(sim: SimCluster, machine: Machine) -> bool:
 
 
 def _is_needed(sim: SimCluster, machine: Machine, away: Sequence[Machine]) -> bool:
-    """Return whether the machine must stay up because another member, not in `away`, is down or lagging."""
+    """Return whether it is unsafe to stop `machine`, because another member of its shard is down or lagging.
+
+    The machines in `away` are being drained too, and are ignored.
+    """
     mates = [mate for mate in sim.machines_in_order if mate.shard == machine.shard]
     nodes = [mate.node for mate in mates if mate is not machine and mate not in away]
     return any(node is None or not node.settled for node in nodes)
@@ -85,10 +88,10 @@ def upgrade(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
 
 
 def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
-    """Make sure that, in every shard, at least one of `machines` runs the newest engine version.
+    """Upgrade engines so that each shard has the newest version on at least one of `machines`.
 
-    If none does, all of that shard's `machines` are upgraded. Otherwise the older engines are kept, to test
-    that they let a node with a newer engine become primary.
+    If a shard has no such machine, all its machines in `machines` are upgraded. Other shards keep their mixed
+    versions, to test that a node with the newer engine can become primary.
     """
     leave = {goes.id for goes in sim.replacing.values()}
     for nodes in sim.serving_nodes.values():
@@ -98,7 +101,7 @@ def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
 
 
 def upgrade_outdated(sim: SimCluster) -> None:
-    """Start a periodic check that upgrades the engine of each node that has received data too new for it.
+    """Periodically upgrade each node whose engine is too old to apply the data that it has received.
 
     The other nodes keep their older engines, and must still end up with the same data.
     """

@@ -45,9 +45,9 @@ def _with(config: SimConfig, faults: Sequence[PlannedFault]) -> SimConfig:
 
 
 def _leaders_in_a_row(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Isolate successive leaders from their followers but not from clients.
+    """Return `config` with faults that partition one leader after another from its followers.
 
-    Each leader is left with entries that no other member has.
+    Clients can still reach each partitioned leader, so it appends entries that no other member has.
     """
     faults = [
         PlannedFault(at_us, "topple", rng.random(), rng.randint(600_000, 1_200_000), rng.random())
@@ -72,10 +72,11 @@ def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with faults that pause a leader until it is replaced, as a VM migration might.
+    """Return `config` with faults that pause a leader until another is elected, to test for stale reads.
 
-    The resumed leader can reach its clients before it can reach its peers. There are few clients, with long
-    timeouts, so that sometimes only a read is waiting. Then only the lease check prevents a stale reply.
+    A VM migration can cause such a pause. The resumed leader can reach its clients before it can reach its
+    peers. The run has few clients, with long timeouts, so that sometimes only a read is waiting. Then only
+    the lease check prevents a stale reply.
     """
     faults = []
     for at_us in range(200_000, config.duration_us, 1_800_000):
@@ -87,10 +88,11 @@ def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with only one kind of fault: at the end of the fault phase, leaders can send messages
-    but not receive any.
+    """Return `config` with its faults replaced by one-way partitions, in which leaders can send but not
+    receive.
 
-    Some of these leaders stay cut off while the simulator checks that the shards recover.
+    The partitions begin at the end of the fault phase. Some remain in place while the simulator checks that
+    the shards recover.
     """
     begins = sorted(rng.randrange(config.duration_us - 200_000, config.duration_us) for _ in range(9))
     faults = tuple(
@@ -133,29 +135,31 @@ def _slow_disks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _tear_batches(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with repeated power cuts in one zone during WAL writes, which leave partially written
-    batches.
+    """Return `config` with repeated power cuts in one zone that cause torn WAL writes.
 
-    Often the affected batch is the first of a segment.
+    The torn write is often the first batch of a WAL segment.
     """
     return _flicker(rng, replace(config, snapshot_bytes=1_500, segment_bytes=6 << 10), least=0.3)
 
 
 def _lose_names(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with repeated power cuts in one zone while file creations, renames and deletions are
-    not yet synced.
+    """Return `config` with repeated power cuts in one zone that lose unsynced directory changes.
 
-    WAL segments are small, so that each snapshot causes several deletions.
+    These changes are file creations, renames and deletions. WAL segments are small, so that each snapshot
+    causes several deletions.
     """
     return _flicker(rng, replace(config, snapshot_bytes=4_000, segment_bytes=4 << 10), most=0.3)
 
 
 def _flicker(rng: random.Random, config: SimConfig, *, least: float = 0.0, most: float = 1.0) -> SimConfig:
-    """Return `config` with its faults replaced by frequent power cuts in one zone, each timed to interrupt
-    disk activity.
+    """Return `config` with its faults replaced by frequent power cuts in one zone, timed to interrupt disk
+    writes.
 
-    Each fault draws a number between `least` and `most`. Below 0.3 it interrupts directory changes, below 0.7
-    the first write to a WAL segment, and otherwise any WAL write.
+    Each power cut draws a random number between `least` and `most`, which selects what it interrupts:
+
+    * below 0.3: directory changes
+    * from 0.3 to 0.7: the first write to a WAL segment
+    * from 0.7: any WAL write
     """
     flickers = []
     at_us, zone = 200_000, rng.random()
@@ -197,7 +201,10 @@ def _crowd_disks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _forget(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Lose one disk in a shard of three while one of the other two members lacks committed entries."""
+    """Return `config` with faults that wipe one node's disk in a three-node shard.
+
+    The disk is wiped while another member is missing committed entries.
+    """
     config = replace(
         config,
         shards=1,
@@ -227,11 +234,10 @@ def _add(rng: random.Random, config: SimConfig, kind: str, count: int) -> SimCon
 
 
 def _broken_feeds(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with faults that repeatedly break the replication connection into an engine, or kill
-    the engine.
+    """Return `config` with faults that repeatedly interrupt the replication stream from a node to its engine.
 
-    Commits are slow, so that log entries hold many commands and a break can fall in the middle of one. One
-    more fault flips a bit in a node's memory.
+    Each fault breaks that connection or kills the engine. Commits are slow, so that log entries hold many
+    commands and a break can fall in the middle of an entry. One more fault flips a bit in a node's memory.
     """
     faults = [PlannedFault(rng.randrange(config.duration_us // 2), "flip", rng.random(), 0)]
     for at_us in range(0, config.duration_us, 50_000):
@@ -275,11 +281,11 @@ def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with faults that make a new leader's snapshot end at an index where the old leader has
-    a conflicting entry.
+    """Return `config` with faults that make a new leader's snapshot conflict with the old leader's log.
 
     The old leader is isolated and keeps accepting writes. Clients are then throttled, so that the new
-    leader's log stays no longer than the old one's when it takes a snapshot.
+    leader's log stays no longer than the old leader's. The new leader's snapshot therefore ends at an index
+    where the old leader has a different entry.
     """
     faults = []
     for began_us in range(rng.randrange(300_000), config.duration_us, 2_000_000):
@@ -299,7 +305,10 @@ def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Add repeated bulk loads of a data file, with pauses of the clients, snapshots and lost snapshots."""
+    """Return `config` with repeated bulk loads of a data file into a running shard.
+
+    The run also pauses its clients, takes snapshots and corrupts some of them.
+    """
     faults = []
     for at_us in range(rng.randrange(300_000), config.duration_us, 700_000):
         faults.append(PlannedFault(at_us, "lull", 0, rng.choice((21_000, 41_000, 200_000))))
@@ -310,11 +319,12 @@ def _load_files(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with the `pipeline` workload, and with faults that often slow down or restart engines.
+    """Return `config` with the `pipeline` workload added, and with faults that often slow down or restart
+    engines.
 
-    Commands then time out one by one while they wait for an engine, so a node recovers in the middle of a
-    pipeline. Most of these runs also have users and a small command size limit. Some disable cluster mode, so
-    that clients also connect to followers.
+    The aim is that a node recovers in the middle of a pipeline, after its first commands have timed out. Most
+    of these runs also have users and a small command size limit. Some disable cluster mode, so that clients
+    also connect to followers.
     """
     faults = [
         PlannedFault(

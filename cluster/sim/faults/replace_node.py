@@ -24,10 +24,10 @@ BACK_AFTER_US = 700_000
 
 
 def can_serve(machine: Machine) -> bool:
-    """Return whether a new member is ready to serve, by the same test that the command line uses.
+    """Return whether a newly added node is ready to serve, by the same criteria as the `azimuth` CLI.
 
-    The test does not wait for slot migrations to finish, because that could deadlock. Only a primary finishes
-    a migration, and the new member may be the only node that can become primary.
+    The node can be ready while a slot migration is unfinished. Waiting for the migration could deadlock: only
+    a primary can finish it, and the new node may be the only one that can become primary.
     """
     if machine.history_store is not None and machine.recovering:
         return False
@@ -37,9 +37,9 @@ def can_serve(machine: Machine) -> bool:
 
 
 def as_described(newcomer: Machine) -> NodeSpec:
-    """Return the `NodeSpec` by which a new member appears in its own configuration.
+    """Return the `NodeSpec` to put in a newly added node's own configuration.
 
-    It is marked as `joining` in runs in which the nodes bootstrap their shards themselves.
+    If the run simulates cluster bootstrap, the spec has `joining` set.
     """
     return replace(newcomer.spec, joining=newcomer.history_store is not None)
 

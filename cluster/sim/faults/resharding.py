@@ -21,10 +21,9 @@ POLL_US = 20_000
 
 
 def move_some(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Start moving a slot that holds workload keys, and the two slots after it, to the shard of
-    `machines[0]`.
+    """Start migrating three consecutive slots to the shard of `machines[0]`.
 
-    Returns a function that stops retrying the move.
+    The first slot holds keys that the workloads use. Returns a function that stops retrying the migration.
     """
     if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing
@@ -38,10 +37,10 @@ def empty_shard(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFaul
 
 
 def empty(sim: SimCluster, shard: ShardId, first: int = 0) -> Undo:
-    """Start moving all slots of `shard` to the other shards, in equal shares. Returns a function that moves
-    them back.
+    """Start migrating all slots of `shard` to the other shards, split evenly.
 
-    `first` is the index, among the other shards, of the one that gets the first share.
+    Returns a function that migrates them back. `first` is an index into the other shards, and selects the one
+    that receives the first slot range.
     """
     if len(sim.shards) == 1 or not sim.is_azimuth:
         return nothing

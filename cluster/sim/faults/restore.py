@@ -40,10 +40,11 @@ def _with_key(file: bytes, key: bytes) -> bytes:
 
 
 class Loading:
-    """A simulated upload of a data file into a running shard. The file holds the primary's current data plus
-    one new key.
+    """A simulated bulk load of a data file into a running shard.
 
-    `steps` holds the remaining calls of the upload. It is emptied if the node rejects a call.
+    The file holds the primary's current data plus one new key. The upload is a series of calls to the
+    primary: begin, one call per chunk, and finish. `steps` holds the remaining calls, and is cleared if the
+    primary rejects one.
     """
 
     def __init__(self, sim: SimCluster, primary: Machine) -> None:
@@ -73,9 +74,10 @@ class Loading:
             self._sim.world.after(step_us, partial(self.go_on, step_us))
 
     def step(self) -> None:
-        """Run the next call of the upload in the node's process.
+        """Make the next call of a simulated bulk load on the primary: begin, send a chunk, or finish.
 
-        Like an RPC, the call waits while the process is paused and is lost if the process has ended.
+        Like an RPC, the call waits while the primary's process is paused, and is lost if the process has
+        ended.
         """
         assert self._process is not None
         self._process.guarded(partial(self._try, self.steps.pop(0)))

@@ -125,7 +125,10 @@ def _draw_workloads(rng: random.Random) -> tuple[WorkloadConfig, ...]:
 
 
 def _draw_extra_workloads(rng: random.Random) -> tuple[WorkloadConfig, ...]:
-    """Return extra workloads that use scripts or dedicated connections, in about a third of all runs."""
+    """Randomly choose workloads that use Lua scripts or dedicated connections, to add to a simulation run.
+
+    About two thirds of all runs get none.
+    """
     if rng.random() < 0.65:
         return ()
     kinds = [kind for kind in EXTRA_KINDS if rng.random() < 0.6]
@@ -158,7 +161,10 @@ def _draw_faults(rng: random.Random, duration_us: int) -> tuple[PlannedFault, ..
 
 
 def _draw_upgrades(rng: random.Random, duration_us: int) -> tuple[PlannedFault, ...]:
-    """Return engine upgrades of single nodes or zones, in a sixth of all runs. Some are rolled back."""
+    """Randomly plan engine upgrades of single nodes or zones for a simulation run.
+
+    Five sixths of all runs get none. Some upgrades are rolled back.
+    """
     if rng.random() < 5 / 6:
         return ()
     return tuple(
@@ -170,7 +176,10 @@ def _draw_upgrades(rng: random.Random, duration_us: int) -> tuple[PlannedFault, 
 
 
 def _draw_spares(rng: random.Random, azs: Sequence[str]) -> tuple[Az, ...]:
-    """Return the AZs that get spare machines, in a fifth of all runs. An AZ may appear more than once."""
+    """Randomly choose the availability zones that get spare machines for node replacement.
+
+    Four fifths of all runs get none. A zone may appear more than once.
+    """
     if rng.random() >= REPLACING_SHARE:
         return ()
     return tuple(Az(rng.choice(azs)) for _ in range(rng.randint(1, 4)))
@@ -185,7 +194,10 @@ def _draw_replacements(rng: random.Random, duration_us: int) -> tuple[PlannedFau
 
 
 def _draw_moves(rng: random.Random, shards: int, duration_us: int) -> tuple[PlannedFault, ...]:
-    """Return faults that move slots or temporarily empty a shard, in half of the runs with several shards."""
+    """Randomly plan slot migrations for a simulation run. Some of them temporarily empty a shard.
+
+    Only half of the runs with several shards get any.
+    """
     if shards == 1 or rng.random() < 0.5:
         return ()
     kinds = rng.choice((("move_slots",), ("move_slots", "move_slots", "empty_shard")))
@@ -244,8 +256,10 @@ def _some(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 
 def _victims(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """Select all machines in the one availability zone in which this run may corrupt disks. `pick`, from 0 to
-    1, decides which comes first."""
+    """Return the machines whose disks this run may corrupt, which are all in one availability zone.
+
+    `pick`, a number from 0 to 1, selects the machine that is listed first.
+    """
     pool = [machine for machine in sim.machines_in_order if machine.az == sim.config.azs[sim.config.victim]]
     first = int(pick * len(pool))
     return pool[first:] + pool[:first]

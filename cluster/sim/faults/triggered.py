@@ -41,11 +41,10 @@ def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: C
 
 
 def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Wait until one of the machines' disks is in the middle of a write, then briefly cut the power of all
-    `machines`.
+    """Briefly cut the power of all `machines` as soon as one of them is in the middle of a disk write.
 
-    `fault.amount` selects what to wait for: several unsynced directory changes, the first batch of a WAL
-    segment, or any WAL batch.
+    `fault.amount` selects the kind of write to wait for: several unsynced directory changes, the first batch
+    of a WAL segment, or any WAL batch.
     """
 
     def is_busy(machine: Machine) -> bool:
@@ -108,9 +107,10 @@ def lose_snapshots(sim: SimCluster, machines: Sequence[Machine], fault: PlannedF
 
 
 def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Shrink a leader's free disk space to just over one WAL segment.
+    """Limit the free space on a leader's disk to just over one WAL segment, to test that the WAL has
+    priority.
 
-    Reports a violation if another file takes that space before the WAL does.
+    Reports a violation if another file, such as a snapshot, uses up that space first.
     """
     if not machines or not machines[0].keeps_snapshots:
         return nothing
@@ -204,8 +204,12 @@ def _lose_disk(sim: SimCluster, machine: Machine) -> None:
 def _lacking(
     sim: SimCluster, fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
 ) -> Undo:
-    """Cut `others` off from the leader, wipe the disk of `lost`, and kill the leader while `lost`
-    recovers."""
+    """Inject a disk loss on the follower `lost` while it is the only follower with the latest committed
+    entries.
+
+    First partitions the other followers (`others`) from the leader. Then wipes the disk of `lost`, and kills
+    the leader while `lost` is recovering.
+    """
     undo = [sim.faults.cut([leader], others), sim.faults.cut(others, [leader])]
 
     def follows() -> bool:
@@ -226,9 +230,10 @@ def _lacking(
 def _replaced(
     sim: SimCluster, fault: PlannedFault, lost: Machine, leader: Machine, others: Sequence[Machine]
 ) -> Undo:
-    """Isolate the leader until one of `others` has committed as its successor.
+    """Inject a disk loss on the follower `lost` just as a deposed leader returns.
 
-    Then reconnect the old leader, kill `others` and wipe the disk of `lost`.
+    First isolates `leader` until one of the other followers (`others`) is elected and has committed an entry.
+    Then reconnects the old leader, kills `others` and wipes the disk of `lost`.
     """
     undo = [sim.faults.isolate([leader])]
 

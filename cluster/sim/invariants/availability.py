@@ -25,10 +25,11 @@ class Availability:
         self._served[shard].add(self._sim.world.now // BUCKET_US)
 
     def on_finished(self, op: Op, shard: ShardId) -> None:
-        """Record the duration of the finished operation `op` as time in which a client waited for `shard`.
+        """Record how long a client waited for `shard` during the finished operation `op`, to measure
+        downtime.
 
-        Nothing is recorded for a broadcast, or for a successful operation that was fast or is a blocking
-        command.
+        Successful operations are ignored if they were fast or are blocking commands. The `broadcast` workload
+        is always ignored.
         """
         now = self._sim.world.now
         served = op.result is Result.OK and (now - op.began_us < BUCKET_US or op.command in BLOCKING)
@@ -53,8 +54,10 @@ class Availability:
         return [length // 1000 for length in self._outages.values()]
 
     def unavailable_ms(self, began_us: int, ended_us: int) -> int:
-        """Return the total length of the 100 ms intervals in which a shard had requests but acknowledged
-        none."""
+        """Return the downtime between `began_us` and `ended_us` in milliseconds, summed over all shards.
+
+        A shard counts as down in each 100 ms interval in which it had requests but acknowledged none.
+        """
         first, last = began_us // BUCKET_US + 1, ended_us // BUCKET_US
         total = 0
         for shard in sorted(self._served):

@@ -24,9 +24,11 @@ def serve_deadline_us(config: SimConfig) -> int:
 
 
 def install_deadline_us(config: SimConfig) -> int:
-    """Return the extra time allowed when the leader's quorum needs a follower that must install a snapshot.
+    """Return the microseconds to add to a shard's recovery deadline if a follower must first install a
+    snapshot.
 
-    The snapshot is a few kB in small chunks. Each chunk is written to disk, and lost chunks are retried.
+    This applies when the leader has no quorum without that follower. The estimate assumes a snapshot of a few
+    kB in small chunks. Each chunk is written to disk, and lost chunks are retried.
     """
     pieces = SNAPSHOT_BYTES_MAX // config.chunk_bytes + 10
     piece_us = config.sync_max_us + 2 * config.delay_max_us + 2 * config.turn_us

@@ -189,7 +189,8 @@ class Safety(Watcher):
         disk.writing_from = 1 << 62
 
     def _covered(self, process: SimProcess, mark: SnapshotMark) -> list[int]:
-        """Return the terms of the entries that a snapshot covers, and check that they are committed."""
+        """Check that the snapshot described by `mark` covers only committed log entries, and return their
+        terms."""
         committed = self.shards[process.spec.shard].committed
         assert mark.index <= len(committed), f"{process.id}: a snapshot of entry {mark.index}, not committed"
         assert mark.index == 0 or committed[mark.index - 1] == mark.term, (
@@ -198,15 +199,18 @@ class Safety(Watcher):
         return committed[: mark.index]
 
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None:
-        """Check that a snapshot covers only committed entries, before the node records its position (`mark`)
-        in the WAL."""
+        """Check that a node's new snapshot covers only committed log entries.
+
+        Called before the node writes the snapshot's index and term (`mark`) to its WAL.
+        """
         self._covered(process, mark)
 
     def on_compact(self, process: SimProcess, up_to: Index) -> None:
-        """Check that the node can still recover from two of its snapshots after it deletes the log up to
-        `up_to` (invariant 12).
+        """Check that compacting the log up to index `up_to` leaves the node two usable snapshots (invariant
+        12).
 
-        One snapshot is enough if the disk is short of space.
+        A snapshot is usable if the remaining log follows it without a gap. One is enough if the disk is short
+        of space.
         """
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
@@ -217,7 +221,10 @@ class Safety(Watcher):
         assert len(continued) >= least, f"{process.id}: a log cut at {up_to} continues snapshots {continued}"
 
     def on_lost(self, node: NodeId) -> None:
-        """Forget the durable state of a node whose log is lost. Its past votes still count."""
+        """Clear the checker's record of a node's disk, because the node has lost its log.
+
+        The checker still remembers the node's past votes, to detect a second vote in one term.
+        """
         self._disks[node] = _Disk()
 
     def on_persist(self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
@@ -237,8 +244,11 @@ class Safety(Watcher):
         disk.writing_from = min(disk.writing_from, entries[0].index)
 
     def on_written(self, process: SimProcess, written: Written) -> None:
-        """Record a batch as durable, and check votes and the durability of committed entries (invariants 1,
-        5)."""
+        """Update the checker's record of a node's disk after the WAL batch `written` has been synced.
+
+        Also checks that the node has not voted twice in a term (invariant 1), and that committed entries are
+        still durable (invariant 5).
+        """
         disk = self._disks[process.id]
         if written.hard_state is not None:
             old, new = disk.hard_state, written.hard_state
@@ -316,11 +326,10 @@ class Safety(Watcher):
         )
 
     def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None:
-        """Record that a leader has sent TimeoutNow, so that later checks reject any lease in its term
-        (invariant 7).
+        """Record that a leader has started a leadership transfer by sending TimeoutNow (invariant 7).
 
-        The lease is unsafe from then on, because followers vote in that election even if they have just heard
-        from the leader.
+        Later checks fail if the leader still holds a lease in that term. The lease is unsafe, because
+        followers vote in the resulting election even if they have just heard from the leader.
         """
         self.shards[process.spec.shard].handed_over.add(message.term)
 
@@ -359,9 +368,9 @@ class Safety(Watcher):
         return node
 
     def observer(self, process: SimProcess) -> Callable[[], None]:
-        """Return the function that checks this process after every event.
+        """Return a callback that checks the Raft invariants of `process` after every simulation event.
 
-        It is the hottest function of a run, so it does little when nothing has changed.
+        The callback is the hottest code of a run, so it skips most checks when the node's state is unchanged.
         """
         raft = self._raft(process)
         log = raft.log
@@ -441,10 +450,10 @@ class Safety(Watcher):
                     )
 
     def _check_leader(self, process: SimProcess, raft: RaftNode, shard: _Shard) -> None:
-        """Check that each follower has on disk the entries that the leader believes it has (invariant 5).
+        """Check a leader's match indexes and its lease.
 
-        Also check that the leader holds no lease before it commits an entry of its term, or after it sends
-        TimeoutNow (invariant 7).
+        Each follower must have the entry at its match index on disk (invariant 5). The leader must hold no
+        lease before it commits an entry of its term, or after it sends TimeoutNow (invariant 7).
         """
         leadership = raft._leadership
         assert leadership is not None, "it leads"
@@ -535,11 +544,15 @@ class Safety(Watcher):
     def on_reply(
         self, process: SimProcess, came_us: int, values: Sequence[str], number: int, key: str = ""
     ) -> Violation | None:
-        """Check a reply that a primary is sending, and return a violation or None (invariants 8, 10, 15).
+        """Check a reply that a primary is sending to a client, and return a violation or None (invariants 8,
+        10, 15).
 
-        The `values` that the reply returns or acknowledges must be committed. No newer leader may have been
-        elected before the command arrived at `came_us`. The shard must have owned the slot of `key` at some
-        time since then; an empty `key` skips that check. `number` identifies the operation in the history.
+        `came_us` is the time at which the command arrived, and `number` identifies it in the history. The
+        rules are:
+
+        * The `values` that the reply returns or acknowledges are committed.
+        * No newer leader was elected before `came_us`.
+        * The shard owned the slot of `key` at some time since `came_us`. An empty `key` skips this rule.
         """
         node, shard = process.id, self.shards[process.spec.shard]
         if key and not self._owners.may_answer(process.spec.shard, key, came_us):
@@ -571,8 +584,10 @@ class Safety(Watcher):
     # -- at the end of a run --
 
     def check_not_executed(self, op: Op, values: Sequence[str]) -> list[Violation]:
-        """Return a violation for each of `values` that was committed although its write `op` definitely
-        failed (invariant 18)."""
+        """Check that the definitely failed write `op` had no effect (invariant 18).
+
+        `values` are the values that it tried to write. Returns a violation for each one that was committed.
+        """
         return [
             Violation(
                 EXECUTED_FAILURE, op.key, f"{op.command} failed, and {value} is committed", (op.number,)

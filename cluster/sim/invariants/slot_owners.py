@@ -26,8 +26,10 @@ class SlotOwners:
         return self._sim.topology.shard_of_slot(slot).id if since is None else since.shard
 
     def on_committed(self, shard: ShardId, payload: bytes) -> None:
-        """Check a log entry about slot ownership that `shard` has committed, and update the checker's own map
-        of slot owners."""
+        """Check a slot ownership change that `shard` has committed, and apply it to the checker's slot map.
+
+        `payload` is the content of the log entry.
+        """
         record = decode_record(payload)
         # Check only a move's first record: slots that it has delivered may be given away again before it
         # ends.

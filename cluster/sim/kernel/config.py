@@ -15,10 +15,11 @@ from azimuth.cluster.types import Az
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
-    """A fault that is chosen before the run starts, so that removing it from a run changes no other fault.
+    """A fault that is scheduled before a simulation run starts.
 
-    `pick` is a number from 0 to 1 that selects the target machines when the fault begins. A node name would
-    not do, because it is not known in advance which node will be primary.
+    Because faults are planned in advance, removing one does not change the others. `pick` is a number from 0
+    to 1 that selects the target machines when the fault begins. A node name would not work, because it is not
+    known in advance which node will be primary.
     """
 
     at_us: int  # since the workloads began
@@ -96,7 +97,8 @@ class SimConfig:
 
     @property
     def uses_native_path(self) -> bool:
-        """Whether nodes run the C core: the configuration asks for it, and the extension is built."""
+        """Whether the simulated nodes use the C extension. It must be both enabled in this configuration and
+        built."""
         return self.native and native.core is not None
 
     def summary(self) -> dict[str, object]:
@@ -130,7 +132,7 @@ class SimConfig:
 
 
 def is_native(seed: int) -> bool:
-    """Return whether the run of `seed` uses the C core instead of the pure Python implementation.
+    """Return whether the run of `seed` uses the C extension instead of the pure Python implementation.
 
     Only every fourth seed does, because the Python implementation has far more logic and is faster to
     simulate.

@@ -67,11 +67,10 @@ class SimFile:
         return len(self.current)
 
     def data_end(self) -> int:
-        """Return the offset after the file's last nonzero byte, in the page cache or on the disk, whichever
-        is greater.
+        """Return the length of the file without its trailing zero bytes.
 
-        Both count, because a real file system does not report a block as a hole while it is stored on the
-        disk.
+        Uses the longer of the cached content and the on-disk content. A real file system also does not report
+        a block as a hole while that block is stored on the disk.
         """
         return max(len(self.current.rstrip(b"\0")), len(self.durable.rstrip(b"\0")))
 
@@ -129,10 +128,9 @@ class SimFile:
         self._settle()
 
     def _settle(self) -> None:
-        """Apply the pending writes whose sync has completed to `durable`, the content that survives a power
-        cut.
+        """Copy each pending write whose sync has completed into the file's durable content.
 
-        Stops at the first write that is not durable yet, because writes must be applied in order.
+        Stops at the first write that is not synced yet, because writes must be applied in order.
         """
         now, count = self._disk.now(), 0
         for write in self.pending:
@@ -235,10 +233,11 @@ class SimDisk:
         return self._world.now
 
     def begin(self) -> None:
-        """Advance `cursor`, the time at which the disk becomes idle, to at least the current time.
+        """Start timing a sequence of simulated disk calls, by advancing `cursor` to at least the current
+        time.
 
-        Call it before a sequence of disk calls. Each call adds its duration, so `cursor` then gives their
-        completion time.
+        `cursor` is the time at which the disk becomes idle. Each disk call adds its duration, so afterwards
+        `cursor` is the completion time of the sequence.
         """
         self.cursor = max(self.cursor, self._world.now)
 
@@ -321,7 +320,11 @@ class SimDisk:
     # -- writeback and faults --
 
     def write_back(self, data_before: int, names_before: int) -> None:
-        """Make data and directory changes up to the given times durable, as background writeback does."""
+        """Simulate the kernel's background writeback, which makes old changes durable without a sync.
+
+        Covers file data written up to the time `data_before`, and directory changes made up to the time
+        `names_before`.
+        """
         now = self.now()
         for change in self._changes:
             if change.when <= names_before:
@@ -367,8 +370,10 @@ class SimDisk:
         return sum(change.when <= self.now() < change.durable_at for change in self._changes)
 
     def is_writing(self, suffix: str, below: int) -> bool:
-        """Return whether a file whose name ends in `suffix` is being synced now, and its latest write starts
-        before the offset `below`."""
+        """Return whether a sync is in progress on a file whose name ends in `suffix`.
+
+        Only a file whose latest write starts at an offset less than `below` counts.
+        """
         now = self.now()
         return any(
             write.when <= now < write.durable_at < _NEVER and write.position < below

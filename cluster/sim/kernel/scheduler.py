@@ -73,9 +73,9 @@ class World:
         return f"{zlib.crc32(self._noted.tobytes()):08x}"
 
     def unseed(self) -> int:
-        """Draw one more random number, which differs between two runs of a seed if they drew different
-        amounts of numbers.
+        """Return the next number of the run's random generator, as a fingerprint for the determinism check.
 
-        Call it once, at the end of the run, to check determinism.
+        Two runs of one seed get different fingerprints if one consumed more random numbers. The caller must
+        call this only once, at the end of the run.
         """
         return self.rng.getrandbits(32)

@@ -103,10 +103,10 @@ class SimWal(DurableLog):
                 self._next()
 
     def idle_work(self) -> None:
-        """Do one step of background work if the WAL is idle.
+        """Do one step of the WAL's background work, unless the WAL is busy.
 
-        A step fills the space for future writes with zeros, prepares the next segment, or records that the
-        previous batch was synced.
+        A step does one of three things: it zero-fills space for future writes, prepares the next segment, or
+        records that the previous batch was synced.
         """
         if not self._busy and not self._failed and self.reclaim is None:
             self._use_disk(self._idle_step, self._next)
@@ -134,10 +134,10 @@ class SimWal(DurableLog):
             self._next()
 
     def write_native(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
-        """Write and sync `records` at the file offset `position` on behalf of the C core, then call
-        `on_durable`.
+        """Write and sync WAL records for the C extension, then call `on_durable`.
 
-        The write completes even if Python takes the log back from the C core in the meantime.
+        `position` is the file offset. The write completes even if the C extension returns control of the log
+        to Python in the meantime.
         """
 
         def done() -> None:
@@ -175,8 +175,8 @@ class SimWal(DurableLog):
         self._at(self._disk.cursor, done)
 
     def on_disk_freed(self) -> None:
-        """Move the callback that waits for the disk to the new completion time, after a disk stall has ended
-        early."""
+        """Reschedule the completion callback of the WAL's current disk operation, because a disk stall has
+        ended early."""
         if self._waits_for is not None:
             self._when_done(self._waits_for)
 

@@ -42,8 +42,10 @@ class _Direction:
 
 
 class FrontLink:
-    """The follower's end of a simulated TCP connection on which it forwards client commands to the leader.
-    Implements `Lane`."""
+    """A follower's simulated TCP connection for forwarding client commands to the leader.
+
+    Implements `Lane`, the interface of a connection that executes commands.
+    """
 
     def __init__(
         self, process: SimProcess, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
@@ -80,8 +82,10 @@ class FrontLink:
 
 
 class _LeaderEnd:
-    """The leader's end of a simulated TCP connection on which a follower forwards client commands. The leader
-    treats it as a client connection."""
+    """The leader's end of a follower's simulated command-forwarding connection.
+
+    The leader treats it as an ordinary client connection.
+    """
 
     def __init__(self, link: FrontLink, follower: SimProcess, leader: NodeId) -> None:
         self._link = link

@@ -134,11 +134,11 @@ class Machine:
         self._lost_log()
 
     def _lost_log(self) -> None:
-        """Reset the disk's corruption counters and notify the invariant checker, after the node's log was
-        discarded.
+        """Notify the invariant checker that the node's log was discarded, and reset the disk's corruption
+        counters.
 
-        Earlier corruption no longer counts, because it was either in that log or is in a snapshot, where it
-        can be detected.
+        Earlier corruption no longer matters. It was either in the discarded log, or it is in a snapshot,
+        where it can be detected.
         """
         self.disk.damages = self.disk.flips = 0
         self.watcher.on_lost(self.id)
@@ -373,8 +373,11 @@ class SimProcess:
         self.watcher.on_written(self, written)
 
     def point(self, name: str) -> None:
-        """Raise ProcessKilled if a fault has arranged for the process to die at the step `name`, such as
-        "send" or "persist"."""
+        """Mark a crash point named `name`, such as "send" or "persist", at which a fault can kill this
+        process.
+
+        Raises ProcessKilled if a fault has selected this crash point.
+        """
         if self.machine.kill_at == name:
             self.machine.kill_at = None
             self.sim.trace.fault(f"{self.id} killed at {name}")
@@ -401,14 +404,14 @@ class SimProcess:
         self.wal.append(hard_state, entries, partial(self._durable, on_durable))
 
     def on_native_write(self, entries: Sequence[Entry]) -> None:
-        """Notify the invariant checker of log entries that the C core is about to write. A fault may kill the
-        process here."""
+        """Notify the invariant checker of log entries that the C extension is about to write. A fault may
+        kill the process here."""
         self.point("persist")
         self.watcher.on_persist(self, None, entries)
 
     def on_native_written(self, written: Written) -> None:
-        """Notify the invariant checker that a batch written by the C core is durable. A fault may kill the
-        process here."""
+        """Notify the invariant checker that a WAL batch written by the C extension is durable. A fault may
+        kill the process here."""
         self._on_written(written)
         self.point("durable")
 
@@ -469,11 +472,10 @@ class SimProcess:
         self.watcher.on_applied(self, offset)
 
     def engine_defer(self, callback: Callback) -> None:
-        """Schedule `callback` in the next event loop iteration of the engine, which is simulated as a
-        separate process.
+        """Schedule `callback` for the next iteration of the simulated engine's own event loop.
 
-        While the node is paused the callback is held back, as the engine's output would wait in the node's
-        sockets.
+        The callback is delayed while the node is paused, because a real engine's output would wait in the
+        node's sockets.
         """
         if not self._engine_queue:
             delay_us = self._engine_delay_us + int(self._turn_us * self.rng.random())

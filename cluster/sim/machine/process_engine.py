@@ -15,7 +15,8 @@ from azimuth.cluster.types import Offset
 
 
 class Parent(Protocol):
-    """The interface of the simulated node process that owns an engine and schedules the engine's work."""
+    """The interface that a simulated engine needs from its parent node process, mainly for scheduling
+    callbacks."""
 
     sim: Environment
     rng: random.Random

@@ -15,7 +15,8 @@ BESIDE = "snapshots/"
 
 
 class Subdirectory:
-    """The snapshot `Directory`, stored under a name prefix on the same disk as the WAL."""
+    """A node's simulated snapshot directory. Its files are stored on the WAL's disk, with a prefix in their
+    names."""
 
     def __init__(self, disk: SimDisk) -> None:
         self._disk = disk

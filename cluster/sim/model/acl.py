@@ -14,7 +14,11 @@ _WITHOUT_EFFECT = (b"on", b"nopass", b"~*", b"&*")
 
 
 def _categories(rows: Iterable[object]) -> Iterator[tuple[bytes, frozenset[bytes]]]:
-    """Yield each command and subcommand with the names by which a rule can refer to it."""
+    """Yield (name, ACL selectors) for each command and subcommand in `rows`, the reply of COMMAND.
+
+    The selectors are the words that match the command in an ACL rule: its name, its parent's name, its
+    categories and `@all`.
+    """
     for row in rows:
         match row:
             case [bytes(name), _, _, _, _, _, list(categories), _, _, list(subcommands)]:

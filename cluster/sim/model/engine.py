@@ -69,8 +69,7 @@ class _State(Enum):
 
 @dataclass(slots=True, eq=False)
 class Feed:
-    """The handshake state of the replication connection on which a replica engine receives commands from its
-    node."""
+    """The state of the PSYNC handshake between a model engine, which acts as the replica, and its node."""
 
     asked: bool = False  # the node has received the engine's request
     answered: bool = False  # the node has answered, so stream bytes may follow
@@ -215,10 +214,10 @@ class ModelEngine:
         self._answer(proceed)
 
     def _answer(self, act: Callable[[], None]) -> None:
-        """Accept the node's answer to the engine's PSYNC request, and schedule `act`, which carries out the
-        full or partial resync.
+        """Handle the node's reply to the engine's PSYNC request by scheduling the callback `act`.
 
-        Does nothing if the engine has sent no request on the current connection.
+        `act` performs the full or partial resync. Does nothing if the engine has not sent PSYNC on the
+        current connection.
         """
         feed = self._feed
         if feed is None or not feed.asked:
@@ -335,8 +334,11 @@ class ModelEngine:
 
     @property
     def _has_offset(self) -> bool:
-        """Whether the engine's replication offset is valid. It is valid on a primary, and on a replica that
-        has processed the answer to its PSYNC request."""
+        """Whether the engine's replication offset is valid.
+
+        A primary's offset is always valid. A replica's offset is valid once the replica has processed the
+        reply to its PSYNC request.
+        """
         return self.is_primary or (self._feed is not None and self._feed.taken)
 
     def _answer_waiting(self) -> None:
@@ -483,8 +485,10 @@ class ModelEngine:
         return None
 
     def call(self, argv: list[bytes]) -> Reply:
-        """Run a data command on behalf of the running command, such as a script. The writes of both are
-        replicated together."""
+        """Execute a nested data command, as `redis.call` does in a script, and return its reply.
+
+        Its writes are replicated together with those of the outer command.
+        """
         return self._db.run(argv, lambda: data.HANDLERS[argv[0].lower()](self._db, argv))
 
     @property

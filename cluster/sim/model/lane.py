@@ -12,7 +12,7 @@ from azimuth.cluster.sim.model.replies import Refused, Reply, encode, wrong_arit
 
 
 class LaneHost(Protocol):
-    """The part of the model engine that a connection and its commands use."""
+    """The interface of the model engine as seen by its client connections and their command handlers."""
 
     busy_reply: bytes
     parameters: dict[bytes, bytes]
@@ -75,10 +75,10 @@ class ModelLane:
         self.end_by(self._engine.later)
 
     def end_by(self, defer: Callable[[Callable[[], None]], object]) -> None:
-        """Close the connection from the engine's side, and schedule the client's `on_closed` callback through
-        `defer`.
+        """Close this client connection from the engine's side.
 
-        The callback is skipped if the client calls `close` before it runs.
+        `defer` is a scheduling function, used to run the client's `on_closed` callback later. The callback is
+        skipped if the client calls `close` first.
         """
         on_closed = self.on_closed
         self.close()

@@ -6,7 +6,7 @@ from decimal import Decimal
 
 
 class Refused(Exception):
-    """An error reply; the text is the whole line without the dash."""
+    """An exception that becomes a RESP error reply. Its message is the error line without the leading `-`."""
 
 
 class Status(bytes):
@@ -14,7 +14,7 @@ class Status(bytes):
 
 
 class SetReply(list["Reply"]):
-    """A set in RESP3, an array in RESP2."""
+    """A reply that is encoded as a set in RESP3 and as an array in RESP2."""
 
 
 class ScoredReply(list["Reply"]):

@@ -1,1 +1,1 @@
-"""Drives the C core's log path inside a simulated node."""
+"""Runs the C extension's log handling inside a simulated node."""

@@ -1,8 +1,8 @@
-"""Connect the C core's log path to a simulated node, replacing production's sockets and disk thread.
+"""Connect the C extension's log handling to a simulated node, in place of real sockets and a disk thread.
 
-The core reads and writes gRPC frames. They are converted from and to the messages of the simulated network,
-so all network faults apply. The core writes to the simulated disk, which can lose power mid-write. The
-checkers see each batch when it is issued and when it is durable.
+The C extension reads and writes gRPC frames. They are converted from and to the messages of the simulated
+network, so all network faults apply. The C extension writes to the simulated disk, which can lose power
+mid-write. The checkers see each batch when it is issued and when it is durable.
 """
 
 from collections.abc import Callable
@@ -26,8 +26,10 @@ TURN_US = 500  # minimum interval between timer-driven turns
 
 
 class SimLink:
-    """A simulated connection on which the C core exchanges Raft messages with one peer. A restarted peer gets
-    a new one."""
+    """A simulated connection on which the C extension exchanges Raft messages with one peer.
+
+    A new connection is created when the peer restarts.
+    """
 
     def __init__(self, process: SimProcess, peer: NodeId, incarnation: int) -> None:
         self._process = process
@@ -68,11 +70,11 @@ class SimTap:
 
 
 class SimLogHandoff(LogHandoff):
-    """The simulator's `LogHandoff`, which lets the C core manage the Raft log on the simulated network and
-    disk.
+    """An adapter that lets the C extension manage a node's Raft log on the simulated network and disk.
 
-    Pass each peer message to `takes_message` first, and the engine's replication stream to `takes_effects`.
-    They return False if the C core did not consume the input, which must then go to the node.
+    The caller must first offer each peer message to `takes_message`, and the engine's replication stream to
+    `takes_effects`. If the method returns False, the C extension did not consume the input, and the caller
+    must pass it to the node.
     """
 
     def __init__(self, node: Node, process: SimProcess, native_path: NativePath) -> None:

@@ -39,10 +39,11 @@ class Shown:
 
 
 def unmet(scenario: Scenario, subject: Subject, shown: Shown) -> list[Violation]:
-    """Return a violation for each expectation of the scenario that the measured results `shown` do not meet.
+    """Compare a run's measurements (`shown`) with the scenario's expectations, and return a violation for
+    each miss.
 
-    A step that never began is also a violation. Violations that the history checkers found are not included;
-    `allowed` says which of those to tolerate.
+    A scenario step that never began is also a violation. The violations that the history checkers found are
+    handled separately, by `allowed`.
     """
     texts = _of_azimuth(scenario, shown) if subject == "azimuth" else _of_other(scenario, subject, shown)
     texts += [f"the step in line {step.line} ({step.action}) never began" for step in shown.missing]
@@ -83,10 +84,10 @@ def _of_azimuth(scenario: Scenario, shown: Shown) -> list[str]:
 
 
 def _of_other(scenario: Scenario, subject: Subject, shown: Shown) -> list[str]:
-    """Check that a system which Azimuth is compared with had as many lost writes and stale reads as the
-    scenario expects.
+    """Check a scenario's expectations for a comparison system, such as PySyncObj.
 
-    Returns a message for each count that is too low.
+    The scenario sets a minimum number of lost writes and of stale reads. Returns a message for each minimum
+    that the run (`shown`) did not reach.
     """
     expect = scenario.expect.of(subject)
     if expect is None:

@@ -288,8 +288,10 @@ class _StepReader:
         return target
 
     def _forms(self, kinds: frozenset[TargetKind]) -> list[str]:
-        """Return how targets of the given kinds are written in a scenario file, for error messages. Includes
-        this cluster's zone names."""
+        """Return the scenario file syntax of each target kind in `kinds`, for use in error messages.
+
+        For a zone target, the result lists this cluster's zone names.
+        """
         azs = list(self._topology.azs)
         forms = [[spec.form] if kind != "az" else azs for kind, spec in TARGETS.items() if kind in kinds]
         return [form for each in forms for form in each]
@@ -327,10 +329,10 @@ class _StepReader:
             table.fail(f"no earlier step chooses its target at run time ({kinds})", key)
 
     def _check_same(self, table: Table, step: Step) -> None:
-        """Reject an `at_ms` step with the target `same` if the earlier step whose target it reuses waits for
-        a condition.
+        """Reject a scenario step that could run before its target is known.
 
-        That earlier step may not have chosen its target by that time.
+        The target `same` reuses the nodes that an earlier step chose. If that earlier step waits for a
+        condition, this step must not run at a fixed time (`at_ms`).
         """
         targets = (step.target, step.options.link_from, step.options.link_to)
         if all(target is None or target.kind != "same" for target in targets):

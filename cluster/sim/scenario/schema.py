@@ -221,9 +221,9 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class SubjectExpect:
-    """The minimum failures that a scenario must cause in a system that Azimuth is compared with.
+    """The minimum numbers of lost writes and stale reads that a scenario must cause in a comparison system.
 
-    They show that the scenario's faults are harmful. The file gives them in `[expect.async]` or
+    They prove that the scenario's faults are harmful. The scenario file sets them in `[expect.async]` or
     `[expect.pysyncobj]`.
     """
 
@@ -248,8 +248,7 @@ class Expect:
     subjects: tuple[SubjectExpect, ...] = ()
 
     def of(self, subject: Subject) -> SubjectExpect | None:
-        """Return the failures expected of `subject`, a system that Azimuth is compared with, or None if the
-        file specifies none."""
+        """Return the scenario's expectations for the comparison system `subject`, or None if it has none."""
         return next((each for each in self.subjects if each.subject == subject), None)
 
 

@@ -154,8 +154,8 @@ class AsyncFront:
     databases = 1
 
     def engine_user(self, user: str) -> None:
-        """Return None, because connections to the engine do not log in as a user in this comparison
-        system."""
+        """Return None, meaning that commands run on the engine without a login, whichever `user` the client
+        is."""
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
         lane = self._lanes.get((route, protocol))

@@ -270,8 +270,11 @@ class AsyncNode:
             self._campaign(forced=False)
 
     def _may_lead(self, now: int) -> bool:
-        """Return whether this node may become primary. An empty node first waits for members that hold
-        data."""
+        """Return whether this node may become primary.
+
+        A node with data always may. A node without data may only after a waiting period in which no reachable
+        member had data.
+        """
         if self.stream.standing != NOTHING:
             return True
         there = [mate for mate in self._mates if not self._suspects(mate)]
@@ -284,7 +287,11 @@ class AsyncNode:
         return now - self._empty_since >= wait
 
     def _rank(self) -> int:
-        """Return the number of reachable replicas that are known to be better candidates than this node."""
+        """Return this node's failover rank: the number of reachable shard members that are better candidates
+        for primary.
+
+        A member is better if it has replicated further. The lower node id wins a tie.
+        """
         mine = self.stream.standing
         rank = 0
         for mate in self._mates:
@@ -396,7 +403,10 @@ class AsyncNode:
             self._process.send(sender, answer)
 
     def _follow(self, leader: NodeId, epoch: int) -> None:
-        """Become a replica of `leader`, the shard's primary in a new highest epoch, and resync from it."""
+        """Become a replica of the newly elected primary `leader`, and request a resync from it.
+
+        `epoch` is the epoch in which `leader` was elected.
+        """
         self._election = self._campaign_at = self._handed = None
         if self.role is not Role.REPLICA:
             self._log.info("demoted", epoch=epoch, offset=self.stream.end)

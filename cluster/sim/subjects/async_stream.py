@@ -59,10 +59,10 @@ class EffectStream:
         self._ends.append(self._ends[-1] + len(unit))
 
     def extend(self, start: int, units: Sequence[bytes]) -> bool:
-        """Append `units`, the encoded commands or transactions that begin at offset `start`, and skip those
-        already stored.
+        """Append replicated data to the stream, skipping any part that is already stored.
 
-        Returns False, and appends nothing, if `start` is beyond the end of the stream.
+        Each item of `units` is one encoded command or transaction, and the first begins at the offset
+        `start`. Returns False, and appends nothing, if that would leave a gap.
         """
         if start > self.end:
             return False

@@ -81,9 +81,10 @@ class AzimuthNode:
         self._on_peer_messages = self.inner.on_peer_messages
 
     def _quiesce_between_ticks(self, process: SimProcess) -> None:
-        """Drive the node with production's tick timer (`Ticks`), which stops ticking while the node is idle.
+        """Replace the simulator's periodic Raft tick with the production timer (`Ticks`), which pauses while
+        the node is idle.
 
-        The simulator's own periodic tick is used only once, to start that timer.
+        The simulator's own tick fires once more, to start that timer.
         """
         node, tick_us = self.inner, self.inner.raft.clock.tick_us
         ticks = Ticks(node, tick_us, process.now_us, partial(_Timer, process))
@@ -122,7 +123,10 @@ class AzimuthNode:
         node.on_effects = receive_effects  # type: ignore[method-assign]
 
     def refresh(self) -> None:
-        """Refresh the cached Raft core and replica, which are replaced when a snapshot is installed."""
+        """Update this adapter's references to the node's `raft` and `replica` objects.
+
+        The node replaces both objects when it installs a snapshot.
+        """
         self.raft = self.inner.raft
         self.replica = self.inner.replica
         self.replica.batcher.gather_bytes = self._gather_bytes
@@ -176,8 +180,10 @@ class AzimuthNode:
         return self._engine
 
     def flip(self) -> None:
-        """Simulate memory corruption: flip a bit in the replication offset stored in the next committed entry
-        that the node applies."""
+        """Simulate memory corruption in the next committed log entry that the node applies.
+
+        Flips one bit of the replication offset stored in that entry.
+        """
         stream = self.replica.stream
         extend = stream.extend
 

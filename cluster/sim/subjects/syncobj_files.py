@@ -81,8 +81,8 @@ class ProcessFaults(Protocol):
     """The hooks through which a process can be killed or delayed in the middle of library code."""
 
     def touch_disk(self) -> None:
-        """Announce that the disk is about to be modified. Raises ProcessKilled if a fault kills the process
-        at this moment."""
+        """Give the fault injector a chance to kill the process just before a disk write. Raises ProcessKilled
+        if it does."""
         ...
 
     def spend(self, us: int) -> None: ...

@@ -35,7 +35,7 @@ Connection = tuple[NodeId, int, int]  # the dialing node, its incarnation, and i
 
 
 class Host(Protocol):
-    """The clock and network access of a simulated process, as the transports for PySyncObj need them."""
+    """The interface through which PySyncObj's simulated transports use their process's clock and network."""
 
     id: NodeId
     incarnation: int

@@ -17,7 +17,8 @@ DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MAST
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The cluster settings that clients must know besides the shards."""
+    """The cluster settings that affect how workload clients connect and what they send, such as users and
+    TLS."""
 
     users: bool = False  # the cluster has the users of users.py, and clients must log in
     tls: bool = False  # on real processes; the simulator has no TLS
@@ -27,8 +28,10 @@ class Setup:
 
 
 class Stage(Protocol):
-    """The interface through which a workload gets a cluster's shards and settings, and unique values to
-    write. The cluster may be simulated or real."""
+    """The interface that a workload needs from a simulated or real cluster.
+
+    It provides the cluster's shards and settings, and generates unique values to write.
+    """
 
     @property
     def shards(self) -> Sequence[ShardId]: ...
@@ -113,8 +116,11 @@ class Workload:
         return reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        """Return the written values, each unique in the run, that `reply` acknowledges or returns. The
-        simulator checks that they are committed."""
+        """Return the workload's values that `reply` reveals to the client, by returning them or acknowledging
+        their write.
+
+        The simulator checks that these values are committed. Each value is unique in the run.
+        """
         return ()
 
 

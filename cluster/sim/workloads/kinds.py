@@ -433,11 +433,11 @@ class Queue(WriteOrRead):
 
 
 class Script(List):
-    """A workload whose Lua script increments a counter and appends a value, tagged with the new count, to a
-    list.
+    """A workload that tests the atomicity of Lua scripts.
 
-    If only half of the script took effect, a tag differs from its list position, and the checker reports a
-    value that no client wrote.
+    Its script increments a counter and appends a value, tagged with the new count, to a list. If only half of
+    the script takes effect, a tag differs from its list position. The checker then reports a value that no
+    client wrote.
     """
 
     kind = "script"

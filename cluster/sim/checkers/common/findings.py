@@ -36,8 +36,11 @@ class Findings:
             self.violations.append(Violation(kind, self.key, text, numbers))
 
     def name(self, value: str, kind: str, text: str, *ops: Op | None) -> None:
-        """Record a violation about `value`, unless it already has one, and exclude the value from later
-        checks."""
+        """Record a violation that concerns the written value `value`, and exclude that value from later
+        checks.
+
+        Only the first violation of each value is recorded.
+        """
         if value not in self.named:
             self.named.add(value)
             self.add(kind, text, *ops)
@@ -55,7 +58,7 @@ class Findings:
 
 
 def bounded(violations: Iterable[Violation]) -> list[Violation]:
-    """Return the first `KIND_MAX` violations of each kind and key."""
+    """Truncate `violations`, keeping at most `KIND_MAX` for each combination of violation kind and key."""
     kept: list[Violation] = []
     counts: dict[tuple[str, str], int] = {}
     for violation in violations:

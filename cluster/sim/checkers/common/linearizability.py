@@ -91,7 +91,11 @@ def check_small(key: str, ops: Sequence[Op], steps_max: int = STEPS_MAX) -> list
 
 
 def _sift(ops: Sequence[Op], findings: Findings) -> tuple[list[Op], list[Op]]:
-    """Return the acknowledged operations and the writes in doubt, and report impossible replies."""
+    """Select the operations for the linearizability search, as two lists: acknowledged operations and
+    in-doubt writes.
+
+    Invalid commands and impossible replies are reported to `findings`.
+    """
     acked: list[Op] = []
     doubts: list[Op] = []
     writes = [op for op in ops if op.command in ("SET", "SETNX")]
@@ -162,10 +166,10 @@ class Search:
         return start.base == len(self.acked)
 
     def is_known(self, state: State) -> bool:
-        """Return whether the search can skip `state`, and otherwise record it as visited.
+        """Return whether the linearizability search has already covered `state`. If not, mark it as visited.
 
-        The search can skip a state that it has visited before, or one that differs from a visited state only
-        by using more in-doubt operations.
+        A state is also covered if the search has visited an otherwise equal state that used only a subset of
+        its in-doubt operations.
         """
         same = self._entered.setdefault((state.base, state.mask, state.value), [])
         for doubts in same:
@@ -175,10 +179,9 @@ class Search:
         return False
 
     def candidates(self, state: State) -> tuple[list[int], int]:
-        """Return the indexes of the acknowledged operations that may be linearized next after `state`, and a
-        time limit.
+        """Find the acknowledged operations that may come next in the partial linearization `state`.
 
-        The limit is the earliest end time among those operations. An operation that began later cannot come
+        Returns their indexes and their earliest end time. An operation that began after that time cannot come
         next.
         """
         found: list[int] = []
@@ -196,11 +199,10 @@ class Search:
         return found, limit_us
 
     def place_free(self, state: State) -> State:
-        """Extend the partial linearization `state` with all operations that can be added without
-        backtracking, and return the result.
+        """Greedily append operations that leave the value unchanged to the partial linearization `state`.
 
-        Such an operation may come next in real time, leaves the value unchanged, and has a reply that matches
-        the value.
+        Each appended operation may come next in real time and has a reply that matches the value, so it never
+        needs backtracking. Returns the extended state.
         """
         while True:
             free = [

@@ -13,8 +13,10 @@ from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result
 
 @dataclass(slots=True, eq=False)
 class Rung:
-    """An operation with the number that it produced or observed (its height), such as a counter's value or a
-    list's length."""
+    """One observation of a monotonically increasing number, such as a counter's value or a list's length.
+
+    `op` is the operation that wrote or read the number, and `height` is the number.
+    """
 
     op: Op
     height: int
@@ -26,11 +28,11 @@ class Rung:
 
 
 def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
-    """Yield (high, low) pairs of operations that show a growing number, such as a counter, going backwards in
-    time.
+    """Yield the monotonicity violations among observations of a counter or a list length.
 
-    `high` ended before `low` began. Yet `low` has a smaller number (`height`), or is a write that produced
-    the same number. Each `low` is yielded once, with the highest operation that had ended. Cost: O(n log n).
+    Each violation is a pair (high, low) in which `high` ended before `low` began. Yet `low` saw a smaller
+    number, or is a write that produced the same number. Each `low` is yielded once, paired with the highest
+    earlier observation. Cost: O(n log n).
     """
     ended = sorted(rungs, key=lambda rung: rung.ended_us)
     highest: Rung | None = None
@@ -45,15 +47,16 @@ def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
 
 
 def unexplained(rungs: Sequence[Rung], taken: set[int], doubts: Sequence[Op]) -> tuple[int, Rung | None]:
-    """Count the values of a counter or list length that were reached although no write can have produced
-    them.
+    """Count the increments of a counter or list length that no write can account for.
 
-    `rungs` are the operations with the values that they produced or observed. `taken` are the values whose
-    writes are known. `doubts` are writes with an unknown outcome, and each may explain one other value. Such
-    a write must have begun before any operation ended that saw this value or a higher one. The earliest
-    writes are assigned to the lowest values, because higher values leave more time.
+    Returns the count and an observation that proves the lowest such increment, or (0, None).
 
-    Returns the count and an operation that proves the lowest unexplained value, or (0, None).
+    `rungs` are the observations of the number. `taken` holds the values that known writes produced. `doubts`
+    are the writes with an unknown outcome.
+
+    Each write in `doubts` can account for one value. It must have begun before the end of every operation
+    that saw this value or a higher one. The earliest writes are assigned to the lowest values, because higher
+    values leave more time.
     """
     earliest: dict[int, Rung] = {}  # height -> its earliest-ending observer
     for rung in rungs:
