@@ -45,8 +45,8 @@ class RefusedLogins:
         self._number += 1
 
     def rewrite(self, reply: bytes, args: list[bytes], now_us: int, protocol: int) -> bytes:
-        """Add this node's failed logins to the engine's reply to ACL LOG [count], ahead of the engine's
-        entries. If the command was ACL LOG RESET, forget the failed logins instead."""
+        """Add this node's failed logins to the engine's reply to ACL LOG. They are listed before the engine's
+        entries. For ACL LOG RESET, clear the recorded logins instead."""
         if reply[:1] != b"*":
             if reply == b"+OK\r\n":
                 self._entries.clear()

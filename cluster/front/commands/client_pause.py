@@ -25,8 +25,8 @@ class ClientPause:
         self._pauses = 0  # counts pauses, so that a stale confirmation is ignored
 
     def tell(self, *, paused: bool) -> None:
-        """Stop the engine's background deletion of expired keys during CLIENT PAUSE, and resume it
-        afterwards. Call this when a pause begins or ends, and once a second to retry."""
+        """Turn the engine's active key expiry off while CLIENT PAUSE is in effect, and on again afterwards.
+        The caller must call this when a pause begins or ends, and once a second as a retry."""
         if self._engine is not None and paused:
             self._is_stopped, self._pauses = True, self._pauses + 1
             self._engine.set_active_expiry(False, lambda reply: None)

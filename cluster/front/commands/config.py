@@ -49,7 +49,7 @@ class Parameters(Protocol):
 
 
 def _name(word: bytes) -> str:
-    """Return the name that `azimuth parameters` uses for a CONFIG parameter, resolving aliases."""
+    """Return the canonical name of a CONFIG parameter: in lower case, with aliases resolved."""
     name = word.decode("utf-8", "replace").lower()
     return _ALIASES.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
 
@@ -62,7 +62,8 @@ def engine_value(name: str, value: str) -> str:
 
 
 def shown(reply: bytes, parameters: Parameters) -> bytes:
-    """Rewrite the engine's reply to CONFIG GET: drop internal settings, and substitute the node's values."""
+    """Rewrite the engine's reply to CONFIG GET for a client. Internal settings are hidden. Settings that the
+    node manages get the node's value instead of the engine's."""
 
     def change(word: bytes, head: bytes, value: bytes) -> bytes:
         name = _name(word)
@@ -76,7 +77,8 @@ def shown(reply: bytes, parameters: Parameters) -> bytes:
 
 
 def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewrite]:
-    """Return the command to send to the engine for a CONFIG SET, and the function that rewrites its reply."""
+    """Translate a client's CONFIG SET for the engine. `words` holds the command's arguments. Returns the
+    encoded command, and a function that rewrites the engine's reply."""
     if len(words) % 2:
         return encode_command(words), lambda reply: reply  # the engine reports the error
     pairs = list(zip(words[2::2], words[3::2], strict=True))
@@ -109,9 +111,11 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
 
 
 def _validation_error(name: str, value: str, fact: str | None) -> str:
-    """Return the reason why CONFIG SET must reject `value`, or "" if there is none. Only the checks that the
-    engine cannot make are done here. `fact` is the current value of a setting that the node manages itself,
-    and None for other settings."""
+    """Validate one value of a CONFIG SET, and return the error text, or "" if the value is acceptable.
+
+    The engine validates the value further. If the node manages the setting itself, `fact` is its current
+    value; otherwise `fact` is None.
+    """
     seconds = strict_integer(value.encode())
     if len(value) > VALUE_CHARS_MAX:
         fault = "the value is too long"

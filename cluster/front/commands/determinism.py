@@ -267,14 +267,17 @@ def _has_several_fields(args: Sequence[bytes]) -> bool:
 
 
 def keeps_ttl(args: Sequence[bytes]) -> bool:
-    """Return whether an HSETEX may have the option KEEPTTL. The C core applies the same test."""
+    """Return whether an HSETEX command appears to have the option KEEPTTL. False positives are possible. The
+    C extension applies the same test."""
     return any(word.lower() == b"keepttl" for word in args[2:OPTIONS_END])
 
 
 def _stores_by_pattern(args: Sequence[bytes]) -> bool:
-    """Return whether a SORT … STORE may store different results on primary and replica, because it reads hash
-    fields (`->`) or combines BY with ALPHA. This test is approximate: the Lua script that replaces the
-    command parses the options exactly."""
+    """Return whether a SORT … STORE may store different results on the primary and on a replica.
+
+    That can happen if it reads hash fields (`->`) or combines BY with ALPHA. False positives are harmless:
+    such a SORT is replaced with a Lua script, which parses the options exactly.
+    """
     words = {word.lower() for word in args[2:]}
     return b"store" in words and ({b"by", b"alpha"} <= words or any(b"->" in word for word in words))
 
@@ -288,8 +291,8 @@ def _stores_by_encoding(args: Sequence[bytes]) -> bool:
 
 
 class _Rule(NamedTuple):
-    """The Lua code that makes one write command deterministic, and the conditions under which it is
-    needed."""
+    """A rule for replacing a nondeterministic write command with deterministic Lua code. It holds the code,
+    and the conditions under which the replacement is needed."""
 
     lua: bytes
     applies: Callable[[Sequence[bytes]], bool]
@@ -329,18 +332,18 @@ ACL_RULES: Final = tuple(f"+eval|{script.decode()}" for script in _SCRIPTS.value
 
 
 def safe_arity(name: str, table: CommandTable) -> int | None:
-    """Return the argument count, including the name, with which a command has the same result on all
-    replicas.
+    """Return the number of arguments with which the command `name` is certain to be deterministic.
 
-    Returns None if the command is always deterministic, and 0 if no argument count guarantees that.
+    For example, HDEL is deterministic with 3 arguments, counting its name. Returns None if the command is
+    always deterministic, and 0 if no number of arguments guarantees that.
     """
     rule = _rule(name, table)
     return None if rule is None else rule.safe_arity
 
 
 def as_script(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> bytes | None:
-    """Encode the EVAL that replaces a client's command whose result could differ on a replica. Returns None
-    if the command is deterministic as it is."""
+    """Convert a nondeterministic write command into an encoded EVAL that has the same result on all replicas.
+    Returns None if the command is already deterministic."""
     rule = _rule(spec.name, table)
     if rule is None or not rule.applies(args):
         return None
@@ -348,18 +351,18 @@ def as_script(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> 
 
 
 def as_typed(args: list[bytes]) -> list[bytes]:
-    """Return the command that the client sent, given the arguments of an entry in the engine's slow log. The
-    two differ if the node replaced a nondeterministic command with an EVAL."""
+    """Recover the client's original command from the arguments of a SLOWLOG entry. The entry differs from the
+    original if the node replaced a nondeterministic command with an EVAL."""
     is_ours = len(args) > 3 and args[0] == b"EVAL" and args[1].startswith(b"local rewrites = {} ")
     return args[3:] if is_ours else args
 
 
 def probe(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> bytes | None:
-    """Encode a variant of a command that changes no data, but gets the same permission and memory checks.
+    """Encode a no-op variant of a nondeterministic command, to trigger the engine's ACL and memory checks.
 
-    The node replaces nondeterministic commands with an EVAL, which hides them from the checks that the engine
-    makes while it queues a transaction. Queueing this variant as well lets the engine abort the transaction
-    as usual. Returns None if the command is not replaced.
+    The node replaces such a command with an EVAL. Inside MULTI, the engine then cannot check the original
+    command when it is queued. The no-op variant is queued as well, so that a failed check still aborts the
+    transaction. Returns None if the command needs no replacement.
     """
     rule = _rule(spec.name, table)
     if rule is None or not rule.applies(args):
@@ -376,7 +379,7 @@ def probe(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> byte
 
 
 def for_scripts(names: Iterable[str], table: CommandTable) -> bytes:
-    """Return the Lua definitions that make a script's calls of the named commands deterministic. Returns b""
-    if all of these commands are deterministic already."""
+    """Return Lua code that makes the commands in `names` deterministic when a script calls them. Returns b""
+    if they are all deterministic already."""
     pieces = {rule.lua for name in names if (rule := _rule(name, table)) is not None}
     return _definitions(pieces) if pieces else b""

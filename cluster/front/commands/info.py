@@ -37,7 +37,7 @@ _PRIMARY: Final = re.compile(rb"^master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_
 
 
 class Plus(NamedTuple):
-    """An INFO value that is added to the engine's value instead of replacing it."""
+    """An amount that the node adds to a numeric field of the engine's INFO reply."""
 
     amount: float
 
@@ -61,7 +61,7 @@ class Replication:
 
 
 class Counters:
-    """The values of the node's INFO counters at the last CONFIG RESETSTAT. They are subtracted from the
+    """The baseline of the node's INFO counters, saved at the last CONFIG RESETSTAT. It is subtracted from the
     totals, so that the reported counters restart at 0."""
 
     _NAMES: Final = (
@@ -84,7 +84,8 @@ class Counters:
 
 
 class Answered:
-    """Statistics of the commands that the node has answered or rejected itself, in the engine's format."""
+    """The statistics, for INFO commandstats and LATENCY HISTOGRAM, of commands that never reach the engine.
+    The node answers or rejects these commands itself."""
 
     def __init__(self) -> None:
         self.reset()
@@ -100,7 +101,8 @@ class Answered:
         self._took_us[name] += took_us
 
     def added_to(self, engines: bytes) -> bytes:
-        """Return the engine's lines of INFO commandstats with the node's own counts added."""
+        """Add the node's own command counts to the engine's INFO commandstats lines (`engines`), and return
+        the merged lines."""
         lines = dict(line.removeprefix("cmdstat_").split(":") for line in engines.decode().splitlines())
         for name in {*self._calls, *self.rejected}:
             theirs = Counter(
@@ -134,8 +136,8 @@ class Answered:
 
 
 class Rates:
-    """A calculator for the per-second rates in INFO's `instantaneous_*` fields. It measures from the previous
-    INFO call, or from an earlier call if that interval is shorter than a second."""
+    """A calculator for the per-second rates in INFO's `instantaneous_*` fields. Rates are averaged over the
+    time since an earlier INFO call that is at least a second old."""
 
     def __init__(self, now_us: int) -> None:
         self._before = self._last = now_us, 0, 0, 0
@@ -174,8 +176,9 @@ def as_node(
     errors: Mapping[str, int],
     answered: Answered,
 ) -> bytes:
-    """Rewrite a complete reply to INFO so that it describes the node. `facts` holds the fields whose values
-    come from the node. `errors` counts the errors that the node has sent itself, by error code."""
+    """Rewrite the engine's INFO reply so that it describes this node and its shard. `facts` holds the INFO
+    fields that the node supplies. `errors` (by error code) and `answered` count the errors and replies that
+    the node has sent without the engine."""
 
     def change(body: bytes) -> bytes:
         body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)

@@ -233,11 +233,10 @@ def slots_text(slots: Iterable[SlotRange]) -> str:
 
 
 def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bool = True) -> bytes:
-    """Return a Lua script or library with run-time checks wrapped around the `redis.call` calls that need
-    them.
+    """Add run-time wrappers to the `redis.call` calls of a Lua script or library, and return the new source.
 
     The wrappers keep SCAN cursors valid across a failover and make writes deterministic. With `keys`, they
-    also reject keys of other shards.
+    also reject keys of other shards. Calls that need none of this stay unwrapped.
     """
     head, code = lua.split(text)
     if text.startswith(b"#!") and not head:
@@ -301,11 +300,11 @@ def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -
 def _wrappers(
     commands: set[str], rewritten: set[str], table: CommandTable, *, library: bool, keys: bool
 ) -> bytes:
-    """Return the Lua code that defines the run-time checks around a script's `redis.call` calls.
+    """Generate the Lua helper functions that wrap and check a script's `redis.call` calls.
 
-    Only the needed checks are included, because the script defines them again on every run. `commands` names
-    the commands that the script may call, except single-key ones. `rewritten` names the commands that may
-    have to be made deterministic.
+    Unneeded helpers are left out, because the script defines them again on every run. `commands` names the
+    commands that the script may call, except single-key ones. `rewritten` names the commands that may have to
+    be made deterministic.
     """
     parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
     if keys:
@@ -331,9 +330,11 @@ def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -
 
 
 def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
-    """Return whether a script may run commands that a scan of its source cannot find. That is the case if it
-    uses `redis` other than as `redis.name`, or can reach that table indirectly, such as through `_G`.
-    Assignments to globals are ignored, because the engine rejects them."""
+    """Return whether a Lua script may call Redis commands in ways that static analysis cannot see.
+
+    Examples are passing the `redis` table around as a value, or reaching it through `_G`. Assignments to
+    globals are ignored, because the engine rejects them.
+    """
     for use in _uses(api + b"|" + _API_GLOBALS, bare):
         before = bare[max(use.start() - 80, 0) : use.start()].rstrip()
         is_set = _SET.match(bare, use.end()) or (use[0] == b"_G" and before.endswith(b"metatable("))
@@ -344,8 +345,8 @@ def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
 
 
 def _blank(found: re.Match[bytes]) -> bytes:
-    """Replace a matched Lua comment or the contents of a matched string with spaces, keeping the length. A
-    string of one word is kept, because it may be a command name."""
+    """Return spaces of the same length in place of a matched Lua comment or string. A string keeps its
+    quotes. A one-word string also keeps its contents, because it may be a command name."""
     text = found[0]
     if text.startswith(b"--"):
         return b" " * len(text)
@@ -353,16 +354,19 @@ def _blank(found: re.Match[bytes]) -> bytes:
 
 
 def _uses(name: bytes, bare: bytes) -> Iterator[re.Match[bytes]]:
-    """Find each use, in the Lua source `bare`, of a variable whose name matches the regular expression
-    `name`. Table fields and strings of that name are skipped."""
+    """Find all uses of a variable in the Lua source `bare`. `name` is a regular expression for the variable's
+    name. Table fields and strings with that name are skipped."""
     found = re.finditer(_NO_FIELD + rb"(?:%b)(?!\w)" % name, bare)
     return (one for one in found if not bare.startswith(b'"%b"' % one[0], one.start() - 1))
 
 
 def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
-    """Yield the start and end of each place in the Lua source that may refer to `redis.call` or
-    `redis.pcall`. If an alias such as `local rcall = redis.call` is only ever called, yield its calls instead
-    of its definition."""
+    """Yield the start and end position of each possible `redis.call` or `redis.pcall` in the Lua source
+    `bare`.
+
+    A script may define an alias, such as `local rcall = redis.call`. If the script does nothing with the
+    alias but call it, those calls are yielded instead of the definition.
+    """
     call = rb"(?:%b)\s*\.\s*p?call" % api
     skipped = {found.end() for found in re.finditer(rb"\bfunction\s+", bare)}
     names = [call]
@@ -379,17 +383,20 @@ def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _is_only_read(name: bytes, bare: bytes, definitions: int = 0) -> bool:
-    """Return whether the Lua source only reads the table `name` (such as KEYS), so that the table always
-    holds what the client sent. `definitions` is the number of occurrences of `name` that merely declare
-    it."""
+    """Return whether the Lua source `bare` uses the table `name` (such as KEYS) only for reading. If so, the
+    table always holds what the client sent. `definitions` is the number of declarations of `name`, which do
+    not count as uses."""
     reads = rb"(?:#|\b(?:unpack|i?pairs)\s*\()\s*%b\b|%b%b\s*\[[^\[\]]*\](?!%b)"
     harmless = re.findall(reads % (name, _NO_FIELD, name, _ASSIGNED.pattern), bare)
     return len(list(_uses(name, bare))) == len(harmless) + definitions
 
 
 def _key_parameters(bare: bytes) -> set[bytes]:
-    """Return the parameter names through which the functions of a Lua library receive the keys of FCALL. A
-    name counts only if its function is called by the engine alone, and the parameter is never modified."""
+    """Return the names of the `keys` parameters of a Lua library's registered functions.
+
+    Only parameters that certainly hold the keys of FCALL are included. So a parameter is left out if it is
+    modified, or if the library may call the function itself.
+    """
     names = Counter(re.findall(_CALLBACK + rb"function\s*\(\s*(\w+)", bare))
     registered, words = Counter(re.findall(_CALLBACK + rb"(\w+)", bare)), Counter(re.findall(rb'"?\w+', bare))
     for function, name in re.findall(rb"\bfunction\s+(\w+)\s*\(\s*(\w+)", bare):
@@ -399,9 +406,11 @@ def _key_parameters(bare: bytes) -> set[bytes]:
 
 
 def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes]) -> bool:
-    """Return whether a `redis.call` in a script needs no check for keys of other shards, because all its keys
-    come from KEYS. `declared` holds the names of the KEYS table, and `at` is the position after the command's
-    name in the source `bare`."""
+    """Return whether a `redis.call` in a Lua script takes all its keys from the KEYS table.
+
+    Such a call needs no run-time check for keys of other shards. `declared` holds the script's names for that
+    table. `at` is the position after the command's name in the source `bare`.
+    """
     count = 0
     while (element := _ELEMENT.match(bare, at)) and element[1] in declared:
         count, at = count + 1, element.end()
@@ -409,11 +418,15 @@ def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes
 
 
 def _shape(spec: CommandSpec) -> str:
-    """Encode the positions of a command's keys as text for the Lua code that checks a script's keys.
+    """Encode a command's key positions as a compact string, for the Lua code that checks a script's keys.
 
-    Each group of keys becomes `<kind><first>,<last>,<step>`. The kind is `r` for a range, `n` if the argument
-    at `first` is the number of keys, or `s` for keys after STREAMS. The STORE key of GEORADIUS is omitted;
-    shard/cross_shard_writes.py checks it.
+    Each group of keys becomes `<kind><first>,<last>,<step>`. The kinds are:
+
+    * `r`: a range of arguments.
+    * `n`: the argument at `first` is the number of keys.
+    * `s`: the keys follow STREAMS.
+
+    The STORE key of GEORADIUS is omitted, because shard/cross_shard_writes.py checks it.
     """
     if spec.subcommands:  # all subcommands that take a key have it at the same position
         return max(map(_shape, spec.subcommands.values()))

@@ -40,7 +40,7 @@ class Monitors:
 
     @property
     def first(self) -> int:
-        """The ID of one monitoring client, or 0 if there is none."""
+        """The ID of the first client that is running MONITOR, or 0 if there is none."""
         return next(iter(self._listeners), 0)
 
     def has(self, client: Client) -> bool:
@@ -98,8 +98,12 @@ class Monitors:
     # -- scripts -------------------------------------------------------------------------------------------
 
     def follow(self, engine: OpensLanes | None) -> None:
-        """Keep a MONITOR connection to the engine open while any client runs MONITOR, to report the calls
-        that scripts make. Call this periodically; `engine` is None while no engine serves clients."""
+        """Open or close the node's own MONITOR connection to the engine, depending on whether any client runs
+        MONITOR.
+
+        That connection reports the commands that Lua scripts call. The caller must call this periodically,
+        and pass None while the engine is unavailable.
+        """
         if self._lane is None and self._listeners and engine is not None:
             self._rest = b""
             self._lane = engine.open_lane(self._on_engine, self._on_lost)

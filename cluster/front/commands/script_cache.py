@@ -84,9 +84,11 @@ class ScriptCache:
             self.mark_used(digest)
 
     def add_forwarded(self, text: bytes, *, is_loaded: bool) -> None:
-        """Cache a script that this node forwards to the leader, in case the leader fails before it replicates
-        the script. The script gets the oldest possible timestamp, so that the leader's next SCRIPT FLUSH
-        removes it."""
+        """Cache a Lua script that this node is forwarding to the leader.
+
+        This keeps the script if the leader fails before replicating it. The script gets the oldest possible
+        timestamp, so that the leader's next SCRIPT FLUSH removes it.
+        """
         digest, pool = digest_of(text), self._pool(is_loaded)
         if self.find(digest) is None:
             timestamp = max(self._newest, self.flushed + 1, pool.evicted_up_to + 1)
@@ -99,13 +101,14 @@ class ScriptCache:
             self._store_local(digest, entry.script._replace(timestamp=self._next_timestamp()))
 
     def begin_flush(self) -> int:
-        """Assign and return a timestamp for a SCRIPT FLUSH that is being sent to the engine. Scripts that are
-        added afterwards get newer timestamps, so they survive that flush."""
+        """Return a new timestamp for a SCRIPT FLUSH that is being sent to the engine. Scripts that are cached
+        afterwards get newer timestamps, so they survive that flush."""
         self._flush_begun = self._next_timestamp()
         return self._flush_begun
 
     def flush(self, timestamp: int) -> None:
-        """Remove the scripts that are not newer than the timestamp."""
+        """Apply a SCRIPT FLUSH to the cache: remove all scripts with a timestamp up to and including
+        `timestamp`."""
         if timestamp <= self.flushed:
             return
         self.flushed, self._newest = timestamp, max(self._newest, timestamp)
@@ -115,8 +118,8 @@ class ScriptCache:
         self.on_local_change()
 
     def merge(self, script: Script) -> None:
-        """Cache a script received from another member of the shard. It is ignored if this cache has an
-        equally recent copy, or if it is old enough to have been flushed or evicted here."""
+        """Cache a Lua script received from another member of the shard. The script is ignored if the cached
+        copy is at least as recent. It is also ignored if it predates this cache's last flush or eviction."""
         digest = digest_of(script.text)
         known = self.find(digest)
         if known is None:
@@ -126,8 +129,11 @@ class ScriptCache:
             self._store(digest, script._replace(timestamp=max(script.timestamp, known.timestamp)))
 
     def changes_after(self, position: int, bytes_max: int) -> tuple[list[Script], int]:
-        """Return the scripts that were cached after `position` in this cache's sequence of changes, up to
-        about `bytes_max` in total. Also returns the position to pass to the next call."""
+        """Return the next batch of newly cached scripts, for replication to other members of the shard.
+
+        `position` is a cursor into this cache's history of changes. The batch holds about `bytes_max` bytes
+        at most. Also returns the cursor for the next call.
+        """
         entries = [
             entry
             for pool in (self._loaded, self._evaluated)

@@ -51,9 +51,11 @@ class Scripts:
         *,
         plain: bool = False,
     ) -> None:
-        """Create the editor that adapts clients' Lua scripts to the cluster. `place` returns the node's
-        values of constant INFO fields, which scripts see instead of the engine's. `slots` returns this
-        shard's slots, or None if there is no other shard."""
+        """Create the editor that adapts clients' Lua scripts to the cluster.
+
+        `place` returns the INFO fields that the node overrides when a script calls INFO. `slots` returns this
+        shard's slots, or None if there is no other shard.
+        """
         self._place = place
         self._table = table
         self._slots = slots
@@ -82,9 +84,11 @@ class Scripts:
         return spec.is_write and b"no-writes" not in flags
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
-        """Return the bytes to send to the engine for an EVAL, EVALSHA or SCRIPT command, and the function
-        that rewrites its reply. `mark` identifies the engine process in the SCAN cursors that the script
-        gets."""
+        """Translate a client's EVAL, EVALSHA or SCRIPT command for the engine.
+
+        Returns the encoded command, and a function that rewrites the reply (or None). `mark` identifies the
+        engine process; it is embedded in the SCAN cursors that the script receives.
+        """
         args, slots = list(command.args), self._slots()
         known: _Known | None
         if at := _TEXT_AT.get(spec.full_name):
@@ -105,7 +109,8 @@ class Scripts:
         return encode_command(args), partial(_with_digest, theirs, known.digest) if known else None
 
     def edit_for_engine(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes]:
-        """Edit a client's script for the engine, and return the edited text and its SHA-1 digest."""
+        """Add the node's `redis.call` wrappers to a client's Lua script. Returns the edited text and its
+        SHA-1 digest."""
         _, runs, known = self._learn(text, is_loaded=is_loaded)
         return runs, known.digest
 
@@ -115,8 +120,9 @@ class Scripts:
         return self._engines(digest, self._slots() is not None)
 
     def _learn(self, text: bytes, *, is_loaded: bool) -> tuple[bytes, bytes, _Known]:
-        """Edit a client's script for the engine, and remember its flags and new digest for later EVALSHA
-        calls. Returns the original digest, the edited text, and the script's properties."""
+        """Add the node's `redis.call` wrappers to a client's Lua script, and remember the result for later
+        EVALSHA calls. Returns the original digest, the edited text, and a record with the script's flags and
+        new digest."""
         edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
         theirs, runs, known = edit(text, self._slots() is not None)
         is_special = known.flags or known.lacks_guard or known.digest != theirs
@@ -125,8 +131,8 @@ class Scripts:
         return theirs, runs, known
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
-        """Return the function that adds the node's wrappers to a Lua function library before the engine loads
-        it. Returns None if the engine has no FUNCTION support."""
+        """Return a function that adds the node's `redis.call` wrappers to a Lua library, for FUNCTION LOAD.
+        Returns None if the engine has no FUNCTION support."""
         table = self._table()
         return self.library_for_engine if table is not None and "fcall" in table.specs else None
 
@@ -148,9 +154,9 @@ class Scripts:
         return known.digest if known else digest
 
     def _edit(self, text: bytes, guards: bool) -> tuple[bytes, bytes, _Known]:
-        """Add the node's wrappers to a client's script; with `guards`, these include the check for keys of
-        other shards. Returns the original digest, the edited text, and the properties that a later EVALSHA
-        needs."""
+        """Add the node's `redis.call` wrappers to a client's Lua script. With `guards`, the wrappers also
+        reject keys of other shards. Returns the original digest, the edited text, and a record with the
+        script's flags and new digest."""
         edited = self._guarded(text, keys=guards)
         lacks_guard = not (guards or self._plain) and (
             edited != text or self._guarded(text, keys=True) != text
@@ -166,20 +172,23 @@ class Scripts:
 
 
 def text_in(command: Command, spec: CommandSpec) -> bytes | None:
-    """Return the script that a command sends, or None if it sends none."""
+    """Return the Lua source in an EVAL, EVAL_RO or SCRIPT LOAD command, or None for other commands."""
     at = _TEXT_AT.get(spec.full_name)
     return None if at is None else command.args[at]
 
 
 def digests_in(command: Command, spec: CommandSpec) -> list[bytes]:
-    """Return the digests by which a command refers to scripts, in lower case."""
+    """Return the script digests in a command such as EVALSHA or SCRIPT EXISTS, in lower case."""
     at = _DIGESTS_AT.get(spec.full_name)
     return [] if at is None else [digest.lower() for digest in command.args[at]]
 
 
 def without_slots(args: list[bytes]) -> list[bytes]:
-    """Remove the node's changes from the slow log entry of a script that the node edited. The added last
-    argument (the shard's slots) is dropped, and the script is shown by its original digest."""
+    """Undo the node's changes to an EVAL or EVALSHA command, for display in SLOWLOG.
+
+    The node appends the shard's slots as an extra argument; that argument is removed. The edited script is
+    replaced with the digest of the client's original.
+    """
     if len(args) < 4 or not (args[0].lower().startswith(b"eval") and args[-1].startswith(_SLOTS_MARK)):
         return args
     return [args[0], args[-1].removeprefix(_SLOTS_MARK).partition(b" ")[0], *args[2:-1]]

@@ -58,8 +58,8 @@ class Relay:
             self.listener.send_invalidation(data)
 
     def with_listener_id(self, reply: bytes) -> bytes:
-        """Rewrite a reply that names the target of CLIENT TRACKING … REDIRECT. The engine reports the ID of
-        the node's relay connection, which is replaced with the ID of the real target client."""
+        """Put the target client's ID into a reply that reports the target of CLIENT TRACKING … REDIRECT. The
+        engine knows only the node's relay connection, so it reports that connection's ID instead."""
         return reply.replace(b":%d\r\n" % self.number, b":%d\r\n" % self.listener.id)
 
     def for_engine(self, args: list[bytes]) -> bytes:
@@ -72,8 +72,8 @@ class Relay:
             self.lane.close()
 
     def lose(self) -> None:
-        """Stop forwarding invalidations, and send the target client an invalidation of its whole cache,
-        because later changes can no longer be reported."""
+        """Stop forwarding cache invalidations, and make the target client invalidate its whole cache. The
+        cache would otherwise become stale, because later changes are no longer reported."""
         self.close()
         self.deliver(_HEAD + _NULL, 0)
 

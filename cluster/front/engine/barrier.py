@@ -16,8 +16,8 @@ _ROLE: Final = encode_command([b"ROLE"])
 
 
 class Carries(Protocol):
-    """A connection to the engine that may have clients' commands in flight, so that a barrier must wait for
-    it."""
+    """The interface of an engine connection that can be drained: a caller can wait for its commands in flight
+    to commit."""
 
     @property
     def closed(self) -> bool: ...
@@ -28,11 +28,11 @@ class Settling:
     def __init__(
         self, lanes: Sequence[Carries], unblock_client: Callable[[], None], on_settled: Callable[[bool], None]
     ) -> None:
-        """Start waiting until all commands sent on the engine connections `lanes` are executed and committed.
+        """Start draining the engine connections `lanes`: wait until their commands in flight are committed.
 
         `unblock_client` must end blocking commands such as BLPOP. It is called repeatedly, because a client
-        may be about to block. `on_settled` receives True on success, or False if a script keeps the engine
-        busy; it is never called from the constructor.
+        may block later. `on_settled` is called with True when the connections are drained, or with False if a
+        script keeps the engine busy. It is never called from the constructor.
         """
         self._open = dict(enumerate(lanes))
         self._unblock_client = unblock_client
@@ -42,8 +42,9 @@ class Settling:
         unblock_client()
 
     def look(self) -> None:
-        """Unblock any newly blocked clients, and stop waiting for engine connections that have closed. If no
-        connection is left to wait for, report success. Call this on every tick."""
+        """Check whether the engine connections have drained, and call the `on_settled` callback if so. A
+        closed connection counts as drained. Also unblocks clients that have blocked since the last check. The
+        caller must call this on every tick."""
         if self._on_settled is not None:
             self._unblock_client()
             for number in [number for number, lane in self._open.items() if lane.closed]:

@@ -31,7 +31,8 @@ class Client(ABC):
 
     @abstractmethod
     def wait_is_over(self, now_us: int) -> bool:
-        """Return whether the client's wait for a primary has timed out or ended, so that `retry` is due."""
+        """Return whether the client has stopped waiting for the shard to have a primary, or its wait has
+        timed out."""
 
     @abstractmethod
     def retry(self) -> None:
@@ -39,8 +40,9 @@ class Client(ABC):
 
     @abstractmethod
     def renew_tracking(self) -> None:
-        """Register CLIENT TRACKING … BCAST with the engine again, if the client uses it."""
+        """Restore the client's CLIENT TRACKING … BCAST after its engine connection was lost. Does nothing for
+        other clients."""
 
     @abstractmethod
     def disconnect(self) -> None:
-        """Close the client's connection. Writes in flight are in doubt."""
+        """Close the client's connection. Writes in flight may or may not take effect."""

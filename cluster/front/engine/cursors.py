@@ -38,15 +38,18 @@ end
 
 
 def mark_of(run_id: str) -> int:
-    """Derive a 13-digit number (the mark) from an engine's run ID. It is embedded in SCAN cursors to identify
-    the process that issued them. It is never 0, which means that cursors are not marked."""
+    """Derive a 13-digit identifier of an engine process from its run ID. The identifier is embedded in SCAN
+    cursors, to detect cursors from another process. It is never 0, because 0 disables that embedding."""
     return int(run_id[:10], 16) + 10**12
 
 
 def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
-    """Encode a client's scan command for the engine, removing the engine identifier (`mark`) that the node
-    embedded in the cursor. A cursor from another engine process becomes 0, which restarts the scan. An
-    invalid cursor is left for the engine to reject."""
+    """Encode a client's SCAN, HSCAN, SSCAN or ZSCAN for the engine, with the cursor translated.
+
+    A client's cursor embeds the identifier of the engine process that issued it. If that identifier is
+    `mark`, it is stripped. Otherwise the cursor becomes 0, which restarts the scan. An invalid cursor is left
+    for the engine to reject.
+    """
     cursor = args[cursor_at]
     if not mark or (strict_integer(cursor) or 0) <= 0:
         return encode_command(args)
@@ -67,8 +70,7 @@ def for_client(reply: bytes, mark: int) -> bytes:
 
 
 def _marked(place: int, mark: int) -> bytes:
-    """Build the 14-digit SCAN cursor that clients see, from the engine's own cursor `place` and the engine
-    identifier `mark`. `place` has at most ten digits, because more would take a table of over eight billion
-    elements."""
+    """Combine the engine's SCAN cursor `place` and the engine identifier `mark` into a 14-digit cursor for
+    clients. `place` is assumed to have at most ten digits, which suffices for eight billion elements."""
     digits = b"%02d" % place
     return b"%d%b%b" % (len(digits) - 1, (b"%d" % mark)[len(digits) :], digits)

@@ -26,14 +26,17 @@ ACCEPTS_RETURNS = b"+"
 
 
 def farewell_of(token: bytes) -> bytes:
-    """Return the reply by which the leader tells a forwarding node to disconnect a client. It contains the
-    cluster's secret token, so no client can forge it."""
+    """Build the special reply that means "disconnect this client". The leader sends it to the node that
+    forwards the client's commands. It contains the cluster's secret token, so no client can forge it."""
     return b"-" + token + b"\r\n"
 
 
 def returned_reply(farewell: bytes) -> bytes:
-    """Return the reply by which a former leader hands a blocking command back, unexecuted, to the node that
-    forwarded it. It is derived from `farewell`, the reply that contains the cluster's secret token."""
+    """Build the special reply that means "blocking command not executed, send it to the new leader".
+
+    A former leader sends it to the node that forwarded the command. It is built from the disconnect reply
+    `farewell`, so it also contains the cluster's secret token.
+    """
     return farewell.removesuffix(b"\r\n") + b" returned\r\n"
 
 
@@ -41,8 +44,8 @@ Connect = Callable[[NodeId, Callable[[bytes], None], Callable[[], None]], Lane]
 
 
 def token_of(cluster_id: str) -> bytes:
-    """Return the secret token with which a node proves to the leader that a forwarded client connection comes
-    from this cluster."""
+    """Derive the secret token that authenticates a node when it forwards a client's commands to the
+    leader."""
     return hashlib.sha256(f"{cluster_id}/clients".encode()).hexdigest().encode()
 
 
@@ -57,8 +60,8 @@ class Guest(Protocol):
 
 
 class LeaderFront:
-    """A way to open connections to the leader for a client whose commands this node forwards. It has the
-    engine's interface, so the session uses it in place of the local engine."""
+    """A factory for the connections on which one client's commands are forwarded to the leader. It has the
+    same interface as the local engine, so a session can use either."""
 
     def __init__(
         self,
@@ -69,11 +72,11 @@ class LeaderFront:
         on_unreached: Callable[[], None],
         farewell: bytes,
     ) -> None:
-        """Set up the forwarding of the client `guest` to the leader `node`.
+        """Set up the forwarding of a client's commands to the leader `node`. `guest` is the client's session.
 
-        `greeting` returns the first commands to send on each new connection; each must have a one-line reply.
-        `on_unreached` is called if a connection closes before those replies arrive. `farewell` is the reply
-        that the leader sends when CLIENT KILL disconnects this client.
+        `greeting` returns the handshake commands for each new connection; each must have a one-line reply.
+        `on_unreached` is called if a connection closes during the handshake. `farewell` is the reply that the
+        leader sends when CLIENT KILL disconnects this client.
         """
         self.node = node
         self.reached = False

@@ -42,8 +42,11 @@ class Blocking(Receiver, Protocol):
 
 
 class LoneRead:
-    """A wrapper that marks a single-key read from a client with no other command in flight. If the key has no
-    uncommitted changes, the reply is sent at once, ahead of other clients' replies that wait for a commit."""
+    """A reply recipient for a single-key read that may skip the wait for a commit.
+
+    It is used only if the client has no other command in flight. If the key has no uncommitted changes, the
+    reply is sent at once.
+    """
 
     __slots__ = ("key", "receiver")
 
@@ -68,9 +71,12 @@ class ReplyTo:
 
 
 class ScriptReply:
-    """A wrapper for the recipient of a script's reply. It reports the range of the replication stream that
-    holds the script's writes, so that writes to other shards' keys can be traced to the script. With `apart`,
-    that range contains no other command's writes."""
+    """A reply recipient for a Lua script, which also reports where the script's writes are in the replication
+    stream.
+
+    The reported range of offsets is used to trace cross-shard writes back to the script. If `apart` is set,
+    the range contains no other command's writes.
+    """
 
     __slots__ = ("_on_executed", "apart", "receiver", "refusal")
 
@@ -94,8 +100,8 @@ class ScriptReply:
 
 
 class ShowsNoData:
-    """A wrapper that marks a reply as containing no stored data, such as that of FUNCTION STATS. The reply
-    can thus be sent even while a script keeps the engine from reporting its replication offset."""
+    """A reply recipient for a command that reveals no stored data, such as FUNCTION STATS. Such a reply need
+    not wait for a commit, so it can be sent even while a script blocks the engine."""
 
     __slots__ = ("receiver",)
 
@@ -131,7 +137,8 @@ class GateLike(Protocol):
 
 
 class _Marker:
-    """A placeholder in the queue of expected replies, for a reply that is not for a client."""
+    """A placeholder in the queue of expected engine replies. It stands for the reply to one of the node's own
+    commands, such as ROLE or AUTH."""
 
 
 _ROLE: Final = _Marker()  # the reply to the lane's ROLE
@@ -142,8 +149,8 @@ _ID: Final = _Marker()  # the reply to CLIENT ID
 
 
 class _Local:
-    """A reply that the node produced without the engine, queued among the engine's replies to keep their
-    order."""
+    """A reply that the node produced without the engine. It is queued together with the engine's replies, so
+    that the client receives all replies in order."""
 
     __slots__ = ("data", "receiver")
 
@@ -274,13 +281,13 @@ class ClientLane:
 
     @property
     def busy(self) -> bool:
-        """Whether any command on this connection is still unanswered, or its reply has not yet been passed to
-        the queue of replies that wait for a commit."""
+        """Whether this engine connection still has commands to finish. A command is finished once its reply
+        has arrived and has been delivered or queued to wait for a commit."""
         return bool(self._pending) or self._early is not None
 
     def began_at_or_after(self, offset: Offset) -> bool:
-        """Return whether all commands with undelivered replies are known to have run at or after `offset` of
-        the replication stream."""
+        """Return whether all pending commands certainly started at or after the replication offset `offset`.
+        A command is pending until its reply is delivered to the client."""
         begin = self._undelivered[0] if self._undelivered else self._last_offset
         return self._gate is not None and begin >= offset
 
@@ -290,11 +297,10 @@ class ClientLane:
         self._submit(receiver, raw)
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """Queue a ROLE command where needed to separate a script's writes from others in the replication
-        stream.
+        """Queue a ROLE command if one is needed to locate a script's writes in the replication stream.
 
-        ROLE returns the current offset of that stream. It is queued before the first script of a batch, and
-        both before and after a script whose receiver has `apart` set.
+        ROLE returns the current replication offset. One is queued before the first script of a batch. If
+        `receiver.apart` is set, the script gets one directly before it and one directly after it.
         """
         if isinstance(receiver, ScriptReply):
             if receiver.apart or not self._has_script:
@@ -344,8 +350,8 @@ class ClientLane:
         self._wake()
 
     def ask_role(self) -> None:
-        """Schedule a ROLE command to fetch the engine's replication offset. This is needed to find where a
-        write ends that no client command caused, such as a key's expiry."""
+        """Schedule a ROLE command to fetch the engine's replication offset. The offset shows where the
+        engine's own writes, such as key expiries, end in the replication stream."""
         self._wake()
 
     def _wake(self) -> None:
@@ -354,9 +360,9 @@ class ClientLane:
             self._call_soon(self.flush)
 
     def flush(self) -> None:
-        """Send the queued commands to the engine as one batch. On a primary, append ROLE to fetch the
-        replication offset after them. Does nothing while the previous batch is unanswered, so the next one
-        keeps growing."""
+        """Send the queued commands to the engine as one batch. On a primary, the batch ends with ROLE, which
+        fetches the replication offset. Does nothing while the previous batch is unanswered; the commands then
+        stay queued."""
         if self.closed:
             return
         if self._unselected:
@@ -388,8 +394,8 @@ class ClientLane:
             self._roles_out += 1
 
     def refuse_gathered(self, refusal: bytes) -> None:
-        """Answer all commands that have not been sent yet with the error `refusal`. This is used while a
-        script blocks the engine, so that only the commands already sent have to wait for the script."""
+        """Reject all queued commands that have not been sent to the engine, with the error `refusal`. This
+        keeps them from waiting while a long-running script blocks the engine."""
         if self._gate is None or not (self._roles_pending or self._unselected) or self.closed:
             return
         gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
@@ -480,8 +486,7 @@ class ClientLane:
         self._deliver_ungated()
 
     def _take_whole(self, reply: bytes) -> None:
-        """Assign one complete reply from the engine to the oldest unanswered command, without parsing it
-        again."""
+        """Match one complete reply from the engine to the oldest unanswered command."""
         self._take_local()
         if self.closed:
             return
@@ -497,8 +502,8 @@ class ClientLane:
         self._take_local()
 
     def _take_local(self) -> None:
-        """Move replies that the node produced without the engine into the batch to deliver, if no unanswered
-        command precedes them."""
+        """Mark node-generated replies at the head of the reply queue as ready for delivery. Stops at the
+        first command that still waits for the engine."""
         while self._pending and isinstance(item := self._pending[0], _Local):
             self._pending.popleft()
             self._runs.append((item, item.data, 1))
@@ -590,8 +595,8 @@ class ClientLane:
             self._lane.write(raw)
 
     def _select(self) -> None:
-        """Send SELECT and hold back all commands until it is answered. AUTH waits too, because the user may
-        lack permission to SELECT."""
+        """Send SELECT on a new engine connection, and hold back all other commands until it is answered. Even
+        AUTH is held back, because the user may lack permission to run SELECT."""
         self._unselected = False
         self._roles_pending += 1
         self._pending.appendleft(_SELECT)
@@ -659,9 +664,9 @@ class ClientLane:
             self._hand_over(self._gate, runs, offset)
 
     def _release_refusals(self, gate: GateLike) -> None:
-        """Release the replies that contain no stored data, such as BUSY errors, after the engine failed to
-        report its replication offset. Stop at the first reply that does need a commit, so that each client's
-        replies stay in order."""
+        """Release the replies that need no commit, such as BUSY errors, when the engine cannot report its
+        replication offset. Stops at the first reply that needs a commit, so that each client's replies stay
+        in order."""
         self._take_early()
         runs = list(takewhile(_shows_nothing, self._runs))
         del self._runs[: len(runs)]
@@ -680,8 +685,8 @@ class ClientLane:
             self._undelivered.pop()
 
     def _release_reads(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
-        """Deliver at once the replies to single-key reads whose key has no uncommitted change. Returns the
-        other replies, which must wait until `offset` is committed."""
+        """Deliver the replies to single-key reads at once if their key has no uncommitted change. Returns the
+        remaining replies, which must wait until `offset` is committed."""
         waiting = []
         for run in runs:
             receiver, data, count = run
@@ -703,8 +708,8 @@ class ClientLane:
 class PushingLane(ClientLane):
     """A connection to the engine that also carries RESP3 push messages, for CLIENT TRACKING.
 
-    Push messages keep their position among the replies, even while those wait for a commit. An invalidation
-    that overtook the reply to the preceding read would leave the client with a stale value forever.
+    Push messages never overtake earlier replies, even replies that wait for a commit. Otherwise a client
+    could get an invalidation before the value that it invalidates, and cache that stale value forever.
     """
 
     def push_to(self, receiver: Blocking) -> None:
@@ -712,9 +717,12 @@ class PushingLane(ClientLane):
         self._receiver = receiver
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """Queue a ROLE command before the next command if undelivered push messages need a replication offset
-        to be released. Otherwise a blocking command could delay them. Scripts get their ROLE commands as in
-        the base class."""
+        """Queue a ROLE command if push messages are waiting to be delivered.
+
+        They can be released only after ROLE has returned the replication offset. ROLE must precede the next
+        command, because that command might block. The base class then adds the ROLE commands that scripts
+        need.
+        """
         if self._runs and not (self._roles_pending or self._roles_out):
             self._add_role()
         super()._set_apart(receiver)

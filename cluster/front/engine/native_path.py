@@ -41,8 +41,11 @@ NOT_NATIVE = SCRIPTED | CURSOR_AT.keys() | LIMITED_COMMANDS  # besides commands 
 
 
 class NativeState(NamedTuple):
-    """A snapshot of the C core's progress. It counts the commands `sent` to the engine, those `answered` by
-    the engine, and those whose replies have `left` for the client."""
+    """The command counters and status flags of the C fast path, which handles simple client commands.
+
+    `sent` counts commands sent to the engine, `answered` counts the engine's replies, and `left` counts
+    replies released to clients.
+    """
 
     boundary: int  # the newest offset that ROLE returned
     sent: int
@@ -54,7 +57,8 @@ class NativeState(NamedTuple):
 
 
 class Core(Protocol):
-    """The interface of the C core (`Front` in cluster/native). Clients are identified by integers."""
+    """The interface of the C extension that handles simple client commands (`Front` in cluster/native).
+    Clients are identified by integers."""
 
     def learn(
         self, name: bytes, arity: int, first_key: int, last_key: int, step: int, flags: int, /
@@ -102,7 +106,8 @@ class Core(Protocol):
 
 
 class ThreadCore(Core, Protocol):
-    """The additional interface of a C core whose thread owns the clients' sockets."""
+    """The extra methods of the C extension for when it runs its own thread, which does the I/O on client
+    sockets."""
 
     def start(self) -> int: ...
     def write(self, client: int, data: bytes, /) -> None: ...
@@ -115,18 +120,18 @@ class ThreadCore(Core, Protocol):
 
 
 class NativePathHost(Protocol):
-    """The services that the node provides to the driver of the C core, which handles simple client
+    """The node's callbacks for `NativePath`, the Python wrapper of the C fast path for simple client
     commands."""
 
     def now_us(self) -> int: ...
     def call_soon(self, callback: Callable[[], None]) -> None: ...
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
-        end there. With `is_awaited`, wake the C core's driver once that offset is committed."""
+        end there. With `is_awaited`, also wake the C fast path when that offset is committed."""
         ...
 
     def on_native_path_lost(self) -> None:
-        """Handle the loss of the C core's connection to the engine."""
+        """Handle the loss of the connection between the C fast path and the engine."""
         ...
 
     def on_slow(self, commands: list[tuple[object, bytes]]) -> None:
@@ -141,8 +146,8 @@ class Receiver(Protocol):
 
 
 class NativeClient(Protocol):
-    """A client session whose commands the C core handles. It receives the C core's replies, and any input
-    that the C core leaves to Python."""
+    """A client session, as seen by the C fast path. The session receives replies from the fast path, and
+    takes back any input that must be handled in Python."""
 
     def send_on_native_path(self, data: bytes) -> None: ...
     def resume_in_python(self, unread: bytes) -> None: ...
@@ -160,9 +165,11 @@ class Proof(Protocol):
 
 
 def greeting(protocol: int, user: str | None) -> bytes:
-    """Encode the HELLO that sets the RESP version and user of a connection to the engine. `user` is the
-    user's name in the engine, or None for the node itself. The password is empty, because users have none
-    there."""
+    """Encode the HELLO command that sets the RESP version and user of an engine connection.
+
+    `user` is the engine's name for the user, or None to log in as the node itself. The password is empty,
+    because the engine's users have no passwords.
+    """
     return encode_command([b"HELLO", b"%d" % protocol, b"AUTH", (user or DEFAULT).encode(), b""])
 
 
@@ -175,8 +182,8 @@ def lost_replies(why: str = "") -> tuple[bytes, bytes]:
 
 
 class NativePath:
-    """The Python driver of the C core, which executes simple client commands. It passes the node's state and
-    the clients' bytes to the C core, and writes out the C core's output."""
+    """The Python wrapper of the C fast path, which handles simple client commands. It passes the node's state
+    and clients' input to the C extension, and writes the extension's output to the sockets."""
 
     has_thread = False
 
@@ -201,8 +208,8 @@ class NativePath:
     # -- state passed to the core -------------------------------------------------------------------------
 
     def learn(self, table: CommandTable) -> None:
-        """Register the engine's commands with the C core, and flag those that it may handle without
-        Python."""
+        """Register the engine's command table with the C extension, and flag the commands that may take the C
+        fast path."""
         for spec in table.specs.values():
             arity = safe_arity(spec.name, table)  # other forms of such a command are rewritten in Python
             flags = _flags(spec)
@@ -217,14 +224,14 @@ class NativePath:
             )
 
     def reset(self, offset: Offset) -> None:
-        """Reset the C core after the engine was promoted to primary at replication offset `offset`.
-        Everything before that offset is committed."""
+        """Reset the C fast path after the engine was promoted to primary. `offset` is the replication offset
+        at the promotion; everything before it is committed."""
         self._boundary = offset
         self.core.reset(offset)
 
     def serve(self, engine: Engine) -> None:
-        """Connect the C core to the engine, so that it starts to handle clients' commands. Does nothing if
-        the previous connection was lost less than `RECONNECT_US` ago."""
+        """Connect the C fast path to the engine, so that it starts to handle clients' commands. Does nothing
+        if the previous connection was lost less than `RECONNECT_US` ago."""
         if self._host.now_us() >= self._next_try_us and self._connect(engine):
             self._proven, self._round = 0, None
             self._last_update = (0, 0, 0)
@@ -240,9 +247,11 @@ class NativePath:
         return not (self.closed or self._held)
 
     def lose(self, why: str, *, breaks: bool = False) -> None:
-        """Stop handling commands in the C core: fail its commands in flight, and hand all clients back to
-        Python. `why` is the error text for writes. With `breaks`, clients that await a reply are disconnected
-        instead of getting errors."""
+        """Stop the C fast path, fail its commands in flight, and handle all clients in Python again.
+
+        `why` is the error text for failed writes. With `breaks`, clients with commands in flight are
+        disconnected instead of getting errors.
+        """
         if self.closed:
             return
         self.closed = True
@@ -265,19 +274,21 @@ class NativePath:
         self._host.on_native_path_lost()
 
     def hold(self, held: bool) -> None:
-        """Route clients' new commands to Python while `held` is True, and to the C core otherwise."""
+        """Pause or resume the C fast path. While `held` is True, clients' new commands are handled in
+        Python."""
         if held != self._held:
             self._held = held
             self.core.hold(held)
 
     def note_slow_from(self, slow_us: int) -> None:
-        """Set the threshold, in microseconds, from which the C core reports a batch of commands as slow."""
+        """Set the duration, in microseconds, from which the C fast path reports a batch of commands for
+        SLOWLOG."""
         if slow_us != self._slow_us:
             self._slow_us = slow_us
             self.core.note_slow_from(slow_us)
 
     def own(self, ranges: Iterable[SlotRange], held: Iterable[Slot]) -> None:
-        """Let the C core accept commands for the hash slots in `ranges`, except the slots in `held`."""
+        """Set the hash slots that the C fast path may serve: those in `ranges`, except those in `held`."""
         bits = 0
         for first, last in ranges:
             bits |= (1 << last + 1) - (1 << first)
@@ -286,14 +297,21 @@ class NativePath:
         self.core.own(bits.to_bytes(SLOT_COUNT // 8, "little"))
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
-        """Notify `receiver` once the C core has released the replies to all commands sent so far. The
-        notification has the form of a reply to ROLE, as barrier.py expects. `raw` is ignored."""
+        """Notify `receiver` when the C fast path has replied to all commands that are now in flight.
+
+        The notification is formatted as a reply to ROLE, so that a caller can drain the fast path like any
+        engine connection. `raw` is ignored.
+        """
         self._settling.append((self.standing.sent, receiver))
         self.wake()
 
     def advance(self, committed: Offset, proof: Proof) -> None:
-        """Pass the committed offset and the state of the leader lease or ReadIndex to the C core, so that it
-        can release replies. Call this before sending a Raft message and after receiving any."""
+        """Pass the committed offset and the proof of leadership to the C fast path, so that it can release
+        replies.
+
+        The proof is the leader lease or a ReadIndex round. The caller must call this before sending a Raft
+        message and after receiving one.
+        """
         if self.closed or proof.reclaim is not None:  # during a handoff, the log's C path updates the core
             return
         lease_until_us = proof.lease_until_us()
@@ -306,8 +324,8 @@ class NativePath:
                 self.wake()
 
     def _needs_update(self, committed: Offset, lease_until_us: int) -> bool:
-        """Return whether the committed offset, the lease or the ReadIndex progress has changed enough to pass
-        it to the C core. Every change counts, except a small extension of the lease."""
+        """Return whether the C fast path needs an update of the committed offset, leader lease or ReadIndex
+        result. Any change needs one, except a small extension of the lease."""
         last_committed, last_until_us, last_proven = self._last_update
         return (
             committed != last_committed
@@ -316,8 +334,8 @@ class NativePath:
         )
 
     def _prove(self, proof: Proof) -> None:
-        """Confirm leadership with ReadIndex, for use when there is no valid lease. Record the result of a
-        finished round, and start a new round if more replies wait for confirmation."""
+        """Confirm leadership with ReadIndex, because there is no valid lease. Records the result of a
+        finished ReadIndex round, and starts a new round if more replies wait for confirmation."""
         standing = self.standing
         if self._round is not None and proof.read_confirmed(self._round[0]):
             self._proven, self._round = self._round[1], None
@@ -333,7 +351,7 @@ class NativePath:
 
     @property
     def busy(self) -> bool:
-        """Whether the C core has client commands whose replies it has not released yet."""
+        """Whether the C fast path has client commands in flight."""
         standing = self.core.standing()
         return standing[1] > standing[3]
 
@@ -386,7 +404,7 @@ class NativePath:
             yield self._session_of(client), noted[at - size : at]
 
     def _session_of(self, client: int) -> object:
-        """Return the session with the C core's client ID `client`, or None if the client has disconnected."""
+        """Return the session for a client ID of the C extension, or None if the client has disconnected."""
         return self._native_clients.get(client)
 
     def _pass_bytes(self) -> None:
@@ -397,10 +415,10 @@ class NativePath:
                 self._native_clients[client].resume_in_python(unread)
 
     def _write_output(self) -> None:
-        """Run the C core once, and write its output to the engine and to clients.
+        """Run one step of the C fast path, and write its output to the engine and to clients.
 
-        Clients that the C core hands back to Python are only recorded here. Resuming them would run their
-        commands at once, while the caller may be closing engine connections.
+        Clients whose next command needs Python are recorded, but resumed later. Resuming them here would be
+        unsafe, because the caller may be closing engine connections.
         """
         for_engine, outputs = self.core.turn(self._host.now_us())
         if for_engine and self._lane is not None:
@@ -423,10 +441,10 @@ class NativePath:
             self.core.close(client)
 
     def receive(self, client: int, data: bytes) -> None:
-        """Pass a client's bytes to the C core.
+        """Pass bytes received from a client to the C fast path.
 
-        If the C core has just handed this client's earlier input back to Python, append the bytes to that
-        input instead. The C core would mistake them for the start of a command.
+        If the client is about to switch back to Python, the bytes are buffered for Python instead. The fast
+        path could otherwise mistake the middle of a command for its start.
         """
         if client in self._returned:
             self._returned[client] += data
@@ -443,8 +461,8 @@ class NativePath:
         self.wake()
 
     def disconnect(self, client: int) -> None:
-        """Fail the client's commands in flight at once, because it is being disconnected. Its writes are in
-        doubt."""
+        """Fail a client's commands in flight on the C fast path, because the client is being disconnected.
+        Its writes may or may not take effect."""
         self.core.lose_client(client, *lost_replies())
         self._write_output()
         self.wake()

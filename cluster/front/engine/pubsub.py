@@ -86,8 +86,8 @@ class Subscriptions:
             self._lane.write(raw)
 
     def lose(self) -> None:
-        """Close the connection because the engine no longer serves clients, and mark any subscriptions for
-        renewal."""
+        """Close the pub/sub connection because the engine is unavailable. Any subscriptions are marked to be
+        restored on a new connection."""
         self.close()
         self.lost = self.count > 0
 
@@ -109,7 +109,7 @@ class Subscriptions:
             self._lane = None
 
     def renew(self, engine: OpensLanes, user: str | None, protocol: int) -> None:
-        """Open a new connection as `user`, and subscribe to everything again."""
+        """Open a new pub/sub connection to the engine as `user`, and restore all subscriptions."""
         self.lost = False
         self._protocol = protocol
         self._user = user

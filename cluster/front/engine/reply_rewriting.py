@@ -24,8 +24,11 @@ class Rewritten:
     def __init__(
         self, receiver: Receiver, rewrite: Rewrite | Mapping[int, Rewrite], queued: Queued | None = None
     ) -> None:
-        """Wrap `receiver` so that its reply is rewritten first. For EXEC, `queued` collects the engine's
-        first error for a queued command, which is then reported as the reason for EXECABORT."""
+        """Wrap `receiver` so that its reply passes through `rewrite` first.
+
+        `queued` is used only for EXEC. It holds the first error that the engine returned for a queued
+        command. That error is reported as the reason for EXECABORT.
+        """
         self.receiver = receiver
         self._rewrite = rewrite
         self._queued = queued

@@ -55,21 +55,23 @@ OnReply = Callable[[bytes], None]
 
 
 def engine_name(user: str) -> str:
-    """Return the name under which a user is configured in the engine. Only `default` is renamed, because the
-    node itself logs in as the engine's `default`. No real user can have the substitute name."""
+    """Return the engine's name for an ACL user. Only `default` is renamed, because the node itself uses the
+    engine's `default` user. The substitute name cannot collide with a real user's name."""
     return "azimuth.default" if user == DEFAULT else user
 
 
 def known_users(access: Access) -> dict[str, User]:
-    """Return the users that ACL commands report, by name. If none are configured, every client is
-    `default`."""
+    """Return the ACL users by name, as ACL commands report them. If no users are configured, the result is
+    one `default` user with all permissions."""
     return access.listed() or {DEFAULT: User(DEFAULT, "~* &* +@all")}
 
 
 class EngineUsers:
-    """The node's connection for configuring ACL users in the engine, with a cache of their permissions.
-    `on_change` is called when the users are configured or a permission check is answered, so that waiting
-    clients can retry."""
+    """The manager of the engine's ACL users: it configures them and caches their permissions.
+
+    `on_change` is called when the users have been configured, and when a permission check is answered.
+    Waiting clients can then retry.
+    """
 
     def __init__(self, engine: Engine, log: Log, on_change: Callable[[], None]) -> None:
         self.version = UNCONFIGURED  # the version of the users that the engine has completely received
@@ -155,9 +157,11 @@ class EngineUsers:
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether the user may run a command that the node answers without the engine. If the
-        permission is not cached, ask the engine and return None. Raises Busy if a script has just kept the
-        engine from answering."""
+        """Return whether an ACL user may run a command that the node answers without the engine.
+
+        Returns None on a cache miss, and starts fetching the permission from the engine. Raises Busy if that
+        fetch has just failed because a script blocks the engine.
+        """
         if user not in self._rules:
             return False
         allowed = self._rights.get(self._rules[user], {}).get(spec.full_name)
@@ -168,8 +172,8 @@ class EngineUsers:
         return allowed
 
     def _fetch_right(self, user: str, command: str, arity: int, on_reply: OnReply) -> None:
-        """Ask the engine with ACL DRYRUN whether `user` may run `command`, cache the answer, and pass the
-        reply to `on_reply`. Does nothing if the answer is already cached or requested."""
+        """Ask the engine with ACL DRYRUN whether `user` may run `command`. The answer is cached, and the
+        reply is passed to `on_reply`. Does nothing if the answer is already cached or requested."""
         rules = self._rules[user]
         rights = self._rights.setdefault(rules, {})
         if command in rights:
@@ -195,8 +199,8 @@ class EngineUsers:
         self._busy = ""
 
     def ask_whether(self, user: str, words: list[bytes], on_reply: OnReply) -> None:
-        """Ask the engine whether the user may run this exact command. The reply is `+OK`, or the reason why
-        not."""
+        """Ask the engine with ACL DRYRUN whether `user` may run the command with the arguments `words`.
+        `on_reply` receives `+OK`, or the reason for the denial."""
         self.request([b"ACL", b"DRYRUN", engine_name(user).encode(), *words], on_reply)
 
     def ping(self, on_reply: OnReply) -> None:
@@ -204,8 +208,8 @@ class EngineUsers:
         self.request([b"PING"], on_reply)
 
     def ask_for_memory(self, on_reply: OnReply) -> None:
-        """Check the engine's memory by queueing and discarding a no-op write. The reply is `-OOM …` if memory
-        is full."""
+        """Check whether the engine is out of memory. `on_reply` receives `-OOM …` if it is. The check queues
+        a no-op write in a transaction, and then discards the transaction."""
         self._send(["MULTI"], lambda reply: None)
         self.request([b"SETRANGE", _PROBE.encode(), b"0", b""], on_reply)
         self._send(["DISCARD"], lambda reply: None)
@@ -216,8 +220,11 @@ class EngineUsers:
         self._write([b"DEBUG", b"SET-ACTIVE-EXPIRE", b"%d" % is_on], on_reply)
 
     def describe(self, user: User, on_reply: OnReply) -> None:
-        """Fetch the RESP2 reply to ACL GETUSER for `user`. A temporary user is created for this, because the
-        user's real entry in the engine has no password and additional rules."""
+        """Fetch the ACL GETUSER reply for `user`, in RESP2, and pass it to `on_reply`.
+
+        The reply comes from a temporary copy of the user. The engine's real entry would be misleading: it
+        lacks the passwords, and includes the node's internal rules.
+        """
         passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
         refusal = b""
 

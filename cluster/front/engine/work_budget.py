@@ -29,8 +29,8 @@ def work_of(arguments: int, size: int) -> int:
 
 class Waiting(Protocol):
     def take_turn(self) -> None:
-        """Continue work that was deferred to a later iteration of the event loop, and report its cost with
-        `Turns.spend`. Called once for each call of `Turns.wait`."""
+        """Resume work that was deferred because the event loop iteration had used up its work budget. The
+        implementation must report its cost with `Turns.spend`. Called once for each call of `Turns.wait`."""
         ...
 
 
@@ -50,8 +50,8 @@ class Turns:
             self._call()
 
     def wait(self, waiting: Waiting) -> None:
-        """Schedule one call of `waiting.take_turn` for a later iteration of the event loop that has work
-        budget left. Waiters are called in first-in, first-out order."""
+        """Defer work to a later iteration of the event loop. `waiting.take_turn` is called once, when work
+        budget is available. Waiters are called in FIFO order."""
         self._waiting.append(waiting)
         self._call()
 

@@ -187,8 +187,9 @@ _SPELLINGS_MAX: Final = 4096  # limit on cached spellings of names, besides the 
 
 
 def policy(full_name: str) -> tuple[Disposition, str]:
-    """Return how the node handles a command (pass it to the engine, answer it locally, reject it …), and the
-    error text if it is rejected. `full_name` is a name such as `get` or `client|setname`."""
+    """Return how the node handles a command: for example, pass it to the engine, answer it locally, or reject
+    it. Also returns the error text for a rejected command, or "". `full_name` is a name such as `get` or
+    `client|setname`."""
     for names, disposition in (
         (PLAIN, Disposition.PLAIN),
         (LOCAL, Disposition.LOCAL),
@@ -206,14 +207,19 @@ def policy(full_name: str) -> tuple[Disposition, str]:
 
 
 class KeySpec(NamedTuple):
-    """One key specification from the reply to COMMAND, which describes where a command's keys are.
+    """A key specification from the reply to COMMAND, which describes where a command's keys are.
 
-    The start is the argument at index `begin`. If `keyword` is set, the start is the argument after that
-    keyword, and the search for it starts at `begin` (backwards from the end, if negative).
+    First, a start position is found in the arguments:
 
-    If `counted` is set, the number of keys is at start + `count_at`, and the first key at start + `first_at`.
-    Otherwise the keys run from the start to start + `last_key`. A negative `last_key` counts from the end of
-    the command; with `limit`, only the first 1/`limit` of the remaining arguments are keys.
+    * Without `keyword`, the start is the index `begin`.
+    * With `keyword`, the start is just after that keyword. The keyword is searched from the index `begin`; a
+      negative `begin` searches backwards from the end.
+
+    Then the keys are found relative to the start:
+
+    * With `counted`, the number of keys is at start + `count_at`, and the first key is at start + `first_at`.
+    * Otherwise the keys run from the start to start + `last_key`. A negative `last_key` counts from the end
+      of the command. With `limit`, only the first 1/`limit` of the remaining arguments are keys.
     """
 
     keyword: bytes | None
@@ -455,8 +461,8 @@ def _contains_call(args: Sequence[bytes], *what: re.Pattern[bytes]) -> bool:
 
 
 def _without_text(found: re.Match[bytes]) -> bytes:
-    """Remove the text of a matched Lua comment or string, so that a search for unsafe calls does not match
-    it. Strings that the search needs are kept: "0", and names such as "flushall"."""
+    """Strip a matched Lua comment or string, so that its text is not mistaken for an unsafe call. Strings
+    that can be arguments of an unsafe call are kept: "0", and command names such as "flushall"."""
     text = found[0]
     if text.startswith(b"--"):
         return b" "

@@ -81,8 +81,8 @@ end
 
 
 def place_text(place: Mapping[str, object]) -> str:
-    """Encode INFO fields as `azimuth;name=value;…`. The Lua code that wraps a script's INFO calls parses this
-    text, to report the node's values instead of the engine's."""
+    """Encode the node's INFO fields as `azimuth;name=value;…`, for embedding in a Lua script. When the script
+    calls INFO, it then sees these values instead of the engine's."""
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 
@@ -97,8 +97,11 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
 def library_for_engine(
     text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
 ) -> bytes:
-    """Return a Lua function library, edited so that INFO calls report the node's values and the `no-cluster`
-    flag is enforced. `guard` is applied to the source first, to add the checks around `redis.call`."""
+    """Edit a Lua function library before the engine loads it, and return the new source.
+
+    The edits make INFO calls report the node's values, and enforce the `no-cluster` flag. `guard` is a
+    function that edits the source first; it adds the run-time checks around `redis.call`.
+    """
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
@@ -145,8 +148,9 @@ def _wrapped(text: bytes, wrappers: bytes, *, registers: bool) -> bytes:
 
 
 def for_redis(library: bytes) -> bytes | None:
-    """Return the library with `server.…` replaced by `redis.…`, because only Valkey 8 and later know the
-    alias `server`. Returns None if that could change the meaning, or would not be enough to run on Redis."""
+    """Make a Lua library compatible with Redis by replacing `server.…` with `redis.…`. Only Valkey 8 and
+    later know the alias `server`. Returns None if the replacement is unsafe, or if the library uses other
+    Valkey-only names."""
     head, code = split(library)
     names = {b"".join(token[0].split()) for token in _TOKEN.finditer(code) if token["name"]}
     first = _SERVER.search(re.sub(COMMENT_OR_STRING, b" ", code, flags=re.DOTALL))

@@ -129,9 +129,9 @@ class CommandParser:
     )
 
     def __init__(self, limits: ParserLimits | None = None, *, in_steps: bool = False) -> None:
-        """Create a parser for one client's commands. With `in_steps`, `next` pauses after a bounded amount of
-        work: it returns None and sets `has_more`. The caller must then call it again, even if no more bytes
-        arrive."""
+        """Create a parser for one client's commands. With `in_steps`, each call of `next` does a bounded
+        amount of work. If it stops early, it returns None and sets `has_more`; the caller must then call it
+        again without waiting for more input."""
         self.has_more = False
         self._in_steps = in_steps
         self._limits = limits or ParserLimits()
@@ -151,9 +151,9 @@ class CommandParser:
 
     @property
     def buffered(self) -> int:
-        """The number of buffered bytes of commands that `next` has not returned yet.
+        """The number of received bytes that `next` has not returned as commands yet.
 
-        It is at least 1 in the middle of a command, even if that command is being discarded. So 0 means that
+        It is never 0 in the middle of a command, even while an oversized command is being discarded. So at 0,
         another parser can safely take over the connection.
         """
         return len(self._buffer) or int(self._state is not _COMMAND)
@@ -251,8 +251,8 @@ class CommandParser:
         return True
 
     def _finish_command(self) -> Command:
-        """Return the command whose last argument was just read. Raises CommandTooLarge if it was
-        discarded."""
+        """Return the command whose last argument was just read. Raises CommandTooLarge if the command
+        exceeded a size limit."""
         command, error = Command(self._args, bytes(self._buffer[: self._position])), self._error
         self._consume()
         self._state, self._args, self._discarded_bytes, self._error = _COMMAND, [], 0, None
@@ -279,9 +279,11 @@ class CommandParser:
         return words
 
     def _read_number(self, marker: int, if_too_long: str, if_invalid: str) -> int | None:
-        """Read a line of `marker` and a number. Returns None if the line is incomplete.
+        """Read a RESP header line such as `*3` or `$5`, and return its number. Returns None if the line is
+        incomplete.
 
-        The checks are in Valkey's order, so that the errors are the same.
+        `marker` is the expected first byte. `if_too_long` and `if_invalid` are error texts. The checks are in
+        Valkey's order, so that the errors are the same.
         """
         buffer, start, line_max = self._buffer, self._position, self._limits.inline_bytes_max
         end = buffer.find(0x0D, start, start + line_max + 1)
@@ -446,8 +448,8 @@ def reply_end(buffer: bytes, position: int) -> int:
 
 
 def _element_end(buffer: bytes | bytearray, position: int) -> tuple[int, int]:
-    """Return the end of the element at `position`, and the number of nested elements that follow. For an
-    aggregate, the end is that of its header. The end is -1 if the element is incomplete."""
+    """Scan one RESP element at `position`. Returns its end position and its number of child elements. For an
+    array or map, only the header is scanned. The end position is -1 if the element is incomplete."""
     line = buffer.find(CRLF, position)
     if line < 0:
         if position < len(buffer) and buffer[position] not in _KINDS:
@@ -470,8 +472,8 @@ def _element_end(buffer: bytes | bytearray, position: int) -> tuple[int, int]:
 
 
 def _reply_size(digits: bytes, kind: int) -> int:
-    """Parse the length in the header of a reply of type `kind`; this is the slow path for uncommon lengths. A
-    length of -1 is RESP2's null, which only bulk strings and arrays may have."""
+    """Parse the length in the header of a RESP reply whose type byte is `kind`. Only bulk strings and arrays
+    may have the length -1, which is RESP2's null. This is the slow path for uncommon lengths."""
     size = _integer(digits)
     if size is None or size < -1 or (size == -1 and kind not in b"$*"):
         raise ValueError(f"not a length of a RESP reply: {digits[:24]!r}")
@@ -546,8 +548,8 @@ class ReplySplitter:
 
 
 def _bulk_bytes(buffer: bytearray, position: int) -> int:
-    """Return the encoded size of the bulk string at `position`, or 0 if there is no complete bulk header.
-    Scanning can pause until that many bytes have arrived."""
+    """Return the total encoded size of the RESP bulk string at `position`, according to its header. Returns 0
+    if no complete bulk header is there. The caller can stop scanning until that many bytes have arrived."""
     line = buffer.find(CRLF, position, position + 32)
     if line < 0 or buffer[position] not in _BULKS:
         return 0

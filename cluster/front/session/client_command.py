@@ -30,7 +30,7 @@ _CAPABILITIES: Final = frozenset("r")
 
 
 class ClientsView(Protocol):
-    """The part of the node that the CLIENT command uses."""
+    """The interface of the node that the CLIENT subcommands use."""
 
     sessions: dict[int, Session]
 
@@ -258,8 +258,8 @@ def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
 
 
 def _identity(session: Session) -> object:
-    """Return a key that identifies the client behind a session. A client that another node forwards may have
-    two sessions here, so its address is used instead of the session ID."""
+    """Return a key for counting distinct clients in CLIENT KILL. The key is normally the session ID. For a
+    client forwarded by another node it is the address, because such a client may have two sessions here."""
     return session.address if session.farewell else session.id
 
 
@@ -272,10 +272,11 @@ def _end(session: Session, ended: list[Session]) -> None:
 
 
 def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tuple[bytes, Rewrite]:
-    """Prepare a CLIENT LIST or KILL that must also run on the leader, to which this node forwards commands.
-    Returns the command for the leader, and a function that merges its reply with the local result.
+    """Prepare a CLIENT LIST or CLIENT KILL to run on both this node and the leader.
 
-    The leader knows the clients of all nodes, except those that have not sent a command yet.
+    Returns the encoded command for the leader, and a function that merges the leader's reply with the local
+    result. This is used when nodes forward commands to the leader. The leader then knows every client that
+    has sent a command to any node.
     """
     if args[1].lower() == b"list":
         addresses = {one.address for one in view.sessions.values()}

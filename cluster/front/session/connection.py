@@ -61,9 +61,12 @@ class Mark(IntEnum):
 
 
 def lost_reply(mark: int | bytes | Command, why: str) -> bytes:
-    """Return the reply for a command in flight that the engine will never answer: INDOUBT for a write, or
-    TRYAGAIN for a read. `mark` is the command's entry in the in-flight queue. If it is bytes, it is a reply
-    that the node has already computed, and is returned as it is."""
+    """Return the reply for a command whose engine reply was lost: INDOUBT for a write, or TRYAGAIN for a
+    read.
+
+    `mark` describes the command, and `why` is the error text for a write. If `mark` is bytes, it is a reply
+    that the node has already computed, and is returned unchanged.
+    """
     if isinstance(mark, bytes):
         return mark
     in_doubt, try_again = lost_replies(why)
@@ -162,8 +165,8 @@ class Connection(Client):
     @property
     @abstractmethod
     def can_use_native_path(self) -> bool:
-        """Whether the C core can handle this client's next commands. The client must have no command in
-        flight, and no state that affects replies, such as an open transaction."""
+        """Whether the C fast path can handle this client's next commands. That requires no command in flight,
+        and no special session state such as an open transaction."""
 
     @abstractmethod
     def _translate_push(self, pushed: bytes) -> bytes:
@@ -208,8 +211,8 @@ class Connection(Client):
 
     @property
     def may_block(self) -> bool:
-        """Whether the client is in a blocking command, or has received commands that are still waiting to run
-        and might block."""
+        """Whether the client is in a blocking command, or might soon be because it has commands that have not
+        started yet."""
         return self._blocks is not None or self._stall is not None
 
     @property
@@ -281,8 +284,8 @@ class Connection(Client):
         return True
 
     def set_backpressure(self, backpressured: bool) -> None:
-        """Record that the client has stopped or resumed reading its replies. Under backpressure no further
-        command is executed, not even one already received, because its reply would have to be buffered."""
+        """Record that the client has stopped or resumed reading its replies. While it is not reading, none of
+        its commands are executed, because their replies would have to be buffered."""
         self._backpressured = backpressured
         self.unread_bytes = self._unread_push_bytes = 0
         self._unread_replies = (
@@ -294,8 +297,8 @@ class Connection(Client):
             self._pump()
 
     def sweep(self) -> None:
-        """Disconnect the client if it takes too long to send a command, log in, or read. Call this once a
-        second."""
+        """Enforce the client's timeouts for completing a command, logging in and reading replies. A client
+        that exceeds one is disconnected. The caller must call this once a second."""
         self.check_unread()
         if self._stall is Stall.CLOSING and not self._inflight:
             sent = self.send_progress().sent
@@ -322,15 +325,15 @@ class Connection(Client):
     # -- the native path (front/engine/native_path.py) ----------------------------------------------------
 
     def introduce(self, native_path: NativePath) -> None:
-        """Send the client's RESP version and user to the C core, before the C core starts to handle its
-        commands."""
+        """Pass the client's RESP version and user to the C fast path, before the client switches to that
+        path."""
         identity = self.protocol, self._host.engine_user(self.user)
         if identity != self._introduced:
             self._introduced = identity
             native_path.core.introduce(self.native_id, greeting(*identity))
 
     def send_on_native_path(self, data: bytes) -> None:
-        """Write replies that the C core produced to the client."""
+        """Send the client replies that come from the C fast path."""
         self._transport.write(data)
         self.bytes_out += len(data)
         if self._backpressured:
@@ -338,9 +341,9 @@ class Connection(Client):
             self.check_unread()
 
     def resume_in_python(self, unread: bytes) -> None:
-        """Resume handling this client's commands in Python, after the C core has answered all that it
-        accepted. `unread` is the remaining input, starting with the first command that the C core cannot
-        handle."""
+        """Switch this client from the C fast path back to Python. The fast path has already answered all
+        commands that it accepted. `unread` is the remaining input, starting with the first command that needs
+        Python."""
         self._on_native_path = False
         if self._stall is not Stall.CLOSING and not self.closed:
             self._take(unread)
@@ -348,7 +351,8 @@ class Connection(Client):
     # -- from lanes and node ---------------------------------------------------------------------------
 
     def deliver(self, data: bytes, count: int) -> None:
-        """Write the replies to the `count` oldest commands in flight. A `count` of 0 marks a push message."""
+        """Send the client `data`, which holds the replies to its `count` oldest commands in flight. If
+        `count` is 0, `data` is a push message."""
         inflight = self._inflight
         if self.closed or (self._stall is Stall.CLOSING and not inflight):
             return  # closed or killed: the commands in flight have been answered
@@ -386,9 +390,12 @@ class Connection(Client):
         return self._blocks if self.only_blocks else None
 
     def _requeue_unblocked(self, reply: bytes) -> bool:
-        """Retry a blocking command at the next primary, if `reply` is the UNBLOCKED error that this node
-        caused for a failover. Returns False if `reply` must go to the client instead, for example because the
-        command got a result first."""
+        """Requeue a blocking command that this node interrupted for a failover, so that it runs on the next
+        primary.
+
+        Returns True if the command was requeued, which requires `reply` to be the UNBLOCKED error. Returns
+        False if the client must get `reply`, for example because the command completed first.
+        """
         self._unblocked = False
         command, self._blocks = self._blocks, None
         if command is None or not reply.startswith(b"-UNBLOCKED"):
@@ -420,8 +427,8 @@ class Connection(Client):
         self.bytes_out += len(data)
 
     def _push_late(self, answered: int) -> None:
-        """Write the push messages that were waiting for earlier replies, if those replies have now been sent.
-        `answered` is the number of replies sent since the last call."""
+        """Send the deferred push messages whose preceding replies have all been sent. `answered` is the
+        number of replies sent since the last call."""
         late = self._late_pushes
         for _ in range(len(late)):
             due, data = late.popleft()
@@ -442,11 +449,12 @@ class Connection(Client):
         self._transport.abort()
 
     def refuse_undone(self, undone_from: Offset, refusal: bytes) -> None:
-        """Fail this client's writes in flight with the error `refusal`, if they certainly have not been
-        stored.
+        """Fail this client's writes in flight with the error `refusal`, if an engine exit certainly discarded
+        them.
 
-        Call this after the engine has exited. `undone_from` is the replication offset from which its writes
-        never reached the Raft log. Does nothing if a command in flight may have run before that offset.
+        The caller must call this only after the engine has exited. Writes from the replication offset
+        `undone_from` onwards never reached the Raft log. Does nothing if any command in flight may have run
+        before that offset.
         """
         lane = self._lane
         if lane is None or self.asked is not None or not lane.began_at_or_after(undone_from):
@@ -541,8 +549,8 @@ class Connection(Client):
         self._back_pressure()
 
     def _dispatch_silently(self, command: Command) -> None:
-        """Dispatch the command that follows CLIENT REPLY SKIP, and suppress its reply. No other command may
-        be in flight."""
+        """Dispatch the command that follows CLIENT REPLY SKIP, and suppress its reply. The caller must ensure
+        that no other command is in flight."""
         self._skips_next, self._skipping = False, True
         try:
             self._dispatch(limit_effects(command))
@@ -605,8 +613,8 @@ class Connection(Client):
             self._transport.resume_reading()
 
     def set_replies(self, mode: bytes) -> bytes:
-        """Apply CLIENT REPLY ON, OFF or SKIP while nothing is in flight. Returns the reply, or b"" if there
-        is none."""
+        """Apply CLIENT REPLY ON, OFF or SKIP, and return its reply, or b"" if there is none. The caller must
+        ensure that no command is in flight."""
         self._skips_next = mode == b"skip" and not self._silent
         if mode != b"skip":
             self._silent = mode == b"off"
@@ -623,13 +631,13 @@ class Connection(Client):
             self._transport.close()
 
     def dismiss(self) -> None:
-        """Arrange to close the connection together with its next reply, because the node is about to stop.
-        Closing right after a reply interrupts no command, unless the client pipelines."""
+        """Mark the connection to be closed right after its next reply, because the node is shutting down. At
+        that moment the client has no command in flight, unless it pipelines."""
         self._dismissed = True
 
     def disconnect_if_silent(self) -> None:
-        """Disconnect the client unless it has unprocessed input. A command that has just arrived must be
-        answered first, or the client would not know whether it was executed."""
+        """Disconnect the client, unless it has sent input that is not processed yet. Such input must be
+        answered first, so that the client knows whether its command was executed."""
         native_path = self._host.native_path
         if self.closed or self._parser.buffered:
             return
@@ -645,7 +653,8 @@ class Connection(Client):
         return self._dismissed and not self._parser.buffered
 
     def expel(self) -> None:
-        """Disconnect the client for CLIENT KILL. If another node forwards the client, notify that node."""
+        """Disconnect the client for CLIENT KILL. If the client is connected through another node, ask that
+        node to disconnect it too."""
         if self.farewell:
             self._transport.write(self.farewell)
         self.disconnect()

@@ -47,10 +47,10 @@ return bytes / sampled * count + count / 1024 * (#KEYS[1] + 32) > bytes_max and 
 
 
 def limit_effects(command: Command) -> Command:
-    """Return the command, with its COUNT lowered if its replicated writes might not fit into one log entry.
+    """Lower a command's COUNT if needed, so that its replicated writes fit into one Raft log entry.
 
-    Raises Err if the command is too large and has no COUNT to lower. Invalid arguments are left for the
-    engine to report.
+    Returns the command to execute. Raises Err if the command is too large and has no COUNT to lower. Invalid
+    arguments are left for the engine to report.
     """
     limit = _LIMITS.get(command.args[0].lower())
     args = None if limit is None else limit(command.args)
@@ -58,8 +58,8 @@ def limit_effects(command: Command) -> Command:
 
 
 def pop_size_check(args: list[bytes]) -> bytes | None:
-    """Return a read-only command that estimates whether the members that an SPOP removes fit into one log
-    entry. Returns None if the SPOP removes at most one member, and so needs no check."""
+    """Build a read-only script call that estimates whether an SPOP is too large for one Raft log entry.
+    Returns None if the SPOP removes at most one member, and so needs no check."""
     count = strict_integer(args[2]) if len(args) == 3 else None
     if count is None or count <= 1:
         return None
@@ -67,8 +67,8 @@ def pop_size_check(args: list[bytes]) -> bytes | None:
 
 
 def pop_refusal(check_reply: bytes) -> bytes:
-    """Return the error with which to reject an SPOP, or b"" if it may run. `check_reply` is the engine's
-    reply to the script that checks whether the popped members fit into one log entry."""
+    """Convert the result of the size check before an SPOP into an error reply, or b"" if the SPOP may run.
+    The check tests whether the popped members fit into one Raft log entry."""
     if check_reply == b":1\r\n":
         return _too_large("SPOP", "pop fewer members at a time").resp()
     return check_reply if check_reply.startswith(b"-BUSY ") else b""

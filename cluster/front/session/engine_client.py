@@ -41,8 +41,8 @@ _INVALIDATE_ALL = b">2\r\n$10\r\ninvalidate\r\n_\r\n"
 
 
 class _Confirming(NamedTuple):
-    """The confirmations received so far for a subscribe or unsubscribe command inside a transaction, and the
-    callback to call once all have arrived."""
+    """The state of a subscribe or unsubscribe command that runs inside a transaction. It collects the
+    engine's confirmations, and holds the callback to call when all have arrived."""
 
     expected: int
     confirmations: list[bytes]
@@ -81,8 +81,11 @@ class EngineClient(Connection):
     # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
 
     def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
-        """Forward a client's command to the leader. Returns False if the command has to wait, or if it is a
-        blocking command that was handed back to the node that forwarded it here."""
+        """Forward a client's command to the leader, and return whether it was sent.
+
+        A command is not sent if it has to wait. A blocking command is also not sent if another node forwarded
+        it here; that node is asked to resend it to the current leader.
+        """
         if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
             self._wait_until_us, self._has_returned = None, True
             self._reply(returned_reply(self.farewell))
@@ -106,8 +109,8 @@ class EngineClient(Connection):
         return True
 
     def _maybe_reroute(self, reply: bytes) -> bool:
-        """Dispatch a forwarded blocking command again if `reply` shows that its target is no longer the
-        leader and did not execute it. Returns whether the command was dispatched again."""
+        """Retry a forwarded blocking command if a former leader returned it unexecuted. `reply` is that
+        node's reply. Returns whether the command is retried."""
         if self.leader is None or reply != self.leader.returned_reply:
             return False
         self._held, self._skips_next = self._blocks, self._skipping
@@ -118,13 +121,14 @@ class EngineClient(Connection):
         return True
 
     def _use_caching(self, spec: CommandSpec) -> None:
-        """Clear a pending CLIENT CACHING, which applies only to the next command that is not CLIENT."""
+        """Consume a pending CLIENT CACHING, which applies to only one command. CLIENT subcommands do not
+        consume it."""
         if spec.name != "client":
             self._caching = b""
 
     def _copy_to_leader(self, command: Command) -> None:
-        """Send a copy of a locally answered command to the client's session on the leader, and discard the
-        reply."""
+        """Send the leader a copy of a command such as CLIENT SETNAME, which this node has already answered.
+        This keeps the client's session on the leader up to date. The leader's reply is discarded."""
         if self._own is not None and self._own_route is Route.LEADER:
             self._own.submit_and_discard(command.raw)
 
@@ -176,8 +180,8 @@ class EngineClient(Connection):
 
     @property
     def is_at_primary(self) -> bool:
-        """Whether the client has a dedicated connection to this node's engine that was opened for the node's
-        role as primary."""
+        """Whether the client has a dedicated connection to the local engine that was opened while this node
+        was primary."""
         return self._own is not None and self._own_route is Route.PRIMARY
 
     @property
@@ -193,9 +197,11 @@ class EngineClient(Connection):
         return table.lookup(command.args).slot(command.args) in slots
 
     def lane_to_settle(self, slots: frozenset[Slot]) -> ClientLane | None:
-        """Return the client's dedicated engine connection if it may have commands in flight for `slots`, so
-        that the caller can wait for them. Returns None if it has none, or if the client is only blocked on
-        other slots."""
+        """Return the client's dedicated engine connection if it must be drained of commands for `slots`.
+
+        Returns None if that connection has no commands in flight, or if the client is only blocked on keys in
+        other slots.
+        """
         waits_elsewhere = self._blocks is not None and self._may_wait_long and not self.blocks_in(slots)
         return self._own if self.awaits_primary and not waits_elsewhere else None
 
@@ -206,8 +212,9 @@ class EngineClient(Connection):
             self._watch_lost = True
 
     def on_slots_migrated(self, slots: frozenset[Slot]) -> None:
-        """Handle the migration of `slots` to another shard: end subscriptions to their shard channels, and
-        invalidate the client's cache. This engine will send no more messages about them."""
+        """Update the client after `slots` have migrated to another shard. Its subscriptions to shard channels
+        in those slots end, and its client-side cache is invalidated. This engine will send no more messages
+        about those slots."""
         if self.subscriptions is not None:
             self.subscriptions.end_channels(lambda channel: key_slot(channel) in slots)
         if self._gets_invalidations:
@@ -215,12 +222,13 @@ class EngineClient(Connection):
 
     @property
     def can_be_unblocked(self) -> bool:
-        """Whether CLIENT UNBLOCK can be sent for this client: it has a blocking command in flight at the
-        primary's engine, and the engine's ID for its connection is known."""
+        """Whether the node can interrupt this client with CLIENT UNBLOCK. The client must have a blocking
+        command in flight on the local primary, and its client ID in the engine must be known."""
         return self._blocks is not None and self.engine_client > 0 and self.awaits_primary
 
     def unblock_client(self) -> int:
-        """Record that the blocked command is about to be unblocked. Returns the ID for CLIENT UNBLOCK."""
+        """Record that the node is about to interrupt this client's blocking command. Returns the client's ID
+        in the engine, to pass to CLIENT UNBLOCK."""
         self._unblocked = True
         return self.engine_client
 
@@ -241,8 +249,9 @@ class EngineClient(Connection):
         return not (self.engine_client or (self.leader is not None and self.leader.reached))
 
     def _maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
-        """Hold a blocking command if it cannot get a connection to the engine or the leader yet, for example
-        because too many are being opened. Returns whether the command was held."""
+        """Delay a blocking command if no connection to the engine or the leader can be opened for it yet.
+        This happens, for example, when too many connections are being opened at once. Returns whether the
+        command was delayed."""
         if self.server_state.is_unblocking():
             self._wait(command)
             return True
@@ -258,11 +267,14 @@ class EngineClient(Connection):
         return True
 
     def lanes_lost(self, why: str = "") -> None:
-        """Close the client's engine connections, and fail its commands in flight: INDOUBT for writes,
-        TRYAGAIN for reads.
+        """Close the client's engine connections, and fail or retry its commands in flight.
 
-        With cluster mode disabled, the commands are retried instead if all are forwarded reads. If they are
-        not, the client is disconnected, unless it has declared that it understands INDOUBT.
+        In cluster mode, writes fail with INDOUBT and reads with TRYAGAIN. With cluster mode disabled, the
+        first of these rules applies:
+
+        1. If all commands are reads that were forwarded to the leader, they are retried.
+        2. If the client has declared support for INDOUBT, the commands fail as in cluster mode.
+        3. The client is disconnected.
         """
         self._resubscribe()
         self._close_own_lane()
@@ -293,7 +305,7 @@ class EngineClient(Connection):
 
     def _retry_or_close(self, inflight: list[int | bytes | Command]) -> None:
         """Retry the lost commands at the next leader if all of them are retryable reads. Otherwise close the
-        connection, which is the only sign of an unknown outcome that standalone clients understand."""
+        client's connection, because a non-cluster client understands no error for an unknown outcome."""
         again = [mark for mark in inflight if isinstance(mark, Command)]
         if len(again) < len(inflight):
             self._stall = Stall.CLOSING
@@ -309,8 +321,8 @@ class EngineClient(Connection):
             self._on_drained()
 
     def _own_lane_lost(self) -> None:
-        """Handle the loss of this client's dedicated engine connection. Commands in flight on the connection
-        that it shares with other clients are not affected."""
+        """Handle the loss of this client's dedicated engine connection. The client's commands on a shared
+        engine connection are not affected."""
         if self._lane is self._own:
             self.lanes_lost()
         else:
@@ -401,15 +413,16 @@ class EngineClient(Connection):
 
     @property
     def _gets_invalidations(self) -> bool:
-        """Whether the client receives tracking invalidations on its own connection."""
+        """Whether the client gets CLIENT TRACKING invalidations directly, as RESP3 push messages without
+        REDIRECT."""
         return self.protocol == 3 and "client|tracking" in self._remembered and self._relay is None
 
     # -- invalidations on another connection (front/commands/tracking_redirect.py) ------------------------
 
     @property
     def redirects_to(self) -> int:
-        """The ID of the client that receives the invalidations: 0 without redirection, -1 if tracking is
-        off."""
+        """The ID of the target client of CLIENT TRACKING … REDIRECT. It is 0 without redirection, and -1 if
+        tracking is off."""
         if self._relay is not None:
             return self._relay.listener.id
         return 0 if "client|tracking" in self._remembered else -1
@@ -424,9 +437,11 @@ class EngineClient(Connection):
         return pushed if self._relay is None else self._relay.with_listener_id(pushed)
 
     def _is_redirected(self, command: Command) -> bool:
-        """Return whether the extra engine connection that CLIENT TRACKING … REDIRECT needs is open. If it is
-        not, start opening it, and dispatch `command` again afterwards. Raises Err if the target client is
-        invalid."""
+        """Ensure that CLIENT TRACKING … REDIRECT has its extra engine connection for invalidations.
+
+        Returns True if that connection is open. Otherwise starts opening it and returns False; `command` is
+        then retried later. Raises Err if the target client is invalid.
+        """
         number = strict_integer(command.args[redirect_at(command.args) + 1])
         if number is None:
             raise Err("value is not an integer or out of range")
@@ -475,8 +490,8 @@ class EngineClient(Connection):
             self._relay = None
 
     def _remember(self, command: Command, spec: CommandSpec, reply: bytes) -> None:
-        """Record the connection state set by a successful SELECT or CLIENT TRACKING, NO-TOUCH or CACHING, so
-        that it also applies on later engine connections."""
+        """Record the connection state that a successful command has set, so that it can be restored on a new
+        engine connection. This applies to SELECT, CLIENT TRACKING, CLIENT NO-TOUCH and CLIENT CACHING."""
         if reply != OK:
             return
         if spec.name == "select":
@@ -498,9 +513,11 @@ class EngineClient(Connection):
             self._remembered[spec.full_name] = [command.raw]
 
     def _switch_lane(self, lane: ClientLane, command: Command) -> bool:
-        """Make `lane` the engine connection for this client's next commands, and return True. If commands are
-        in flight on another connection, hold `command` until they are answered and return False, because
-        separate connections do not preserve order."""
+        """Switch this client to the engine connection `lane`, and return whether that was possible.
+
+        It is not possible while the client has commands in flight on another connection, because their order
+        could change. `command` is then held until they are answered.
+        """
         if self._lane is not lane:
             if self._inflight:
                 self._hold(command, Stall.DRAIN)
@@ -510,8 +527,8 @@ class EngineClient(Connection):
         return True
 
     def _must_leave(self, route: Route, command: Command) -> bool:
-        """Return whether `command` must wait because the client's dedicated connection still has commands in
-        flight to a destination other than `route`. If so, hold the command until they are answered."""
+        """Hold `command` if the client's dedicated connection must drain before it can switch to the
+        destination `route`. Returns whether the command was held."""
         if self._own is None or self._own_route is route or self._lane is not self._own or not self._inflight:
             return False
         self._hold(command, Stall.DRAIN)
@@ -534,9 +551,9 @@ class EngineClient(Connection):
         return self._host.shared_lane(route, self.protocol, self.user, self.database)
 
     def _on_replayed(self, reply: bytes) -> None:
-        """Handle the reply to a command such as CLIENT TRACKING that was sent again on a new engine
-        connection. After an error such as BUSY, the connection lacks state that the client relies on, so it
-        is marked to be closed."""
+        """Handle the reply to a command that restores the client's state, such as CLIENT TRACKING, on a new
+        engine connection. If the command failed, the connection is marked to be closed, because it lacks that
+        state."""
         self._replay_failed |= reply[:1] == b"-"
         if self._gets_broadcasts and not self.closed:
             self._transport.write(_INVALIDATE_ALL)  # covers what the client cached while there was no lane
@@ -548,8 +565,8 @@ class EngineClient(Connection):
         return self._gets_invalidations and b"bcast" in self._remembered["client|tracking"][0].lower()
 
     def renew_tracking(self) -> None:
-        """Reopen the dedicated engine connection of a client that uses CLIENT TRACKING … BCAST. Such a client
-        may only listen for invalidations, so it might never send a command that reopens the connection."""
+        """Reopen the dedicated engine connection of a client that uses CLIENT TRACKING … BCAST. Other clients
+        reopen it with their next command, but a BCAST client may only listen and never send one."""
         if self._own is not None or self.closed or not self._gets_broadcasts:
             return
         with suppress(ReplyError):
@@ -576,9 +593,11 @@ class EngineClient(Connection):
                     self._host.renew_subscriptions(self)
 
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
-        """Route a command, and send it to the local engine or the leader. With `own`, use the client's
-        dedicated connection instead of the shared one. Returns False if the command has to wait, or is
-        handled in another way."""
+        """Send a client's command to the local engine or the leader, and return whether it was sent.
+
+        With `own`, the client's dedicated connection is used instead of the shared one. A command that is not
+        sent either waits, or is answered separately, such as PUBLISH on a replica.
+        """
         slot = spec.slot(command.args)
         write = self.server_state.scripts.may_write(command, spec)
         write = write and not (self.readonly and spec.name in command_sets.MAY_ONLY_READ)
@@ -668,8 +687,9 @@ class EngineClient(Connection):
             add(text, is_loaded=spec.name == "script")
 
     def _maybe_check_pop(self, command: Command) -> bool:
-        """Hold an SPOP with a count while the engine checks that the popped members fit into one log entry.
-        Returns False if the SPOP may run now."""
+        """Start a size check for an SPOP with a count, and hold the SPOP until the check ends. The check
+        tests whether the popped members fit into one Raft log entry. Returns False if the SPOP may run
+        now."""
         check = None if command is self._checked_pop else pop_size_check(command.args)
         execute_in = self.server_state.execute_in
         if check is None or execute_in is None:
@@ -688,10 +708,11 @@ class EngineClient(Connection):
         return True
 
     def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
-        """Try an FCALL as FCALL_RO while writes are paused. Returns False if that is not possible.
+        """Try to run an FCALL as FCALL_RO while CLIENT PAUSE holds back writes. Returns False if that cannot
+        be tried.
 
-        Only the engine knows whether the function may write. If so, it rejects FCALL_RO, and the command is
-        dispatched again and waits.
+        Only the engine knows whether the function may write. If it may, the engine rejects FCALL_RO, and the
+        original FCALL waits for the pause to end.
         """
         if not self._host.is_paused or self._writes is command or self._caching:
             return False
@@ -716,11 +737,13 @@ class EngineClient(Connection):
         return True
 
     def _pings_engine(self, command: Command, spec: CommandSpec) -> bool:
-        """Send a client's PING to the engine if the node cannot answer it correctly alone. Returns whether it
-        was sent.
+        """Pass a client's PING to the engine if necessary, and return whether it was passed on.
 
-        The engine is needed if a script may be blocking it, if SLOWLOG records every command, or if the reply
-        must follow all earlier cache invalidations.
+        The node normally answers PING itself. The engine is needed in three cases:
+
+        * A script may be blocking the engine.
+        * SLOWLOG records every command.
+        * The reply must follow all earlier CLIENT TRACKING invalidations.
         """
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
@@ -742,8 +765,8 @@ class EngineClient(Connection):
             on_done(error.resp())
 
     def _translated(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
-        """Return the bytes to send to the local engine for a command, and the function that rewrites its
-        reply."""
+        """Translate a client's command for the local engine. Returns the encoded command, and a function that
+        rewrites the reply (or None)."""
         if spec.full_name == "client|tracking" and self._relay is not None and redirect_at(command.args):
             return self._relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):

@@ -119,8 +119,8 @@ class SessionHost(Protocol):
 
     def now_us(self) -> int: ...
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """Return where a command for `slot` goes. Raises Moved or another ReplyError if this node cannot
-        serve it."""
+        """Choose the destination of a command for `slot`: the local engine, the leader, or none yet. Raises
+        Moved or another ReplyError if this node cannot serve the command."""
         ...
 
     def owns(self, slot: Slot) -> bool:
@@ -147,8 +147,8 @@ class SessionHost(Protocol):
         ...
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """Return the engine to which the session may open an additional connection, such as for pub/sub, and
-        the user name to log in with. Raises Err if there are too many connections."""
+        """Return the engine and the user name with which the session may open a pub/sub or other extra
+        connection. Raises Err if there are too many connections."""
         ...
 
     def renew_subscriptions(self, session: Client) -> None:
@@ -158,14 +158,15 @@ class SessionHost(Protocol):
     def publish_from_replica(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """Publish a message to all shards, if the user is permitted to. `on_done` receives the reply at once
-        or later, or never if the engine is lost."""
+        """Run a PUBLISH that a replica has received, by sending the message to all shards. The user's
+        permission is checked first. `words` holds the command's arguments. `on_done` receives the reply,
+        unless the engine is lost."""
         ...
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
-        """Prepare a CLIENT LIST or KILL that must also run on the leader, to which this node forwards
-        commands. Returns the command for the leader, and a function that merges its reply with the local
-        result. Raises Err for invalid arguments."""
+        """Prepare a CLIENT LIST or CLIENT KILL to run on both this node and the leader. Returns the encoded
+        command for the leader, and a function that merges the leader's reply with the local result. Raises
+        Err for invalid arguments."""
         ...
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
@@ -176,7 +177,8 @@ class SessionHost(Protocol):
     def wait_for_replicas(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """Run WAIT or WAITAOF, with validated arguments, on a primary. `on_done` receives the reply."""
+        """Run a client's WAIT or WAITAOF on a primary. `words` holds the command's arguments, which the
+        caller must have validated. `on_done` receives the reply."""
         ...
 
     def describe_user(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
@@ -184,12 +186,13 @@ class SessionHost(Protocol):
         ...
 
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Run CLIENT UNBLOCK, which needs a serving engine. `on_done` receives the reply."""
+        """Run a client's CLIENT UNBLOCK, and pass the reply to `on_done`. The caller must ensure that the
+        engine is available."""
         ...
 
     def engine_client(self, session_id: int) -> int:
-        """Return the client ID by which the engine knows the session's dedicated connection, or 0 if the
-        session has none."""
+        """Return the engine's client ID for the session's dedicated connection, or 0 if the session has
+        none."""
         ...
 
     def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
@@ -219,8 +222,8 @@ class SessionHost(Protocol):
         ...
 
     def facts(self) -> Mapping[str, object]:
-        """Return the INFO fields that the node supplies, by name. Each value replaces the engine's, or is
-        added to it if it is a `Plus`."""
+        """Return the INFO fields that the node supplies, by name. A value replaces the engine's value, except
+        that a `Plus` value is added to it."""
         ...
 
     def replication(self) -> Replication:
@@ -228,8 +231,9 @@ class SessionHost(Protocol):
         ...
 
     def script_receiver(self, receiver: Receiver) -> Receiver:
-        """Wrap the recipient of a script's reply, so that the script's writes can be traced to it, such as
-        writes to other shards' keys. Also used for a transaction that contains a script."""
+        """Wrap the recipient of a Lua script's reply, so that the script's writes are tracked. The node uses
+        this to detect scripts that write to other shards' keys. Also used for a transaction that contains a
+        script."""
         ...
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:

@@ -76,8 +76,9 @@ class NodeView(ClientsView, Protocol):
     def is_primary(self) -> bool: ...
     def monitor(self, session: Session) -> None: ...
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Handle AZIMUTH.CLIENT, with which another node announces a client that it forwards here. The
-        session takes on that client's ID, address and name. Returns False if `words` is invalid."""
+        """Handle AZIMUTH.CLIENT, the handshake of a node that forwards a client's commands to this node. The
+        session takes on that client's ID, address and name. Returns False if the arguments `words` are
+        invalid."""
         ...
 
     @property
@@ -137,8 +138,8 @@ def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def _raise_if_users_unknown(view: NodeView) -> None:
-    """Raise the retryable error LOADING if the node may not know all users yet. This avoids rejecting a login
-    that may be correct."""
+    """Raise the retryable error LOADING if the node has not loaded all ACL users yet. Otherwise a valid login
+    could be rejected."""
     if view.may_lack_users:
         raise Loading("this node cannot check the login until it has caught up with its shard")
 

@@ -45,14 +45,19 @@ class ScriptLoader:
         self._checked.clear()
 
     def is_ready(self, digests: Sequence[bytes]) -> bool:
-        """Return whether a command that uses these script digests can run now. The engine must have executed
-        the latest SCRIPT FLUSH, and must have each of these scripts that is in the node's cache."""
+        """Return whether the engine is ready to run a command that uses these script digests.
+
+        It is ready if it has executed the latest SCRIPT FLUSH and has loaded the scripts. Scripts that are
+        missing from the node's cache are ignored.
+        """
         return self._flushed == self.cache.flushed and not any(map(self._is_unchecked, digests))
 
     def load(self, digests: Sequence[bytes], on_done: OnReply) -> None:
-        """Send the engine a missed SCRIPT FLUSH, or else load one batch of the cached scripts with these
-        digests. `on_done` is called later, with a transient error or b"". Repeat until `is_ready` returns
-        True."""
+        """Load one batch of the Lua scripts with these digests from the node's cache into the engine.
+
+        If the engine has missed a SCRIPT FLUSH, only that is sent. `on_done` later receives b"" or a
+        retryable error. The caller must repeat the call until `is_ready` returns True.
+        """
         self._waiters.append(on_done)
         if self._requests:
             return
@@ -88,8 +93,8 @@ class ScriptLoader:
         self._checked[digest] = known_as
 
     def _send(self, words: list[bytes], on_reply: OnReply) -> None:
-        """Send one command to the engine as part of the current batch of script loads, and pass its reply to
-        `on_reply`. A transient error goes to the callers that wait for the batch instead."""
+        """Send the engine one command of the current batch of script loads, and pass the reply to `on_reply`.
+        A retryable error is reported to the batch's completion callbacks instead."""
 
         def answered(reply: bytes) -> None:
             if is_transient(reply):

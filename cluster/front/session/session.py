@@ -142,8 +142,8 @@ class Session(EngineClient):
 
     @property
     def can_use_native_path(self) -> bool:
-        """Whether the C core can handle this client's next commands. The client must have no command in
-        flight, and no state that affects replies, such as an open transaction."""
+        """Whether the C fast path can handle this client's next commands. That requires no command in flight,
+        and no special session state such as an open transaction."""
         return (
             not self._inflight
             and self._stall is None
@@ -206,11 +206,12 @@ class Session(EngineClient):
                 raise
 
     def _recover(self, command: Command, transaction: Transaction | None) -> bool:
-        """Handle a transient error for a command that changes the connection's state, such as MULTI or
-        SELECT, so that pipelined commands do not run in the old state.
+        """Handle a retryable error of a command that changes the connection's state, such as MULTI or SELECT.
 
-        Returns True if the node answered the command itself, in which case the error must not be sent.
-        `transaction` is the transaction that was open when the command was dispatched.
+        Commands pipelined after it must not run in the old state. So the node either applies the change
+        itself, or makes the dependent commands fail. Returns True if the node has answered the command; the
+        caller must then not send the error. `transaction` is the transaction that was open when the command
+        was dispatched.
         """
         name, is_bare = command_name(command.args), len(command.args) == 1
         self._wait_until_us = None
@@ -236,8 +237,8 @@ class Session(EngineClient):
 
     @property
     def _pending_state_change(self) -> Command | None:
-        """The command in flight that changes the connection's state, such as SELECT or CLIENT TRACKING, or
-        None."""
+        """The unanswered command that changes the connection's state, such as SELECT. It is None if there is
+        no such command."""
         return self._state_change if self._stall is Stall.DRAIN and self._held is None else None
 
     def deliver(self, data: bytes, count: int) -> None:
@@ -261,9 +262,11 @@ class Session(EngineClient):
         self._failed_change = command_name(command.args).replace("|", " ").upper()
 
     def _select_without_engine(self, command: Command) -> bytes:
-        """Answer a SELECT that the engine cannot execute now, after its permission was checked. The client's
-        dedicated engine connection is closed, so that the next one opens in the new database. This
-        invalidates a WATCH."""
+        """Answer a SELECT on the node, because the engine is temporarily unable to execute it.
+
+        The caller must have checked the user's permission. Also closes the client's dedicated engine
+        connection, so that the next one opens in the new database. That invalidates any WATCH.
+        """
         assert self._host.table is not None, "the permission was checked"
         self._close_own_lane()
         return self._own_answer(command, self._host.table.lookup(command.args))
@@ -491,9 +494,11 @@ class Session(EngineClient):
         self._reply(QUEUED)
 
     def _for_exec(self, transaction: Transaction, *, here: bool) -> tuple[list[bytes], dict[int, Rewrite]]:
-        """Return the encoded commands of a transaction, and the functions that rewrite their replies, by
-        position. `here` is True if the local engine runs the transaction, and False if it is forwarded to the
-        leader."""
+        """Encode a transaction's queued commands for EXEC.
+
+        Returns the encoded commands, and the functions that rewrite their replies, keyed by position. `here`
+        is True if the local engine runs the transaction, and False if it is forwarded to the leader.
+        """
         commands, rewritten = [], dict[int, Rewrite]()
         # The leader checks ROLE against the user's own rules. A queued UNWATCH is allowed and has no effect.
         placeholder = _PLACEHOLDER if here else _UNWATCH
@@ -520,9 +525,8 @@ class Session(EngineClient):
         return commands, rewritten
 
     def _own_answer(self, command: Command, spec: CommandSpec, stand_in: bytes = b"") -> bytes:
-        """Compute the reply, or the error, for a command that the node answers without the engine. `stand_in`
-        is ignored: inside a transaction it is the engine's reply to a placeholder command, which the result
-        replaces."""
+        """Return the reply or error for a command that the node answers without the engine. `stand_in` is
+        ignored; it exists so that this method can serve as a reply rewriter inside a transaction."""
         try:
             return self._host.answer(self, spec, command.args)
         except ReplyError as error:
@@ -534,12 +538,12 @@ class Session(EngineClient):
         return reply
 
     def _maybe_run_before_exec(self, command: Command, transaction: Transaction, *, here: bool) -> bool:
-        """Start the next queued command that the engine cannot answer alone. Returns True if EXEC has to wait
-        for it.
+        """Start the next command of a transaction that must run before EXEC. Returns True if EXEC has to
+        wait.
 
-        These commands run one at a time before EXEC, and their replies are inserted into its reply. When the
-        transaction is forwarded, the leader runs them, except for subscriptions, which have their own
-        connection.
+        Some queued commands, such as SUBSCRIBE or ACL GETUSER, need work by the node. They run one at a time,
+        and their replies are inserted into EXEC's reply. `here` is False if the transaction is forwarded to
+        the leader; then only subscription commands run on this node.
         """
         asked_by_us = (
             place

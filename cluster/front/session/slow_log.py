@@ -37,8 +37,9 @@ ARGS_MAX, ARG_BYTES_MAX = 32, 128  # the engine truncates logged commands to the
 
 
 def for_engine(args: list[bytes]) -> bytes:
-    """Encode a SLOWLOG or COMMANDLOG command so that it fetches all entries. The count is applied later,
-    after the node's own entries are removed."""
+    """Encode a client's SLOWLOG or COMMANDLOG command for the engine, changed to fetch all entries. The
+    client's count is applied to the reply later, after the entries for the node's own commands are
+    removed."""
     if args[1].lower() == b"len":
         return encode_command([args[0], b"GET", b"-1", *args[2:]])
     count = strict_integer(args[2] if len(args) > 2 else DEFAULT_COUNT)
@@ -48,8 +49,8 @@ def for_engine(args: list[bytes]) -> bytes:
 
 
 def is_from_check(entry: Sequence[Any]) -> bool:
-    """Return whether a SLOWLOG entry comes from Azimuth's own check that compares the data of a shard's
-    members."""
+    """Return whether a SLOWLOG entry was caused by Azimuth's consistency check, which compares the data of
+    replicas."""
     return list(entry[5:6]) == [CHECK_CLIENT_NAME]
 
 
@@ -73,8 +74,8 @@ class SlowClients:
         self._noted: deque[_Noted] = deque(maxlen=NOTED_MAX)
 
     def slow_us(self) -> int:
-        """Return the threshold, in microseconds, from which a batch of commands is recorded, so that SLOWLOG
-        entries can be attributed to clients."""
+        """Return the duration, in microseconds, from which a batch of commands counts as slow. The senders of
+        slow batches are recorded, so that SLOWLOG entries can name the client."""
         logged_us = int(self._parameters().get("slowlog-log-slower-than", -1))
         return SLOW_US if logged_us < 0 else min(logged_us, SLOW_US)
 
@@ -87,9 +88,10 @@ class SlowClients:
                 self._noted.append(_Noted(raw, client.address.encode(), client.name))
 
     def rewrite(self, reply: bytes, args: list[bytes]) -> bytes:
-        """Rewrite the engine's log so that it shows only clients' commands, each with its client.
+        """Rewrite the engine's SLOWLOG or COMMANDLOG reply for a client.
 
-        An entry is `id, time, µs, arguments, address, name`. The address is empty if the client is no longer
+        The node's own commands are removed, and each remaining entry gets its client's address and name. An
+        entry is `id, time, µs, arguments, address, name`. The address is empty if the client is no longer
         known.
         """
         reader = hiredis.Reader()

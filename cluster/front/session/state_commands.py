@@ -34,7 +34,7 @@ _ABORTED: Final = b"EXECABORT Transaction discarded because of: "
 
 
 def is_transient(reply: bytes) -> bool:
-    """Return whether a reply is an error that the same command might not get a moment later."""
+    """Return whether a reply is a temporary error, such as BUSY, LOADING or TRYAGAIN."""
     return reply[:1] == b"-" and reply[1:].removeprefix(_ABORTED).startswith(_TRANSIENT)
 
 

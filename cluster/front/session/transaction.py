@@ -35,11 +35,11 @@ class Transaction:
         self.is_invalid = False  # one of the rejections was permanent
 
     def on_probe_reply(self, failed: bool, reply: bytes) -> bytes:
-        """Return the reply for a command queued after MULTI, given the engine's `reply` to a check for being
-        busy or out of memory.
+        """Finish queueing a command after MULTI, once the engine has been probed for BUSY and OOM errors.
 
-        The result is QUEUED, unless the engine reported BUSY or OOM. In that case the command is rejected and
-        EXEC will abort. `failed` is whether the transaction had failed before this command.
+        `reply` is the engine's reply to the probe. If it is one of these errors, it is returned, and EXEC
+        will abort. Otherwise QUEUED is returned. `failed` is whether the transaction had already failed
+        before this command.
         """
         refused = reply.startswith((b"-BUSY ", b"-OOM "))
         self.failed = failed or refused

@@ -17,8 +17,8 @@ from azimuth.cluster.front.session.host import SessionHost, SharedServerState
 def translated(
     command: Command, spec: CommandSpec, host: SessionHost, server_state: SharedServerState, protocol: int
 ) -> tuple[bytes, Rewrite | None]:
-    """Return the bytes to send to the engine for a command, and the function that rewrites its reply. The
-    function is None if the reply stays unchanged."""
+    """Translate a client's command for the engine. Returns the encoded command, and a function that rewrites
+    the reply. The function is None if the reply stays unchanged."""
     name, args, raw = spec.full_name, command.args, command.raw
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
@@ -59,9 +59,12 @@ def add_probes(
     commands: list[bytes],
     rewrites: dict[int, Rewrite],
 ) -> None:
-    """Append a no-op variant of each queued command that the node replaces with a script, so that the engine
-    still checks its permissions and memory. The variants are added to `commands`, and functions that drop
-    their replies to `rewrites`."""
+    """Add no-op commands to a transaction, so that the engine's ACL and memory checks still apply.
+
+    The node replaces nondeterministic commands with scripts, which bypass those checks while they are queued.
+    For each such command, a no-op variant is appended to `commands`. A function that drops its reply is added
+    to `rewrites`.
+    """
     for command, spec in queued:
         if table is not None and (probe := determinism.probe(command.args, spec, table)):
             rewrites[len(commands)] = lambda reply: b""
