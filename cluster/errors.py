@@ -38,8 +38,8 @@ class AzimuthError(Exception):
 
 
 class ConfigError(AzimuthError):
-    """The user's configuration or command line is invalid or cannot be carried out. The message is one clear
-    line."""
+    """An error in the user's configuration or command line, or a request that cannot be carried out. The
+    message is one clear line."""
 
 
 class EngineError(AzimuthError):

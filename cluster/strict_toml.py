@@ -119,8 +119,9 @@ class Table:
         return self._source.line(self._path)
 
     def fail(self, text: str, key: str | None = None, index: int | None = None) -> NoReturn:
-        """Raise ConfigError with `text` at the line of this table, of its `key`, or of element `index` of
-        that key."""
+        """Raise ConfigError with the message `text` and a line number in the TOML file. By default the line
+        is this table's. `key` selects a key of the table instead, and `index` selects an element of that
+        key's array."""
         path = self._path if key is None else (*self._path, key)
         where = f"{clipped(key)}: " if key is not None else ""
         self._fail_at(path if index is None else (*path, index), where + text)
@@ -273,8 +274,8 @@ class _Scanner:
         return path
 
     def _key(self, path: Path) -> Path:
-        """Consume a dotted TOML key and return its full path below `path`. Where a part of the key names an
-        array of tables, the path continues in that array's last element."""
+        """Consume a dotted TOML key, and return `path` extended by the key's parts. If a part names an array
+        of tables, the index of that array's last element is inserted after it."""
         nested = tomllib.loads(self._tokens[0][0] + "= {}")  # tomllib handles quotes and escapes
         while nested:
             [(key, nested)] = nested.items()
@@ -297,5 +298,6 @@ class _Scanner:
             self._tokens.popleft()
 
     def _note(self, path: Path) -> None:
-        """Record the next token's line for `path`, unless the path was seen before."""
+        """Record the next token's line as the line number of the TOML key `path`. Keeps an earlier record for
+        the same key."""
         self._lines.setdefault(path, self._tokens[0][1])

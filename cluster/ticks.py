@@ -11,15 +11,15 @@ from typing import Protocol
 
 
 class Ticking(Protocol):
-    """The part of a node's interface that `Ticks` drives."""
+    """The methods that a node provides to its tick timer (`Ticks`)."""
 
     def on_tick(self, quiesced_us: int = 0) -> None:
         """Advance the node's timers. `quiesced_us` is how long this tick was deliberately delayed."""
         ...
 
     def quiesce_us(self) -> int:
-        """Return how long the next tick may be delayed if no message arrives and nothing is persisted, or 0
-        to tick as usual."""
+        """Return how many microseconds the next tick may be delayed while the node is idle, or 0 to tick as
+        usual. An incoming message or a disk write ends the delay early."""
         ...
 
 
@@ -54,8 +54,9 @@ class Ticks:
         self._wait(self._quiesce_us)
 
     def before_message(self) -> None:
-        """Tick now if ticks are being skipped because the node is idle. Call this before delivering a
-        message, so that the idle time is not counted as time after the message."""
+        """Bring an idle node's timers up to date by ticking now, if ticks were being skipped. Call this
+        before delivering a message. Otherwise the idle time would be counted as having passed after the
+        message."""
         if self._is_quiescent and self._now_us() - self._last_us >= self._tick_us:
             self.tick()
 

@@ -14,8 +14,8 @@ from azimuth.cluster.types import NodeId, ShardId
 
 
 def node_to_replace(topology: Topology, shard: ShardId, silent: Collection[NodeId]) -> NodeId | None:
-    """Return the member of `shard` that should be replaced, or None. `silent` holds all unresponsive nodes of
-    the cluster."""
+    """Return the unreachable member of `shard` that should be replaced automatically, or None. `silent` holds
+    all unresponsive nodes of the cluster."""
     nodes = topology.shard(shard).nodes
     joining = [node for node in nodes if node.joining]
     away = [node for node in nodes if node.id in silent and not node.joining]

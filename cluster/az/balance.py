@@ -15,8 +15,8 @@ from azimuth.cluster.types import NodeId, ShardId
 def better_place(
     topology: Topology, shard: ShardId, primaries: Mapping[ShardId, NodeId], able: Collection[NodeId]
 ) -> NodeId | None:
-    """Return the node that should become the primary of `shard` to balance the zones, or None. `able` holds
-    the nodes that could take over immediately."""
+    """Choose a new primary for `shard`, so that primaries are spread more evenly over the zones. Returns None
+    if no move would help. `able` holds the nodes that could take over immediately."""
     leading = [topology.find(node) for node in primaries.values()]
     load = Counter(node.az for node in leading if node is not None)
     now = topology.find(primaries.get(shard))

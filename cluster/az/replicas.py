@@ -20,8 +20,8 @@ from azimuth.cluster.types import Az, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The zone and kind of a member to add to a shard. `taken` is a node of that zone and kind that is
-    already joining the shard and can be reused, or None."""
+    """A member that is planned for a shard: its zone, and whether it is journal-only. If a matching node is
+    already joining the shard, `taken` holds that node so that it can be reused."""
 
     az: Az
     journal_only: bool
@@ -44,8 +44,11 @@ def plan_replicas(
     primary: NodeId,
     az: Az | None = None,
 ) -> Plan:
-    """Plan adding (`change` = 1) or removing (-1) a replica of the shard with `nodes`, in zone `az` if given.
-    Raises ConfigError if that is impossible."""
+    """Plan which members to add and remove so that a shard gains or loses one replica.
+
+    `nodes` are the shard's current members. `change` is 1 to add a replica and -1 to remove one. `az`
+    optionally selects the replica's zone. Raises ConfigError if the change is impossible.
+    """
     there = [node for node in nodes if not node.joining]
     engines = [node for node in there if not node.journal_only]
     journals = [node for node in there if node.journal_only]
@@ -76,8 +79,8 @@ def plan_replicas(
 
 
 def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
-    """Return a copy of `plan` that reuses no joining node on an unlisted host. `hosts` lists the allowed
-    hosts of each zone. A joining node on another host is removed, and a new node is added in its place."""
+    """Return a copy of `plan` that reuses joining nodes only on allowed hosts. `hosts` lists the allowed
+    hosts of each zone. A joining node on any other host is replaced by a new node."""
     waiting = [place.taken for place in plan.comes if place.taken is not None]
     misplaced = [node for node in waiting if node.host not in hosts.get(node.az, [node.host])]
     comes = [Place(it.az, it.journal_only) if it.taken in misplaced else it for it in plan.comes]

@@ -60,7 +60,7 @@ class NodeSpec:
 
 @dataclass(frozen=True, slots=True)
 class ShardSpec:
-    """One shard. `nodes` in the order of their ids; the first one is the preferred leader."""
+    """The configuration of one shard. `nodes` is sorted by id, and the first node is the preferred leader."""
 
     id: ShardId
     slots: tuple[SlotRange, ...]
@@ -117,8 +117,8 @@ class Topology:
         return tuple(node for node in self._nodes.values() if node.az == az)
 
     def shard_of_slot(self, slot: Slot) -> ShardSpec:
-        """Return the shard that owns `slot` in the configuration, ignoring later moves. Raises IndexError
-        outside 0 … 16383."""
+        """Return the shard that owns `slot` in the configuration, ignoring later slot migrations. Raises
+        IndexError outside 0 … 16383."""
         return self._owners[slot]
 
 
@@ -230,8 +230,8 @@ def even_slot_ranges(shards: int) -> list[SlotRange]:
 
 
 def voters_needed(full_nodes: int) -> int:
-    """Return the number of voters for a shard with `full_nodes` engines: rounded up to an odd number, and at
-    least 3, so that any one of three AZs can fail."""
+    """Return the number of Raft voters for a shard in which `full_nodes` members run an engine. The result is
+    odd and at least 3, so that any one of three AZs can fail."""
     return max(3, full_nodes | 1)
 
 

@@ -42,10 +42,10 @@ def checked_name(name: str) -> str:
 
 
 class Lane(Protocol):
-    """One connection to the engine. It starts in RESP2."""
+    """One client connection to the engine. It uses RESP2 at first."""
 
     def write(self, data: bytes) -> None:
-        """Send RESP commands. Does nothing once the lane is closed."""
+        """Send RESP commands to the engine. Does nothing once the connection is closed."""
         ...
 
     def close(self) -> None:
@@ -54,8 +54,7 @@ class Lane(Protocol):
 
 
 class OpensLanes(Protocol):
-    """An object that accepts client connections (lanes) to an engine: the engine itself, or a proxy for
-    it."""
+    """An object to which client connections can be opened: an engine, or a proxy for one."""
 
     def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         """Open a connection. Writes are buffered until it is established."""
@@ -63,8 +62,8 @@ class OpensLanes(Protocol):
 
 
 class EngineEvents(Protocol):
-    """The callbacks through which an engine reports. They run from the event loop, never inside an `Engine`
-    method."""
+    """The callbacks through which an engine reports events to its node. They run from the event loop, never
+    inside an `Engine` method."""
 
     def on_booted(self, version: str, command_table: object) -> None:
         """Handle the engine having started. `command_table` is its COMMAND reply as hiredis parses it (lists,
@@ -77,8 +76,8 @@ class EngineEvents(Protocol):
         ...
 
     def on_feed_drained(self) -> None:
-        """Resume sending the replication stream to the engine. Called when the send buffer, which
-        `feed_full_up()` reported as full, has space again."""
+        """Resume sending the replication stream to the engine. Called when the connection's send buffer was
+        full and has space again."""
         ...
 
     def on_feed_lost(self) -> None:
@@ -87,13 +86,13 @@ class EngineEvents(Protocol):
         ...
 
     def on_offset(self, offset: Offset) -> None:
-        """Handle the engine's answer to `ask_offset`: the engine has applied the replication stream up to
-        `offset`."""
+        """Handle the replica engine's report that it has applied the replication stream up to `offset`. This
+        answers `ask_offset`."""
         ...
 
     def on_promoted(self, offset: Offset) -> None:
-        """Handle the engine having become a primary. Its replication stream arrives through `on_effects` from
-        `offset` on."""
+        """Handle the engine's promotion to primary. From `offset` on, its replication stream is passed to
+        `on_effects`."""
         ...
 
     def on_effects(self, data: bytes) -> None:
@@ -102,8 +101,8 @@ class EngineEvents(Protocol):
         ...
 
     def on_tap_lost(self) -> None:
-        """Handle the loss of the replication connection from the engine (tap), when it could not be resumed
-        without missing bytes. This engine can no longer be primary."""
+        """Handle the permanent loss of the connection on which the primary engine sends its replication
+        stream. Reconnecting would skip part of the stream, so this engine can no longer be primary."""
         ...
 
     def on_died(self, reason: str) -> None:
@@ -113,7 +112,8 @@ class EngineEvents(Protocol):
 
 
 class Engine(OpensLanes, Protocol):
-    """One engine. All methods return immediately, and results arrive through `EngineEvents`.
+    """The interface through which a node controls one Valkey process or a model of it. All methods return
+    immediately, and results arrive through `EngineEvents`.
 
     `busy_reply` is the RESP error that clients get while a script blocks the engine, and is empty otherwise.
     `run_id` is the value from INFO, set once the engine has booted.
@@ -153,9 +153,11 @@ class Engine(OpensLanes, Protocol):
         ...
 
     def feed_full_up(self) -> bool:
-        """Return whether the send buffer of the replication connection into the engine is full: it holds a
-        snapshot or more than a few MB. If so, the caller must stop sending until `on_feed_drained` is called,
-        or until the engine reconnects with a new PSYNC request."""
+        """Return whether sending the replication stream to the engine must pause (backpressure).
+
+        That is so while the send buffer holds a snapshot or more than a few MB. The caller may resume when
+        `on_feed_drained` is called, or when the engine reconnects with a new PSYNC request.
+        """
         ...
 
     def ask_offset(self) -> None:
@@ -192,11 +194,12 @@ class Engine(OpensLanes, Protocol):
         ...
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Stop replication into the engine and request a digest of its data set, which is passed to
-        `on_digest(offset, digest)`. The digest includes expired data that was not deleted, so it does not
-        depend on the time.
+        """Stop replication into the engine for good, and request a final digest of its data set. The result
+        is passed to `on_digest(offset, digest)`. The digest includes expired data that was not deleted, so it
+        does not depend on the time.
 
-        No event reports the end of replication. Afterwards only this method, `dump` and `kill` may be called.
+        No event reports the end of replication. Afterwards the caller may use only this method, `dump` and
+        `kill`.
         """
         ...
 

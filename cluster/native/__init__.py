@@ -49,6 +49,6 @@ def make_core(command_bytes_max: int = NATIVE_COMMAND_BYTES_MAX) -> ThreadCore:
 
 
 def native_path(host: NativePathHost) -> NativePath:
-    """Create a C core for client commands that Python calls directly, without a background thread. Used for
-    simulated nodes and on systems without epoll."""
+    """Create the C fast path for client commands, without a background thread: Python calls it directly. Used
+    for simulated nodes and on systems without epoll."""
     return NativePath(make_core(), host)

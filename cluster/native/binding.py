@@ -1,8 +1,8 @@
-"""The C core as a Python object, implementing `Core` of cluster/front/engine/native_path.py.
+"""The C extension as a Python object, implementing `Core` of cluster/front/engine/native_path.py.
 
 C does the work for each command and entry. Work that happens once per process, connection or handoff is done
-here, directly on the C structs, whose fields the headers document. The core holds no Python objects, and
-pointers into its buffers are used only under the data thread's lock.
+here, directly on the C structs, whose fields the headers document. The extension holds no Python objects, and
+pointers into its buffers are used only under its thread's lock.
 """
 
 import errno
@@ -39,8 +39,8 @@ PLACE_BITS = 32  # the low bits of a client id are its index in the client table
 
 
 def _take_unread(client: Pointer) -> bytes | None:
-    """Remove and return the unprocessed input of a client that the C core has just passed to Python. Returns
-    None for any other client."""
+    """Remove and return a client's unprocessed input, so that Python can continue parsing it. Returns None
+    unless the C extension has just passed this client to Python."""
     if client.holder != lib.HANDED_OFF or client.python_notified:
         return None
     client.python_notified = True
@@ -81,7 +81,7 @@ class Front(HandoffLog):
 
     @locked
     def learn(self, name: bytes, arity: int, first_key: int, last_key: int, step: int, flags: int) -> bool:
-        """Add a command to the command table. Returns False if the table is full."""
+        """Add a Redis command to the C extension's command table. Returns False if the table is full."""
         if not 1 <= len(name) <= lib.COMMAND_NAME_MAX or step < 1 or first_key < 0:
             raise ValueError("invalid command name or key positions")
         table = ffi.addressof(self._front, "table")
@@ -108,8 +108,9 @@ class Front(HandoffLog):
 
     @locked
     def serve(self, engine: int = -1) -> None:
-        """Start accepting client commands in the C core. `engine` is a socket connected to the engine, which
-        the core's thread now owns. It is -1 if the core runs without a thread."""
+        """Start handling client commands in the C extension. `engine` is the descriptor of a socket connected
+        to the engine, and the extension takes ownership of it. Pass -1 if the extension runs without a
+        thread."""
         self._front.serves = True
         self._thread.engine = engine
         lib.thread_wake(self._thread)
@@ -173,8 +174,8 @@ class Front(HandoffLog):
         return take(self._front.slow)
 
     def waiting_bytes(self) -> int:
-        """Return the bytes of engine replies that the C core has buffered. The value may be slightly stale,
-        because this frequent call takes no lock."""
+        """Return how many bytes of engine replies the C extension has buffered. The value may be slightly
+        stale, because this frequent call takes no lock."""
         return max(0, size_of(self._front.received))
 
     def counters(self) -> tuple[int, int, int]:
@@ -184,8 +185,8 @@ class Front(HandoffLog):
 
     @locked
     def adopt(self, socket: int = -1, tls: object = None) -> int:
-        """Register a new client connection with the C core and return its id. The core's thread now owns
-        `socket`, but Python handles the client's commands at first."""
+        """Register a new client connection with the C extension and return the client's id. The extension
+        takes ownership of `socket`. Python still handles the client's commands at first."""
         client = ffi.new(
             "Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "python_notified": True}
         )
@@ -233,8 +234,8 @@ class Front(HandoffLog):
 
     @locked
     def receive(self, number: int, data: bytes) -> None:
-        """Pass input from the client with id `number` to the C core. If Python was handling this client's
-        commands, the core handles them from now on."""
+        """Pass input from the client with id `number` to the C extension. The extension handles this client's
+        commands from now on, even if Python did before."""
         client = self._clients[number]
         if client.holder == lib.HANDED_OFF:
             client.holder = lib.HERE
@@ -254,8 +255,8 @@ class Front(HandoffLog):
         append(client.greeting, greeting)
 
     def sweep(self) -> None:
-        """Pass every idle client that has sent an incomplete command from the C core to Python, because only
-        Python enforces the timeout for incomplete commands."""
+        """Move idle clients that have sent only part of a command from the C extension to Python. Only Python
+        enforces the timeout for incomplete commands."""
         for client in self._clients.values():
             if client.input.end:  # checked without the lock: there may be thousands of clients
                 self._hand_off_if_idle(client)
@@ -289,10 +290,11 @@ class Front(HandoffLog):
             self._front.broken = True
 
     def turn(self, now_us: int) -> tuple[bytes, list[tuple[int, bytes, bytes | None]]]:
-        """Run one iteration of the C core when it has no thread of its own.
+        """Run one iteration of the C extension's client handling. Used when the extension has no thread of
+        its own.
 
         Returns the bytes to send to the engine, and (client id, replies, unread input) for each client with
-        events. The unread input is None unless the core has just passed that client to Python.
+        events. The unread input is None unless the extension has just passed that client to Python.
         """
         front, for_engine, events = self._front, self._thread.for_engine, []
         lib.front_release(front, now_us)
@@ -307,8 +309,8 @@ class Front(HandoffLog):
     # -- with the data thread ------------------------------------------------------------------------------
 
     def start(self) -> int:
-        """Start the C core's network thread and disk thread. Return a file descriptor that becomes readable
-        when they have events for Python."""
+        """Start the C extension's network thread and disk thread. Return a file descriptor that becomes
+        readable when they have events for Python."""
         if sys.platform != "linux":
             raise OSError(errno.ENOSYS, "this system has no epoll")
         thread, disk, descriptors = self._thread, self._disk, self._descriptors
@@ -329,7 +331,7 @@ class Front(HandoffLog):
 
     @locked
     def send_progress(self, number: int) -> tuple[int, int]:
-        """Return how many bytes the client has been sent, and how many still wait."""
+        """Return (bytes sent, bytes still buffered) for the output to the client with id `number`."""
         client = self._clients[number]
         return client.bytes_out, size_of(client.out)
 
@@ -362,8 +364,8 @@ class Front(HandoffLog):
         return events
 
     def end_events(self) -> None:
-        """Notify the C core that Python has handled the events from `take_events`. After a blocked client
-        disconnects, the core holds back commands for the engine until this call."""
+        """Notify the C extension that Python has handled the client events from `take_events`. If a blocked
+        client has disconnected, the extension sends no commands to the engine until this call."""
         if self._thread.hangups_reported != self._hangups:  # no lock needed: only Python writes these
             self._report_hangups()
 

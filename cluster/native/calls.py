@@ -1,4 +1,4 @@
-"""Helpers for calling the C core: buffers, sockets, the lock, and one-time setup of OpenSSL and fault
+"""Helpers for calling the C extension: buffers, sockets, the lock, and one-time setup of OpenSSL and fault
 hooks."""
 
 import _ssl
@@ -25,8 +25,8 @@ _faults: list[Pointer] = []  # keeps alive what C points to
 
 
 def _find_openssl() -> bool:
-    """Look up the OpenSSL functions that Python's `ssl` module uses, and store their addresses for the C
-    core. Returns False if this Python does not export them."""
+    """Give the C extension the addresses of the OpenSSL functions that Python's `ssl` module uses. Returns
+    False if this Python does not export them."""
     try:
         library = ctypes.CDLL(getattr(_ssl, "__file__", None))
         for name, field in ffi.typeof("OpenSsl").fields:
@@ -38,10 +38,11 @@ def _find_openssl() -> bool:
 
 
 class TlsConnection(NamedTuple):
-    """A TLS connection that Python and the C core both use, one at a time.
+    """A TLS connection that Python and the C extension both use, one at a time.
 
-    `owner` is the Python object, and `pointer` is its OpenSSL struct, which is freed with it. Python also
-    shuts the connection down. Keep this tuple for as long as C uses `pointer`.
+    `owner` is the Python object, and `pointer` points to its OpenSSL struct. Python shuts the connection
+    down, and frees the struct together with `owner`. So the caller must keep this tuple for as long as C uses
+    `pointer`.
     """
 
     owner: ssl.SSLObject
@@ -49,15 +50,15 @@ class TlsConnection(NamedTuple):
 
 
 def create_tls(wrap_bio: Callable[[], ssl.SSLObject]) -> TlsConnection:
-    """Create a TLS connection that the C core can also use. `wrap_bio` creates the `ssl.SSLObject`, which is
-    returned together with a pointer to its OpenSSL `SSL` struct."""
+    """Create a TLS connection that the C extension can also use. `wrap_bio()` must create the
+    `ssl.SSLObject`. Returns that object and a pointer to its OpenSSL `SSL` struct."""
     lib.tls_take_created()
     return TlsConnection(wrap_bio(), lib.tls_take_created())
 
 
 def _can_share_tls() -> bool:
-    """Return whether C can share Python's TLS connections, by starting a handshake in memory and checking
-    that both see the same buffers."""
+    """Return whether the C extension can use TLS connections that Python created. The check starts a
+    handshake in memory, and verifies that C and Python see the same buffers."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     connection = create_tls(partial(context.wrap_bio, incoming, outgoing, server_hostname="localhost"))
@@ -82,9 +83,11 @@ lib.crc_of_byte = [google_crc32c.extend(ALL_BITS, bytes([byte])) ^ ALL_BITS for 
 def inject_faults(
     write_at: Callable[[int, bytes, int, bool], int], count: memoryview, ring: memoryview
 ) -> None:
-    """Install test hooks in the C core for the rest of this process. `write_at(file, data, position, syncs)`
-    replaces its disk writes. `ring` and `count` are shared memory with injected clock changes and their
-    number."""
+    """Install fault injection hooks in the C extension for the rest of this process.
+
+    `write_at(file, data, position, syncs)` replaces the extension's disk writes. `ring` is a shared-memory
+    ring buffer of injected clock changes, and `count` holds the number of those changes.
+    """
 
     def write(file: int, data: Pointer, size: int, position: int, syncs: bool) -> int:
         try:
@@ -168,8 +171,8 @@ def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
 
 
 class Guarded:
-    """A base class that owns the C core's state (a `DataThread` struct) and the lock that protects it. Both
-    exist even if the core's thread is not running."""
+    """A base class that owns the C extension's state (a `DataThread` struct) and the lock that protects it.
+    Both exist even if the extension's thread is not running."""
 
     def __init__(self) -> None:
         # A second Python thread must wait on this lock. Waiting in C, it would hold the GIL and block the

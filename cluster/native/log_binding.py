@@ -1,4 +1,5 @@
-"""Python methods for the log part of the C core (log.h, disk.h), called by cluster/node/native_handoff.py."""
+"""Python methods for the log part of the C extension (log.h, disk.h), called by
+cluster/node/native_handoff.py."""
 
 import os
 from typing import Any
@@ -42,8 +43,8 @@ class HandoffLog(Guarded):
         self._thread.tap, self._thread.wanted = -1, NO_OFFSET
 
     def use_key(self, key: bytes, seed: int) -> bool:
-        """Set the encryption key and checksum seed with which the C core writes the WAL. An empty key
-        disables encryption. Call this before `hand_off_log`. Returns False if the cipher is unavailable."""
+        """Set the encryption key and checksum seed for the C extension's WAL writes. An empty key disables
+        encryption. Call this before `hand_off_log`. Returns False if the cipher is unavailable."""
         self._disk.seed = seed  # safe: the disk thread is idle
         return begin_encryption(self._disk.encryptor, key)
 
@@ -74,9 +75,12 @@ class HandoffLog(Guarded):
 
     @locked
     def fetch_log(self, is_over: bool, now_us: int) -> tuple[Any, ...]:
-        """Return the C core's replication progress and the WAL records that became durable since the last
-        call. With `is_over`, the core also stops managing the log, and the result includes its unwritten
-        records and buffered bytes."""
+        """Return the C extension's Raft replication progress, and the WAL records that became durable since
+        the last call.
+
+        If `is_over` is true, the extension also returns control of the log to Python. The result then
+        includes the unwritten records and buffered bytes.
+        """
         log, others = self._log, b""
         if is_over:
             lib.log_end(log, now_us)  # first, so that its heartbeat is returned with the unsent bytes
@@ -110,10 +114,10 @@ class HandoffLog(Guarded):
         return report
 
     def log_needs_fetch(self) -> bool:
-        """Return whether the C core has log progress that Python should collect now with `fetch_log`.
+        """Return whether Python should fetch the C extension's Raft replication progress now (`fetch_log`).
 
-        Any new commit counts immediately, because Python may be about to serve a read on this replica. No
-        lock is taken: after a stale False, the core wakes Python again.
+        Any new commit makes this true, because Python may be about to serve a read on this replica. The check
+        takes no lock and may return a stale False. The extension then wakes Python again.
         """
         return bool(lib.thread_log_needs_fetch(self._thread, LAST_US))
 
@@ -134,8 +138,8 @@ class HandoffLog(Guarded):
         lib.thread_wake(self._thread)
 
     def receive_for_log(self, peer: int, data: bytes, now_us: int) -> None:
-        """Pass received bytes to the C core's log replication, when the core runs without a thread. `peer` is
-        the number of the Raft peer that sent them, or -1 for the engine's replication stream."""
+        """Pass received bytes to the C extension's Raft log replication. Used when the extension runs without
+        a thread. `peer` is the number of the sending Raft peer, or -1 for the engine's replication stream."""
         log = self._log
         if 0 <= peer < log.peers_count:
             append(log.peers[peer].input, data)
@@ -145,8 +149,8 @@ class HandoffLog(Guarded):
             lib.front_effects(self._front, *as_slice(data))
 
     def turn_log(self, written: bool, now_us: int) -> tuple[int, bytes, list[bytes], int]:
-        """Run one iteration of the C core's log replication, when the core runs without a thread. `written`
-        reports that the previous WAL batch is now durable.
+        """Run one iteration of the C extension's Raft log replication. Used when the extension runs without a
+        thread. `written` is whether the previous WAL batch has become durable.
 
         Returns the file position and bytes of the next batch to write, the bytes to send to each peer, and
         the time at which to call again.
@@ -165,21 +169,21 @@ class HandoffLog(Guarded):
         )
 
     def held_bytes(self) -> int:
-        """Return the bytes of engine replies and replicated commands that the C core has buffered, and may
-        have to copy in one piece. Takes no lock."""
+        """Return how many bytes of engine replies and replicated commands the C extension has buffered.
+        Copying that much at once may delay heartbeats. Takes no lock."""
         return size_of(self._front.received) + size_of(self._log.effects)
 
     @locked
     def note_boundary(self, boundary: int) -> None:
         """Record that a complete command ends at offset `boundary` of the replication stream, so that a log
-        entry may end there. The C core wakes Python when that offset is committed."""
+        entry may end there. The C extension wakes Python when that offset is committed."""
         lib.log_boundary(self._log, boundary)
         self._thread.wanted = boundary
         lib.thread_wake(self._thread)
 
     def release_disk(self) -> int:
-        """Wait until the C core's disk thread is idle, and return the offset up to which the WAL segment is
-        zero-filled. Raises OSError if a write failed."""
+        """Wait until the C extension's disk thread is idle, so that Python can write the WAL again. Returns
+        the offset up to which the WAL segment is pre-filled with zeros. Raises OSError if a write failed."""
         if error := _disk_release(self._disk):
             raise OSError(error, os.strerror(error))
         return int(self._disk.zeroed)

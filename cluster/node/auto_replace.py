@@ -19,8 +19,8 @@ class AutoReplace:
         self.lost: NodeId | None = None  # the member that is due for replacement
 
     def poll(self, now_us: int) -> None:
-        """Set `lost` to the member of this shard that has been unreachable long enough to be replaced, or to
-        None. Called twice a second."""
+        """Check whether a member of this shard has been unreachable long enough to be replaced. Stores that
+        member, or None, in `self.lost`. Called twice a second."""
         context, after_us = self._context, self._context.settings.auto_replace_after_us
         if not after_us:
             return

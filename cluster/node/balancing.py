@@ -28,8 +28,8 @@ class Balancing:
         self._healthy_since_us = 0
 
     def poll(self, now_us: int) -> None:
-        """Transfer leadership if that would balance the zones and the shard has been healthy long enough.
-        Called twice a second."""
+        """Transfer leadership if that spreads the cluster's primaries more evenly over the zones. The shard
+        must have been healthy for some time first. Called twice a second."""
         context, after_us = self._context, self._context.settings.primaries_return_after_us
         term = context.served_term()
         if term is None or not after_us or not self._is_healthy():

@@ -54,8 +54,11 @@ class ShardBootstrap:
                 self._gossip.send(witness)
 
     def on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
-        """Use received gossip to learn whether this shard has had a leader before, in which case it must not
-        bootstrap again. Also reply with this node's gossip if the sender knows no leader of its own shard."""
+        """Learn from gossip whether this shard has had a leader before. Such a shard must not bootstrap
+        again.
+
+        Also replies with this node's gossip if the sender knows no leader for the sender's own shard.
+        """
         context, history = self._context, self.history
         if history is None:
             return
@@ -97,8 +100,8 @@ class ShardBootstrap:
 
 
 def _witnesses(context: NodeContext) -> list[NodeId]:
-    """Return the nodes to ask whether this shard has had a leader before: those of the previous and the next
-    shard in the topology."""
+    """Return the nodes of the previous and the next shard in the topology. Before this shard bootstraps, they
+    are asked whether it has had a leader before."""
     ids = [shard.id for shard in context.topology.shards]
     own = ids.index(context.shard.id)
     neighbours = {ids[own - 1], ids[(own + 1) % len(ids)]} - {context.shard.id}

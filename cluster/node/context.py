@@ -20,8 +20,8 @@ from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 
 class HandoffManager(Protocol):
-    """The interface through which a node lets the C core take over log replication. `LogHandoff` implements
-    it, and the runtime or the simulator installs it."""
+    """The interface through which a node lets the C extension take over Raft log replication. `LogHandoff`
+    implements it, and the runtime or the simulator installs it."""
 
     def on_quiescent(self) -> bool: ...
     def on_boundary(self, offset: Offset) -> None: ...
@@ -55,8 +55,8 @@ class NodeContext(ABC):
         self._use(topology)
 
     def refresh(self) -> None:
-        """Bring the node's Raft state up to date with the C core's progress. Does nothing unless the C core
-        currently manages the log."""
+        """Update the node's Raft state with the log replication that the C extension has done. Does nothing
+        while Python replicates the log itself."""
         if self.handoff_manager is not None:
             self.handoff_manager.refresh()
 
@@ -88,7 +88,8 @@ class NodeContext(ABC):
 
     @abstractmethod
     def touch(self) -> None:
-        """Schedule the processing of Raft's pending output for the end of this turn of the event loop."""
+        """Schedule the processing of Raft's pending messages, writes and commits. It runs at the end of the
+        current event loop iteration."""
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
         """Run `callback` after `delay_us`, unless the node has begun to install a snapshot by then."""

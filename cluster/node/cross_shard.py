@@ -33,14 +33,15 @@ class CrossShardEffects:
         self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
 
     def forget(self) -> None:
-        """Discard the tracking of forwarded PUBLISH commands and of writes to other shards' keys. Call this
-        after the connections to the engine were closed."""
+        """Stop tracking forwarded PUBLISH commands, and script writes to other shards' keys. Call this after
+        the connections to the engine were closed."""
         self._forwarded.clear()
         self._strays.forget()
 
     def on_committed(self, payload: bytes) -> None:
-        """Handle the parts of this primary's committed writes that concern other shards. Delete keys that
-        were written to another shard's slots, and forward PUBLISH messages to the other shards' primaries."""
+        """Handle the cross-shard side effects of the committed commands in `payload`. Keys that were written
+        here but belong to another shard are deleted. PUBLISH messages are forwarded to the other shards'
+        primaries."""
         context = self._context
         if len(context.topology.shards) == 1:
             return
@@ -84,8 +85,8 @@ class CrossShardEffects:
             context.users.engine.ask_whether(session.user, words, answered)
 
     def on_publication(self, publication: Publication) -> None:
-        """Publish a forwarded message on this primary's engine, which delivers it to subscribers on all nodes
-        of the shard."""
+        """Run a PUBLISH that another node forwarded to this primary. The message then reaches the subscribers
+        on all nodes of the shard."""
         if self._context.is_primary and self._context.replica.draining_to is None:
             forwarded = publication.channel, publication.message
             self._forwarded[forwarded] += 1
@@ -96,8 +97,8 @@ class CrossShardEffects:
             self._take_forwarded(forwarded)
 
     def _take_forwarded(self, forwarded: tuple[bytes, bytes]) -> bool:
-        """Return whether this (channel, message) pair was published here on behalf of another node, and so
-        must not be forwarded again. Each forwarded message matches only once."""
+        """Return whether another node forwarded this (channel, message) pair here, and consume the record of
+        that. This prevents PUBLISH forwarding loops."""
         count = self._forwarded.pop(forwarded, 0)
         if count > 1:
             self._forwarded[forwarded] = count - 1
@@ -106,15 +107,16 @@ class CrossShardEffects:
     # -- scripts ---------------------------------------------------------------------------------------
 
     def script_receiver(self, receiver: Receiver) -> Receiver:
-        """Wrap `receiver`, which gets a script's reply, so that the script's writes are tracked. A script may
-        write another shard's keys, or more data than a log entry can hold."""
+        """Wrap the `receiver` of a Lua script's reply, to track which writes the script made. Tracking is
+        needed because a script may write another shard's keys, or more data than a log entry can hold."""
         if len(self._context.topology.shards) == 1:
             return ScriptReply(receiver, lambda script, begin, end: None, apart=False)
         return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:
-        """Return whether `command` may write `key` on this shard. It may if the shard owns the key's slot and
-        is not giving it away, or if the command is part of a slot migration."""
+        """Return whether `command` may write `key` on this shard. Normally the shard must own the slot of
+        `key`, and must not be migrating it away. The deletions and RESTORE commands of a slot migration are
+        also allowed."""
         moves = self._context.moves
         slot, record, export = key_slot(key), moves.record, moves.export
         if command in DELETING and slot in record.leftovers:
@@ -135,5 +137,5 @@ class CrossShardEffects:
 
 
 def _text_of(bulk: bytes) -> str:
-    """Return the text of the bulk string with which ACL DRYRUN explains a refusal."""
+    """Extract the text from a RESP bulk string. Used for the denial message of ACL DRYRUN."""
     return bulk.partition(b"\r\n")[2].strip().decode("utf-8", "replace")

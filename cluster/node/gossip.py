@@ -51,16 +51,20 @@ class Gossiping:
                 self.send(peer)
 
     def announce_founder_id(self, founder_id: int) -> None:
-        """Include `founder_id`, the random number that this node drew when it bootstrapped its shard, in all
-        gossip from now on. If the value changed, send it to the shard's members immediately."""
+        """Include this node's bootstrap id in all gossip from now on. `founder_id` is a random number that
+        the node generated when it bootstrapped its shard. A changed value is sent to the shard's members
+        immediately."""
         if founder_id != self._founder_id:
             self._founder_id = founder_id
             self._send_to_members()
 
     def ask_for_grace(self, grace_us: int) -> None:
-        """Ask the other members to tolerate `grace_us` of silence from this node without treating it as
-        failed. A leader asks all members, and a follower asks only its leader. A former leader asks no
-        followers, because that would delay the election."""
+        """Ask the shard's members not to treat this node as failed for the next `grace_us`, even if it is
+        silent.
+
+        A leader asks all members, and a follower asks only its leader. A former leader asks no followers,
+        because that would delay the election.
+        """
         raft = self._context.raft
         raft.grant_grace(raft.node_id, grace_us, self._context.host.now_us())
         for peer in raft.peers:
@@ -68,8 +72,8 @@ class Gossiping:
                 self.send(peer, grace_us)
 
     def receive(self, sender: NodeId, gossip: Gossip) -> None:
-        """Merge a peer's gossip into this node's state. Reply with the user, slot and membership records of
-        which the peer has older versions."""
+        """Merge a peer's gossip into this node's state. If the peer's ACL users, slot ownership or
+        memberships are out of date, send it the newer versions."""
         context, shard_map = self._context, self._context.shard_map
         context.gossip_received_us[sender] = context.host.now_us()
         if gossip.grace_us:
@@ -93,8 +97,8 @@ class Gossiping:
             self.send(sender)
 
     def update_health(self, now_us: int) -> None:
-        """Recompute whether this node is loading data and, on a leader, which members are unresponsive.
-        Gossip any change to all peers."""
+        """Update this node's health information, and gossip any change to all peers. It covers whether this
+        node is loading data. On a leader it also lists the unresponsive members."""
         context, health = self._context, self._context.shard_map.health
         silent: tuple[NodeId, ...] = ()
         if context.raft.is_leader:

@@ -18,21 +18,21 @@ BYTES_A_US: Final = 8  # 8 MB a second, for copies, network and disk together
 
 class Grace:
     def __init__(self, now_us: Callable[[], int], ask: Callable[[int], None]) -> None:
-        """Start without a grace period. `ask(grace_us)` must immediately ask the shard's members to tolerate
-        that many microseconds of silence from this node."""
+        """Set up the requests that keep a busy node from being treated as failed. `ask(grace_us)` must
+        immediately ask the shard's members to tolerate that many microseconds of silence from this node."""
         self._now_us = now_us
         self._ask = ask
         self._until_us = 0
 
     def forget(self) -> None:
-        """Forget the grace period that this node has requested, so that the next large operation requests a
-        new one. Call this when the term or the leader changes, which ends the period."""
+        """Reset the requested grace period, during which peers tolerate missed heartbeats from this node. The
+        next large operation then requests a new one. Call this when the term or the leader changes, because
+        that ends the period."""
         self._until_us = 0
 
     def expect(self, size: int) -> None:
-        """Announce that this node may be busy with `size` bytes in one piece. If that is large enough to
-        delay heartbeats, ask the shard's members to tolerate the silence. Call this repeatedly while the work
-        lasts."""
+        """Ask the shard's members to tolerate late heartbeats while this node processes `size` bytes at once.
+        Does nothing for small sizes. The caller must repeat the call while the work lasts."""
         if size < LARGE_BYTES:
             return
         now_us, grace_us = self._now_us(), min(size // BYTES_A_US, GRACE_US_MAX)

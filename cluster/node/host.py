@@ -46,8 +46,8 @@ class Host(Protocol):
 
 
 class SnapshotShell(Protocol):
-    """The file, engine and WAL services that a node needs to keep snapshots, supplied by the runtime or the
-    simulator. No method blocks."""
+    """The file, engine and WAL operations that a node needs for snapshots. The runtime or the simulator
+    supplies them. No method blocks."""
 
     @property
     def files(self) -> SnapshotFiles: ...
@@ -72,7 +72,8 @@ class SnapshotShell(Protocol):
     def compact(self, up_to: Index) -> None: ...
 
     def on_snapshot_installed(self) -> None:
-        """Handle the node having installed a snapshot, which replaced its Raft core and replica objects."""
+        """Handle a completed snapshot installation. The node now has new Raft state machine and shard replica
+        objects."""
         ...
 
     def on_recovery_finished(self) -> None:
@@ -91,12 +92,12 @@ class HistoryStore(Protocol):
 
     @property
     def founder_id(self) -> int:
-        """The random number that this node drew when it bootstrapped its shard. It is 0 until such a number
-        is on disk."""
+        """This node's bootstrap id: a random number that it generated when it bootstrapped its shard. It is 0
+        until the id is on disk."""
         ...
 
     def record_founder(self, member: NodeId, founder_id: int) -> None:
-        """Store the random number that `member` drew when it bootstrapped the shard. It is used later to
+        """Store the random id that `member` generated when it bootstrapped the shard. The id is used later to
         detect a log that comes from a different bootstrap of the same shard."""
         ...
 

@@ -36,7 +36,7 @@ _PASSED = struct.Struct("<II")
 
 
 class HandedOffLink(NamedTuple):
-    """The state that the C core needs to take over an open gRPC stream to a peer."""
+    """The state that the C extension needs to take over an open gRPC stream to a peer."""
 
     socket: int  # still closed by its Python owner
     tls: object  # None if unencrypted
@@ -51,11 +51,11 @@ class HandedOffLink(NamedTuple):
 
 class Link(Protocol):
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        """Give this peer connection to the C core and return its state. Returns None if it has I/O in
-        progress.
+        """Give this peer connection to the C extension, and return the connection's state. Returns None if
+        I/O is in progress on it.
 
         Until `resume` is called, outgoing messages are passed to `say` instead of the socket. Calling
-        `reclaim` takes the connection back from the core.
+        `reclaim` takes the connection back from the extension.
         """
         ...
 
@@ -67,26 +67,26 @@ class Tap(Protocol):
     def offset(self) -> Offset: ...
 
     def hand_off(self) -> int | None:
-        """Give the socket on which the engine sends its replication stream to the C core, and return its
-        descriptor. Returns None if the connection cannot be given away now."""
+        """Let the C extension read the engine's replication stream, and return the descriptor of that socket.
+        Returns None if the connection cannot be handed over now."""
         ...
 
     def resume(self, offset: Offset) -> None: ...
 
 
 class HandoffLog(Protocol):
-    """The WAL methods that let the C core take over writing, and let Python resume writing afterwards."""
+    """The interface for switching WAL writing from Python to the C extension and back."""
 
     reclaim: Callable[[], None] | None
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None: ...
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]: ...
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """Resume writing the WAL from Python after the C core has written it.
+        """Take WAL writing back from the C extension.
 
-        `let_go()` waits until the core's disk thread is idle, and returns the offset up to which the segment
-        is zero-filled. The core may have written up to `unfinished` bytes after the last record that it
-        reported as durable.
+        `let_go()` waits until the extension's disk thread is idle. It returns the offset up to which the
+        segment is pre-filled with zeros. `unfinished` is how many bytes the extension may have written after
+        its last durable record.
         """
         ...
 
@@ -95,17 +95,17 @@ class LinksOf(Protocol):
     def link(self, peer: NodeId) -> Link | None: ...
 
     def count(self, sent: int, received: int) -> None:
-        """Add the bytes that the C core sent to and received from peers to the traffic counters."""
+        """Add the C extension's peer traffic, in bytes, to the node's traffic counters."""
         ...
 
     def deliver(self, peer: NodeId, message: bytes) -> None:
-        """Deliver to the node a peer's message that the C core received but does not handle, because it is
-        not part of log replication."""
+        """Pass a message from `peer` to the Python node. The C extension received the message, but handles
+        only log replication itself."""
         ...
 
 
 class _Report(NamedTuple):
-    """The C core's report on its log replication since the previous report, as returned by `fetch_log`."""
+    """The Raft replication progress that the C extension has made since Python last fetched it."""
 
     stops: str | None  # why the log must be reclaimed
     committed: int
@@ -136,8 +136,9 @@ class _Handoff(NamedTuple):
 
 
 class LogHandoff:
-    """The controller that lets the C core take over a node's log replication while the term is stable. It
-    copies the core's progress into the Python state, and takes the log back when Python needs it."""
+    """The controller that moves Raft log replication between Python and the C extension. The extension
+    replicates while the term is stable, and its progress is copied into the Python state. Python takes over
+    again when it needs the log."""
 
     def __init__(
         self,
@@ -160,13 +161,13 @@ class LogHandoff:
 
     @property
     def leads(self) -> bool:
-        """Whether this node is the leader and the C core manages its log. The core then also reads the
-        engine's replication stream."""
+        """Whether this node is the leader and the C extension is replicating its Raft log. The extension then
+        also reads the engine's replication stream."""
         return self._handoff is not None and self._handoff.tap is not None
 
     def on_quiescent(self) -> bool:
-        """Try to let the C core take over log replication, and return whether it did. Call this when the node
-        may be idle or has only a new entry to propose."""
+        """Try to let the C extension take over Raft log replication, and return whether it did. Call this
+        when the node may be idle or has only a new entry to propose."""
         if self._handoff is not None or self._now_us() < self._next_us:
             return False
         with ExitStack() as undo:
@@ -180,14 +181,14 @@ class LogHandoff:
         return True
 
     def on_linked(self, peer: NodeId) -> None:
-        """Take the log back from the C core when the shard member `peer` reconnects. The core gets the new
-        connection when it next takes over the log."""
+        """Take log replication back from the C extension when the shard member `peer` reconnects. The
+        extension gets the new connection the next time it takes over."""
         if self._handoff is not None and peer in self._handoff.links:
             self.reclaim()
 
     def refresh(self) -> None:
-        """Bring the node's Raft state up to date with the C core's progress. Does nothing unless the C core
-        currently manages the log."""
+        """Update the node's Raft state with the log replication that the C extension has done. Does nothing
+        while Python replicates the log itself."""
         if self._handoff is not None:
             self._fetch(self._handoff)
 
@@ -195,16 +196,20 @@ class LogHandoff:
         self._core.note_boundary(offset)
 
     def on_called(self) -> None:
-        """Handle a wakeup from the C core: fetch its log progress if that cannot wait for the next tick."""
+        """Handle a wakeup from the C extension. Fetches its Raft replication progress if that cannot wait for
+        the next tick."""
         if self._handoff is not None and self._core.log_needs_fetch():
             self._fetch(self._handoff)
 
     # -- handing off and reclaiming --------------------------------------------------------------------------
 
     def _hand_off(self, undo: ExitStack) -> _Handoff | None:
-        """Give the C core the Raft state, the WAL, the peer connections and, on a leader, the engine's
-        replication stream. Returns None if one of them cannot be given away now. The callbacks added to
-        `undo` then restore the others."""
+        """Hand Raft log replication over to the C extension.
+
+        The extension gets the Raft state, the WAL and the peer connections. On a leader it also gets the
+        engine's replication stream. Returns None if one of these cannot be handed over now. The caller must
+        then run the rollback callbacks that were added to `undo`.
+        """
         raft, reclaim = self._node.raft, self.reclaim
         links = {node.id: self._links.link(node.id) for node in self._node.shard.nodes}
         present = [peer for peer, link in links.items() if link is not None]
@@ -246,8 +251,8 @@ class LogHandoff:
         return _Handoff(self._now_us(), place, handed_off, tap, stream.major_minor)
 
     def reclaim(self) -> None:
-        """Take log replication back from the C core. Python again owns the Raft state, the WAL, the peer
-        connections and the engine's replication stream."""
+        """Take Raft log replication back from the C extension. Python again owns the Raft state, the WAL, the
+        peer connections and the engine's replication stream."""
         handed_off, self._handoff = self._handoff, None
         assert handed_off is not None
         now_us = self._now_us()
@@ -282,8 +287,8 @@ class LogHandoff:
         self._node.touch()
 
     def _merge_progress(self, handed_off: _Handoff, *, is_over: bool) -> _Report:
-        """Fetch the C core's progress report, apply it to the WAL's index and to Raft, and return it. With
-        `is_over`, the core also stops managing the log."""
+        """Fetch the C extension's replication progress, and apply it to the WAL's index and to Raft. Returns
+        the fetched report. If `is_over` is true, the extension also stops replicating the log."""
         report = _Report(*self._core.fetch_log(is_over, self._now_us()))
         self._links.count(report.bytes_sent, report.bytes_received)
         peers = {
@@ -320,6 +325,6 @@ class LogHandoff:
 def _for_core(
     handed_off: tuple[Link, HandedOffLink] | None, peer_progress: native_handoff.PeerProgress
 ) -> tuple[object, ...]:
-    """Flatten a peer's connection state and replication progress into the tuple that the C core takes for
-    each peer. `handed_off` is None for an unreachable peer."""
+    """Flatten a peer's connection state and replication progress into one tuple for the C extension.
+    `handed_off` is None for an unreachable peer."""
     return (*((-1, None, 0, 0, 0, 0, 0, 0) if handed_off is None else handed_off[1][:-1]), *peer_progress)

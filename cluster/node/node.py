@@ -91,9 +91,12 @@ class Node(NodeContext):
         make_native_path: Callable[[NativePathHost], NativePath] | None = None,
         connect: Connect | None = None,
     ) -> None:
-        """Create the node. Without `snapshot_setup` the log is never compacted. Without `make_native_path`,
-        which creates the C core, Python handles all commands. Passing `connect` disables Redis cluster mode:
-        the node then uses it to forward client commands to the leader."""
+        """Create the node.
+
+        If `snapshot_setup` is None, the log is never compacted. `make_native_path` creates the C fast path;
+        if it is None, Python handles all commands. Passing `connect` disables Redis cluster mode. The node
+        then uses `connect` to forward client commands to the leader.
+        """
         super().__init__(node_id, topology, settings, host, log)
         self._rng = rng
         self._storage = storage
@@ -188,8 +191,8 @@ class Node(NodeContext):
         self._follow_members()
 
     def _origin(self) -> Origin:
-        """Return the cluster, shard and slot ownership to record in a snapshot of the currently committed
-        state."""
+        """Return the metadata for a new snapshot: the cluster id, the shard id and the committed slot
+        ownership."""
         moves = self.moves.record.encode().hex() if self.moves.record.version else ""
         return Origin(self.topology.cluster_id, self.shard.id, tuple(self.moves.owned()), moves)
 
@@ -205,8 +208,8 @@ class Node(NodeContext):
         self.replica.stop()
 
     def quiesce_us(self) -> int:
-        """Return how long ticks may be skipped if no message arrives and nothing is persisted, or 0 to tick
-        as usual (cluster/ticks.py)."""
+        """Return how many microseconds an idle node may skip its timer ticks, or 0 to tick as usual. An
+        incoming message or a disk write ends that time early (cluster/ticks.py)."""
         replica, moves, snapshots = self.replica, self.moves, self.snapshots
         is_busy = (
             self.installing
@@ -275,8 +278,9 @@ class Node(NodeContext):
             self.clients.unblock_for_failover()  # repeated for clients that were only about to block
 
     def _transfer_if_disk_is_slow(self, now_us: int) -> None:
-        """Transfer leadership if the local disk stays too far behind. The shard keeps committing on the other
-        members' disks, while the unwritten entries pile up in this node's memory."""
+        """Transfer leadership if this leader's disk writes lag too far behind for too long. Otherwise
+        unwritten entries would pile up in memory, because the followers' disks are enough to keep
+        committing."""
         if self.raft.memory_bytes <= self.settings.raft.cache_bytes_max + UNWRITTEN_BYTES_MAX:
             self._unwritten_since_us = now_us
         elif now_us - self._unwritten_since_us > UNWRITTEN_US_MAX and self.replica.draining_to is None:
@@ -328,12 +332,12 @@ class Node(NodeContext):
         self._mark_installed(snapshot)
 
     def begin_upload(self, manifest: Snapshot, seen: Offset) -> Upload:
-        """Start uploading a data file, described by `manifest`, that replaces all data of the shard. The
-        shard must still be at the replication offset `seen`, so that only data that the caller has seen is
-        replaced.
+        """Start uploading a data file that replaces all data of the shard. `manifest` describes the file.
 
-        Call `touch` after each step of the upload, so that Raft sends the new entries. Raises ValueError if
-        the upload cannot start.
+        `seen` is the replication offset that the caller last observed. The shard must still be at that
+        offset, so that no newer write is lost. Raises ValueError if the upload cannot start.
+
+        The caller must call `touch` after each step of the upload, so that Raft sends the new entries.
         """
         if self.snapshots is None or self.moves.busy:
             raise ValueError("snapshots are disabled on this node, or slots are moving")
@@ -351,8 +355,8 @@ class Node(NodeContext):
         Assembly(entry, self.raft, self._shell.files, self._mark_installed).start()
 
     def _stop_for_install(self) -> None:
-        """Stop the replica and all snapshot work, and close the client connections to the engine, in
-        preparation for installing a snapshot."""
+        """Prepare for installing a snapshot. Stops the shard replica and all snapshot work, and closes the
+        client connections to the engine."""
         assert self.snapshots is not None
         self.installing = True
         self.snapshots.stop()
@@ -406,15 +410,15 @@ class Node(NodeContext):
         self._touch_if_needed()
 
     def touch(self) -> None:
-        """Schedule the processing of Raft's pending messages, writes and commits for the end of this turn of
-        the event loop."""
+        """Schedule the processing of Raft's pending messages, writes and commits. It runs at the end of the
+        current event loop iteration."""
         if not self._drive_scheduled:
             self._drive_scheduled = True
             self.host.call_soon(self._drive)
 
     def _touch_if_needed(self) -> None:
-        """Propagate any Raft role change, and schedule the processing of Raft's output only if work is
-        pending. Most ticks and heartbeat responses cause no work."""
+        """Schedule the processing of Raft's output, but only if there is any. Most ticks and heartbeat
+        responses produce none. Also propagates any Raft role change."""
         self._notice_role()
         self.clients.update_native_path()
         if self.raft.has_ready() or self.replica.awaits_progress:
@@ -533,15 +537,15 @@ class Node(NodeContext):
                 self.host.send(peer, record)
 
     def on_members_record(self, record: MembersRecord) -> None:
-        """Update the topology from a record of one shard's members. The record comes from a peer, or from the
+        """Update the topology with the member list of one shard. `record` comes from a peer, or from the
         command that adds or removes that shard."""
         self.roster.hear(record)
         self._relearn_members()
         self._use_topology()
 
     def _relearn_members(self) -> None:
-        """Give Raft the newest known voters while it recovers from disk loss, so that it asks the right
-        members. The configuration file and the snapshot may name members that have been removed."""
+        """Pass the newest known voters to Raft while this node recovers from disk loss. Recovery must query
+        the current voters, but the configuration file and the snapshot may list removed ones."""
         if self.raft.recovering and (known := self.roster.voters()) is not None:
             self.raft.learn_membership(*known)
 
@@ -565,11 +569,13 @@ class Node(NodeContext):
     def change_members(
         self, comes: Sequence[NodeSpec], goes: Sequence[NodeId], *, can_serve: bool = True
     ) -> str:
-        """Take the next step in adding `comes` to the shard and removing `goes`.
+        """Advance a membership change by one step. `comes` lists the nodes to add to the shard, and `goes`
+        the nodes to remove.
 
-        Returns a description of what the change is waiting for, or "" once it is complete. Call this
-        repeatedly on the current leader until then. `can_serve` is whether the new members report that they
-        are ready. Raises NotLeader, or ConfigError or ValueError if the change is impossible.
+        Returns a description of what the change is waiting for, or "" once it is complete. The caller must
+        repeat the call on the current leader until then. `can_serve` is whether the new members report that
+        they are ready. Raises NotLeader on any other node. Raises ConfigError or ValueError if the change is
+        impossible.
         """
         raft = self.raft
         if not raft.is_leader:
@@ -611,8 +617,8 @@ class Node(NodeContext):
                     self.raft.transfer(None, now_us, self.replica.leader_transfer.journals)
 
     def transfer(self, to: NodeId | None) -> NodeId:
-        """Start a planned failover to `to`, or by default to the most caught-up member with an engine, and
-        return the target. Raises ValueError if it cannot start."""
+        """Start a planned failover to the member `to`, and return the target. If `to` is None, the most
+        caught-up member with an engine is chosen. Raises ValueError if the failover cannot start."""
         candidates = [
             node.id
             for node in self.shard.nodes
@@ -668,8 +674,8 @@ class Node(NodeContext):
         self.maybe_hand_off()
 
     def maybe_hand_off(self) -> bool:
-        """Try to let the C core take over log replication, and return whether it did. Never does so while
-        slots are migrating or a snapshot is being installed."""
+        """Try to let the C extension take over Raft log replication, and return whether it did. Always
+        returns False during a slot migration or a snapshot installation."""
         moves = self.moves
         is_steady = moves.export is None and moves.record.incoming is None and not self.installing
         return self.handoff_manager is not None and is_steady and self.handoff_manager.on_quiescent()

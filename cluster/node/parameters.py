@@ -29,9 +29,9 @@ class Parameters:
         return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
 
     def read(self, written: Mapping[str, str], fixed: Mapping[str, str]) -> None:
-        """Apply the engine parameters from cluster.toml. A parameter whose configured value changed loses any
-        override from CONFIG SET. `written` is `[engine.parameters]` with defaults filled in, and `fixed`
-        holds the read-only settings."""
+        """Apply the engine parameters from cluster.toml. If a parameter has changed in the file, its CONFIG
+        SET override is dropped. `written` is `[engine.parameters]` with defaults filled in, and `fixed` holds
+        the read-only settings."""
         changed = {name for name, value in written.items() if self._written.get(name) != value}
         ended = [one._replace(is_over=True) for one in self.said if one.name in changed]
         self._written, self._fixed = written, fixed

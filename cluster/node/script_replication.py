@@ -70,8 +70,8 @@ class _Peer:
 
 class ScriptReplication:
     def __init__(self, context: NodeContext, send_gossip: Callable[[NodeId], None]) -> None:
-        """Set up replication of the script cache. `send_gossip(peer)` must send that peer a gossip message
-        that includes the result of `update_for(peer)`."""
+        """Set up replication of the Lua script cache to the shard's other members. `send_gossip(peer)` must
+        send a gossip message that carries the pending cache changes for that peer (`update_for`)."""
         self._context = context
         self._cache = context.script_cache
         self._cache.on_local_change = self._push_soon
@@ -81,8 +81,9 @@ class ScriptReplication:
         self._push_scheduled = self._retry_scheduled = False
 
     def update_for(self, node: NodeId) -> bytes:
-        """Return the encoded script cache changes and acknowledgement to send to `node`. Returns b"" unless
-        `node` is a member of this shard and has an engine."""
+        """Encode the Lua script cache update to send to `node`: this node's cache changes, and an
+        acknowledgement of the changes received. Returns b"" unless `node` is a member of this shard and has
+        an engine."""
         if node not in self._members():
             return b""
         peer, cache = self._peers[node], self._cache

@@ -38,8 +38,8 @@ class ShardHost:
         self._clients.retry_soon()
 
     def offsets(self) -> tuple[Offset, Offset]:
-        """Return two offsets in the replication stream: how far it is committed, and how far its writes are
-        visible to reads on this node."""
+        """Return (committed offset, applied offset) of the replication stream. Writes up to the applied
+        offset are visible to reads on this node."""
         replica = self._context.replica
         committed = replica.commit_offset
         if replica.serving in (Serving.JOURNAL, Serving.BOOTING, Serving.DEMOTING):

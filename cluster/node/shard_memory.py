@@ -16,7 +16,7 @@ GOSSIP_NAME: Final = "member-maxmemory"
 
 
 class ShardMemory:
-    """This node's automatic `maxmemory`, and the values that the other members have reported."""
+    """The automatically computed `maxmemory` limits of this node and of the shard's other members."""
 
     def __init__(self) -> None:
         self.own_bytes: int | None = None  # None: this node does not measure its memory

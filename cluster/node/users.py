@@ -34,7 +34,7 @@ class Admission:
 
     def learn(self, data: bytes) -> bool:
         """Apply a committed list of ACL users, and return whether it was newer than the current list. Raises
-        ValueError, which stops the node, if the list's format is from a newer release."""
+        ValueError if the list has a newer release's format. That error stops the node."""
         access = decode_access(data)
         if access.version <= self.access.version:
             return False
@@ -52,8 +52,8 @@ class Admission:
         return self.access.encode().hex() if self.access.version else ""
 
     def first_user(self) -> str:
-        """Return the user of a client that has not logged in: `default` if that needs no password, otherwise
-        ""."""
+        """Return the user name for a client that has not logged in. It is `default` if that user needs no
+        password, and "" otherwise."""
         default = self._admitted.get(DEFAULT)
         if self.is_open:
             return "" if self._needs_users else DEFAULT
@@ -81,8 +81,8 @@ class Admission:
         return not name or self.is_open or name in self._admitted
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether `user` may run a command that the node answers without the engine. The engine still
-        decides on permissions, so the result is None until it has answered."""
+        """Return whether the ACL permits `user` to run a command that the node answers itself. The permission
+        check is delegated to the engine. Returns None until the engine has answered."""
         if self.is_open:
             return True
         return self.engine.may(user, spec) if self.engine is not None and self.lanes_open else None
@@ -96,8 +96,7 @@ class Admission:
         return self.is_open or (self.engine is not None and self.engine.version == self.access.version)
 
     def engine_user(self, name: str) -> str | None:
-        """Return the name under which the user `name` logs in to the engine, or None if authentication is
-        off."""
+        """Return the engine's user name for the ACL user `name`, or None if authentication is off."""
         return None if self.is_open else engine_name(name)
 
     def engine_names(self) -> set[str]:

@@ -36,8 +36,8 @@ _NO_TERM = Term(0)
 
 @dataclass(slots=True)
 class ShardHistory:
-    """Evidence, from outside the Raft logs, of whether a group has existed before. It keeps a group that lost
-    all its logs from starting empty. The caller may update it at any time."""
+    """Evidence of whether a Raft group has existed before, collected outside the Raft logs. It prevents a
+    group that lost all its logs from restarting empty. The caller may update it at any time."""
 
     formed_before: bool = False  # the group has had a leader
     needs_seed: bool = False  # the group was restored from a snapshot, so it must not start empty
@@ -47,7 +47,8 @@ class ShardHistory:
 
 
 class Bootstrap:
-    """One member's part in forming a new group. Inactive once the member has a log entry."""
+    """The state machine with which one member bootstraps a new Raft group. It is inactive once the member has
+    a log entry."""
 
     def __init__(
         self,
@@ -91,15 +92,15 @@ class Bootstrap:
 
     @property
     def lacks_seed(self) -> bool:
-        """Whether the group must start from a restored snapshot (seed) that this member does not have."""
+        """Whether the Raft group is being restored from a snapshot that this member does not have."""
         history = self._history
         expected = history.needs_seed and not history.loss_accepted
         return not self.seeded and (expected or any(answer.seeded for answer in self._answers.values()))
 
     @property
     def may_be_new(self) -> bool:
-        """Whether the group may still be a new one: neither this member nor any voter that has answered has
-        reached the bootstrap phase STARTED or has log entries."""
+        """Whether this member has seen no sign that the Raft group has already started. A sign is a log entry
+        or the bootstrap phase STARTED, on this member or on a voter that has answered."""
         return {self.phase, *map(_phase_of, self._answers.values())} <= NOT_STARTED
 
     def missing(self) -> list[NodeId]:
@@ -121,8 +122,8 @@ class Bootstrap:
         self._advance()
 
     def on_request_vote(self, request: RequestVote) -> None:
-        """Treat a vote request as proof that all voters have finished bootstrapping, because a candidate
-        campaigns only then. This member can then campaign too, even if a voter has gone down since."""
+        """Treat a vote request as proof that all voters have finished bootstrapping. No candidate campaigns
+        before that point. This member may then campaign too, even if a voter has since gone down."""
         if request.last_index == self._node.log.last_index:
             self._all_started = True
 

@@ -22,8 +22,8 @@ _MISSED_HEARTBEATS_MAX = (
 
 
 class ElectionClock:
-    """A member's timers for starting an election and for refusing votes after contact with a leader (leader
-    stickiness), in microseconds.
+    """A member's election timer and leader stickiness timer, in microseconds. Leader stickiness means
+    refusing votes for some time after contact with a leader.
 
     `ticked_us` is a second clock that advances by a limited amount per tick, so it excludes process pauses.
     """
@@ -54,9 +54,11 @@ class ElectionClock:
             self.now_us = now_us
 
     def tick(self, now_us: int, quiesced_us: int) -> int:
-        """Add the time since the last tick to `ticked_us`, and return the microseconds added. At most two
-        tick intervals plus the intended delay `quiesced_us` are added, so that a process pause does not cause
-        an election."""
+        """Advance `ticked_us`, the clock that excludes process pauses, and return the microseconds added.
+
+        The step is the time since the last tick, capped so that a pause does not cause an election. The cap
+        is two tick intervals plus `quiesced_us`, the time for which ticks were skipped on purpose.
+        """
         self.advance_to(now_us)
         ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + quiesced_us * self._may_quiesce)
         self._last_tick_us, self._may_quiesce = self.now_us, True
@@ -65,8 +67,8 @@ class ElectionClock:
         return ticked_us
 
     def grace_us(self) -> int:
-        """Return the microseconds left in the grace period, during which a member that announced long work
-        may stay silent."""
+        """Return the microseconds left in the grace period, or 0. During that period, a member that has
+        announced a long operation is not treated as failed."""
         return max(0, self.grace_until_us - self.now_us)
 
     def restart(self, *, is_new: bool = False) -> None:
@@ -90,17 +92,19 @@ class ElectionClock:
         self.timeout_us = self._rng.randint(self.stickiness_us // 2, self.stickiness_us)
 
     def skip_to_now(self) -> None:
-        """Make the next tick count only the time from now on, and ignore its intended idle delay. Call this
-        when the C core returns the log, because the core has accounted for the time until now."""
+        """Discard the time since the last tick, so that the next tick does not count it.
+
+        Call this when Python takes log replication back from the C extension, which has already accounted for
+        that time. The next tick also ignores its `quiesced_us` argument.
+        """
         self._last_tick_us, self._may_quiesce = self.now_us, False
 
     def on_leader_contact(self, leader_contact_us: int, min_elapsed_us: int) -> None:
-        """Restart the election timer and the period in which votes are refused, after a message from the
-        leader arrived at `leader_contact_us`.
+        """Restart the election timer and the leader stickiness timer after a message from the leader.
 
-        That time may seem long ago because this process was paused or the clock jumped. So the election timer
-        counts at most a few heartbeat intervals as elapsed. The refusal period, as measured in ticks, counts
-        at most `min_elapsed_us`, the time that has certainly passed.
+        `leader_contact_us` is when the message arrived. A process pause or a clock jump can make that seem
+        long ago, so the elapsed time is capped. For the election timer, the cap is a few heartbeat intervals.
+        For the tick-based stickiness timer, the cap is `min_elapsed_us`, the time that has certainly passed.
         """
         ago_us = self.now_us - leader_contact_us
         self.elapsed_us = min(ago_us, _MISSED_HEARTBEATS_MAX * self._config.heartbeat_ms * 1000)

@@ -135,9 +135,8 @@ class Elections:
                 self._yield_once()
 
     def _yield_once(self) -> None:
-        """Abandon this member's pre-vote in favor of another member's concurrent pre-vote. Otherwise both
-        would become candidates and split the vote. This happens only once until a leader is known, because
-        the other member may be unable to receive messages."""
+        """Abandon this member's pre-vote in favor of a concurrent one, to avoid a split vote. A member yields
+        only once until a leader is known, because its rival may be unable to receive messages."""
         node = self._node
         self._has_yielded = True
         self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)

@@ -97,7 +97,7 @@ class RaftLog:
         self.last_term = entry.term
 
     def adopt(self, entries: Sequence[Entry]) -> None:
-        """Append entries that the C core has already written to disk, and mark them as durable."""
+        """Append entries that the C extension has already written to disk, and mark them as durable."""
         assert self.stable_index == self.last_index, "earlier entries are not durable yet"
         for entry in entries:
             self.append(entry)
@@ -134,15 +134,15 @@ class RaftLog:
         return truncated
 
     def hint(self, prev_index: Index, prev_term: Term) -> tuple[Index, Term]:
-        """Return the hint with which a follower rejects an AppendEntries whose previous entry (prev_index,
-        prev_term) it lacks. The hint is the last (index, term) at which the two logs may still match (fast
-        backtracking, Raft thesis 3.5)."""
+        """Return the last (index, term) at which this log may still match the leader's. A follower sends this
+        hint when it rejects an AppendEntries because it lacks the entry (prev_index, prev_term). The hint
+        allows fast backtracking (Raft thesis 3.5)."""
         index = self.newest_of_term(min(Index(prev_index - 1), self.last_index), prev_term)
         return index, self.term(index)
 
     def newest_of_term(self, high: Index, term: Term) -> Index:
-        """Return the highest index ≤ `high` whose term is at most `term`, but no less than first_index -
-        1."""
+        """Find the last entry at or before index `high` whose term is at most `term`, and return its index.
+        Returns first_index - 1 if there is none."""
         low = Index(self.first_index - 1)  # always acceptable; the result is in low … high
         while low < high:
             middle = Index((low + high + 1) // 2)

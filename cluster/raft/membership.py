@@ -74,8 +74,8 @@ def left(membership: Membership) -> Membership:
 
 
 class MembershipLog:
-    """The history of a group's membership: the one in effect at the start of the log, and every later one
-    with the index of its entry."""
+    """The history of a Raft group's memberships, each with the index of its log entry. It begins with the
+    membership in effect at the start of the log."""
 
     def __init__(self, first: Membership, index: Index) -> None:
         """Start the history with the membership `first`. `index` is the log index of its entry, or of the

@@ -136,11 +136,10 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryRequest:
-    """A request for the other voters' state, from a member that lost its disk or is bootstrapping a new
-    group.
+    """A request for the other voters' Raft state, sent during disk loss recovery or bootstrap.
 
-    `incarnation` is a random number chosen at each process start. With `has_recovered`, the sender has lost
-    nothing and only asks how far the receiver's bootstrap has come.
+    `incarnation` is a random number chosen at each process start. If `has_recovered` is true, the sender has
+    lost nothing and asks only for the receiver's bootstrap phase.
     """
 
     term: Term

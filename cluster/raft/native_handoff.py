@@ -32,7 +32,7 @@ class PeerProgress(NamedTuple):
 
 
 class Handoff(NamedTuple):
-    """The Raft state that the C core needs to take over log replication."""
+    """The Raft state that the C extension needs to take over log replication."""
 
     leads: bool
     term: Term
@@ -48,7 +48,7 @@ class Handoff(NamedTuple):
 
 
 class HandoffProgress(NamedTuple):
-    """The entries, commit index and acknowledgements that the C core reports to Raft while it manages the
+    """The new entries, commit index and acknowledgements that the C extension reports while it replicates the
     log."""
 
     entries: Sequence[Entry]  # new entries that are durable
@@ -64,11 +64,11 @@ class HandoffProgress(NamedTuple):
 def hand_off(
     node: RaftNode, present: Sequence[NodeId], reclaim: Callable[[], None], lease_until_us: Callable[[], int]
 ) -> Handoff | None:
-    """Let the C core take over log replication from `node`, and return the Raft state that the core needs.
-    Returns None unless the node has no pending work and its term is stable.
+    """Let the C extension take over log replication from `node`, and return the Raft state that it needs.
+    Returns None if the node has pending work or its term is not stable.
 
     `present` lists the reachable peers; the others keep their match index. The node calls `reclaim()` to take
-    the log back, and `lease_until_us()` to read the core's lease expiry.
+    replication back. It calls `lease_until_us()` to read when the extension's leader lease expires.
     """
     log, membership = node.log, node.membership
     is_quiescent = (
@@ -109,8 +109,8 @@ def hand_off(
 
 
 def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerProgress] | None:
-    """Return each follower's replication progress, for the C core to continue from. Returns None if the
-    leader has work pending that the core cannot do, which is anything other than new appends."""
+    """Return each follower's replication progress, so that the C extension can continue from there. Returns
+    None if the leader has pending work other than new appends, because the extension handles only those."""
     log, leadership = node.log, node._leadership
     assert leadership is not None
     if (
@@ -128,8 +128,8 @@ def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerPr
 
 
 def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None:
-    """Update `node` with the entries, acknowledgements and commit index that the C core reports. If
-    `report.is_over`, the node also resumes managing the log itself."""
+    """Update `node` with the entries, acknowledgements and commit index that the C extension reports. If
+    `report.is_over`, the node also takes log replication back from the extension."""
     log = node.log
     node.clock.advance_to(now_us)
     log.adopt(report.entries)
@@ -156,8 +156,8 @@ def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None
 
 
 def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: HandoffProgress) -> None:
-    """Merge the follower acknowledgements that the C core received into the leader's state. For the core's
-    final report, also assert that a quorum has the reported commit index."""
+    """Merge the follower acknowledgements that the C extension received into the leader's state. On the
+    extension's final report, also assert that a quorum has reached the reported commit index."""
     log, lease = node.log, leadership.lease
     reached = {node.node_id: int(log.stable_index)}
     for peer, reported in report.peers.items():

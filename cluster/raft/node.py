@@ -138,14 +138,15 @@ class RaftNode(RaftState):
 
     @property
     def waits_for_snapshot(self) -> list[NodeId]:
-        """The peers whose next entry the leader has compacted, sorted. Empty unless this member is the
-        leader."""
+        """The peers that need a snapshot because the entries they lack are compacted, sorted. Empty unless
+        this member is the leader."""
         progress = {} if self._leadership is None else self._leadership.progress
         return [peer for peer, each in progress.items() if each.state is ProgressState.SNAPSHOT]
 
     @property
     def peers_with_lost_entries(self) -> list[NodeId]:
-        """The followers that reject entries which they had acknowledged to this leader, sorted."""
+        """The followers that have lost log entries, sorted. Each of them now rejects entries that it
+        acknowledged to this leader earlier."""
         progress = {} if self._leadership is None else self._leadership.progress
         return [peer for peer, each in progress.items() if each.has_lost_entries]
 
@@ -184,8 +185,8 @@ class RaftNode(RaftState):
         return self.log.term(index)
 
     def match_indexes(self) -> dict[NodeId, Index]:
-        """Return each member's highest index known to be durable and to match this log. A follower reports
-        only itself."""
+        """Return the match index of each member: how far its log is known to be durable and to match this
+        log. On a follower, the result contains only this member."""
         progress = {} if self._leadership is None else self._leadership.progress
         known = {peer: each.match_index for peer, each in progress.items()}
         return {self.node_id: self.log.stable_index, **known}
@@ -248,8 +249,8 @@ class RaftNode(RaftState):
         return 0
 
     def tick(self, now_us: int, quiesced_us: int = 0) -> None:
-        """Advance the election and heartbeat timers. Call this about every `tick_ms`. A caller that skipped
-        ticks, as `quiesce_us` allowed, passes that allowed time as `quiesced_us`."""
+        """Advance the election and heartbeat timers. Call this about every `tick_ms`. After skipping ticks
+        while idle, pass the time that `quiesce_us()` allowed as `quiesced_us`."""
         clock = self.clock
         ticked_us = clock.tick(now_us, quiesced_us)
         if self.reclaim is not None:
@@ -271,9 +272,11 @@ class RaftNode(RaftState):
             self._elections.tick()
 
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
-        """Handle a Raft message from `from_node`. `now_us` must not be earlier than the message's arrival,
-        because a follower refuses votes for a fixed time after a leader's message, and leases depend on
-        that."""
+        """Handle a Raft message from `from_node`.
+
+        `now_us` must not be earlier than the message's arrival time. Leader leases rely on that, because a
+        follower refuses votes for a fixed time from `now_us` on.
+        """
         self.reclaim_log()
         self.clock.advance_to(now_us)
         if not self._accepts_messages and not isinstance(message, (RecoveryRequest, RecoveryResponse)):
@@ -326,8 +329,9 @@ class RaftNode(RaftState):
         return self._leadership
 
     def change_membership(self, wanted: Membership) -> Index:
-        """Start changing the membership to `wanted`, which must not be joint, and return the index of the
-        change's first entry. The change is complete when a non-joint membership is committed.
+        """Start changing the membership to `wanted`, and return the index of the appended membership entry.
+        `wanted` must not be a joint membership. The change is complete when a non-joint membership is
+        committed.
 
         Raises NotLeader if this member is not the leader or is transferring leadership. Raises ValueError if
         the change is not allowed now, for example because another is in progress or a new voter has not
@@ -340,8 +344,8 @@ class RaftNode(RaftState):
         return self._leadership.change_membership(wanted)
 
     def learn_membership(self, membership: Membership, index: Index) -> None:
-        """Record a peer's report that the non-joint `membership` was committed at `index`. Only a recovering
-        member uses this, to know which members to ask."""
+        """Update which voters this member queries while it recovers from disk loss. A peer has reported that
+        the non-joint `membership` was committed at `index`. Does nothing outside recovery."""
         if self.recovery is not None:
             self.recovery.learn(membership, index)
 
@@ -362,12 +366,11 @@ class RaftNode(RaftState):
         return [] if self._leadership is None else self._leadership.successors()
 
     def transfer(self, to: NodeId | None, now_us: int, avoid: Collection[NodeId] = ()) -> NodeId:
-        """Start transferring leadership to `to`, or by default to the most caught-up voter, and return the
-        target.
+        """Start a leadership transfer to the voter `to`, and return the target. If `to` is None, the most
+        caught-up voter is chosen, preferably one that is not in `avoid`.
 
-        A member in `avoid` is chosen only if there is no other. The lease ends now, and proposals are refused
-        until the transfer completes or is aborted after one election timeout. Raises ValueError if the
-        transfer cannot start.
+        The lease ends now. Proposals are refused until the transfer completes, or is aborted after one
+        election timeout. Raises ValueError if the transfer cannot start.
         """
         self.reclaim_log()
         self.clock.advance_to(now_us)
@@ -382,18 +385,22 @@ class RaftNode(RaftState):
             self.clock.elapsed_us = 0
 
     def grant_grace(self, member: NodeId, grace_us: int, now_us: int) -> None:
-        """Allow `member` to stay silent for `grace_us` without being treated as failed, because it has
-        announced long work. `member` may be this node itself.
+        """Suspend failure detection for `grace_us`, because `member` has announced a long operation. `member`
+        may be this node itself.
 
-        A follower grants this only to its leader, and delays its election. A leader waits that much longer
-        for responses and for its own disk.
+        A follower does this only for its leader, and delays its election. A leader waits that much longer for
+        responses and for its own disk.
         """
         if member == self.leader or (self.is_leader and member in self.peers):
             self.clock.grace_until_us = max(self.clock.grace_until_us, now_us + min(grace_us, GRACE_US_MAX))
 
     def end_grace(self, member: NodeId) -> None:
-        """Stop tolerating silence from `member`, if it is the leader and had announced long work. Call this
-        when it asks for pre-votes or its connection closes, because it is then not merely busy."""
+        """Resume the election timer that was suspended because the leader announced a long operation. Does
+        nothing unless `member` is the leader.
+
+        Call this when `member` asks for pre-votes or its connection closes. Either shows that it is not
+        merely busy.
+        """
         if member == self.leader:
             self.clock.grace_until_us = 0
 
@@ -457,8 +464,8 @@ class RaftNode(RaftState):
         )
 
     def final_heartbeats(self) -> list[tuple[NodeId, Message]]:
-        """Return heartbeats for a leader that is about to stop, so followers learn the commit index now and
-        not from the next leader."""
+        """Return the last heartbeats of a leader that is about to stop. They give followers the commit index
+        without waiting for the next leader."""
         if self._leadership is None:
             return []
         for progress in self._leadership.progress.values():
@@ -467,7 +474,8 @@ class RaftNode(RaftState):
         return self.messages
 
     def reclaim_log(self) -> None:
-        """Take log replication back from the C core, if the core currently manages the log."""
+        """Take log replication back from the C extension. Does nothing if Python is already replicating the
+        log."""
         if self.reclaim is not None:
             self.reclaim()
             assert self.reclaim is None, "the native path did not return the log"
@@ -564,8 +572,8 @@ class RaftNode(RaftState):
         self._reply_to_append(leader, reply)
 
     def _acknowledge(self, leader: NodeId, message: AppendEntries, verified: Index) -> None:
-        """Acknowledge entries once they are durable. Answer a heartbeat immediately, with the index that is
-        already durable."""
+        """Reply to a successful AppendEntries. New entries are acknowledged once they are durable. A
+        heartbeat is answered immediately, with the index that is already durable."""
         log = self.log
         index = verified if message.entries else min(verified, log.stable_index)
         # Compacted entries were committed, so every leader has them.

@@ -22,7 +22,7 @@ class Quorum:
     """The voter sets of one membership, precomputed because they are used on every acknowledgement."""
 
     def __init__(self, membership: Membership) -> None:
-        """Raise ValueError if `membership` has no voter."""
+        """Precompute the voter sets of `membership`. Raises ValueError if it has no voter."""
         if not membership.voters:
             raise ValueError("a membership needs at least one voter")
         self.voters: Final = membership.voters | membership.outgoing

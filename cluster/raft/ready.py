@@ -90,8 +90,8 @@ class PersistQueue:
                 write.stable_index = Index(index - 1)
 
     def pop(self, token: PersistToken) -> tuple[HardState | None, Index]:
-        """Remove the writes up to `token`, which are now durable. Return the newest hard state among them (or
-        None), and the highest log index that they made durable (or 0)."""
+        """Remove the writes up to `token` from the queue, because they are now durable. Returns their newest
+        hard state (or None) and their highest log index (or 0)."""
         hard_state, stable_index = None, Index(0)
         while self._writes and self._writes[0].sequence <= token.sequence:
             write = self._writes.popleft()
@@ -101,8 +101,9 @@ class PersistQueue:
 
 
 def add_reply(queue: list[tuple[NodeId, Message]], to: NodeId, reply: AppendResponse) -> None:
-    """Add the AppendEntries response `reply` for peer `to` to `queue`. If the last queued message is an older
-    acknowledgement to the same peer in the same term, `reply` replaces it."""
+    """Append the AppendEntries response `reply` for peer `to` to `queue`, coalescing acknowledgements.
+    `reply` replaces the last queued message if that is an older acknowledgement to the same peer in the same
+    term."""
     if queue:
         last_to, last = queue[-1]
         if (

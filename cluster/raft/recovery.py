@@ -51,12 +51,12 @@ VOTERS_MIN = 3  # a member sets a corrupt log aside automatically only in a shar
 
 
 class DiskLossRecovery:
-    """The state of a member that lost its disk and collects the other voters' responses to learn when it may
-    vote again. `incarnation` identifies this run of its process."""
+    """The recovery state of a Raft member that lost its disk. The member queries the other voters to learn
+    when it may safely vote again. `incarnation` identifies this run of its process."""
 
     def __init__(self, node_id: NodeId, incarnation: int, membership: Membership) -> None:
-        """Start recovery with no responses. `membership` is the membership known without a log, and may be
-        long out of date."""
+        """Start recovery from disk loss. `membership` is the last membership known from outside the lost log,
+        and may be long out of date."""
         self.incarnation = incarnation
         self._node_id = node_id
         self._membership = membership
@@ -78,15 +78,19 @@ class DiskLossRecovery:
         return self.others() == [candidate] and candidate in self._answers
 
     def learn(self, membership: Membership, since: Index) -> None:
-        """Switch to `membership` for choosing which voters to ask, if it is newer than the known one. A peer
-        has reported it as committed at index `since`, and it must not be joint. This is needed because all
-        members known so far may have been replaced."""
+        """Update which voters are queried during disk loss recovery, because the known ones may all have been
+        replaced.
+
+        A peer has reported that `membership` was committed at index `since`. It must not be a joint
+        membership. It is ignored unless it is newer than the known one.
+        """
         assert not membership.outgoing, "joint"
         if since > self._since:
             self._membership, self._since = membership, since
 
     def others(self) -> list[NodeId]:
-        """Return the other voters whose responses are needed, sorted."""
+        """Return the other voters that must respond before this member can finish disk loss recovery,
+        sorted."""
         return sorted(frozenset().union(*self._groups()))
 
     def missing(self) -> list[NodeId]:
@@ -94,8 +98,8 @@ class DiskLossRecovery:
         return [node for node in self.others() if node not in self._answers]
 
     def term_known(self) -> Term | None:
-        """Return an upper bound on the terms in which this member may have acknowledged entries before it
-        lost its disk. Returns None until enough voters have reported their terms."""
+        """Return an upper bound on the terms in which this member acknowledged entries before its disk loss.
+        Returns None until enough voters have reported their terms."""
         if self._never_voted:
             return max(answer.term for answer in self._answers.values())
         if self._joins and not any(map(self._lists_as_voter, self._answers.values())):
@@ -126,9 +130,11 @@ class DiskLossRecovery:
         return self._node_id in answer.voters | answer.outgoing
 
     def _proves_learner(self, answer: RecoveryResponse) -> bool:
-        """Return whether `answer` proves that this member has never been a voter. It does if it comes from a
-        leader whose term a majority confirms, and whose committed membership does not list this member as a
-        voter."""
+        """Return whether the recovery response `answer` proves that this member has never been a voter.
+
+        The response must come from a leader, and a majority must confirm that leader's term. The leader's
+        committed membership must not list this member as a voter.
+        """
         if answer.leads_to is None or answer.outgoing or not answer.decided or self._lists_as_voter(answer):
             return False
         confirming = [
@@ -139,8 +145,8 @@ class DiskLossRecovery:
         return 2 * len(confirming) > len(answer.voters)
 
     def _groups(self) -> list[frozenset[NodeId]]:
-        """Return every voter set in which this member may have been part of a majority, each without this
-        member."""
+        """Return the voter sets that this member may have belonged to before it lost its disk. The member
+        itself is left out of each set."""
         answers = [self._answers[node] for node in sorted(self._answers)]
         decided = [answer for answer in answers if answer.decided and not answer.outgoing and answer.since]
         base, since = self._membership, self._since

@@ -94,7 +94,7 @@ class RaftState:
         return self.role is Role.LEADER or self.clock.is_leader_sticky()
 
     def move(self, event: RoleEvent) -> None:
-        """Change the role as `TRANSITIONS` specifies for `event`."""
+        """Change this member's Raft role in response to `event`, following the `TRANSITIONS` table."""
         self.role = TRANSITIONS[self.role][event]
 
     def set_term(self, term: Term, vote: NodeId | None) -> None:

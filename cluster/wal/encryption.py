@@ -27,12 +27,13 @@ ENCRYPTION_OVERHEAD_BYTES: Final = _SALT_BYTES + _TAG_BYTES  # added to each blo
 
 
 def with_overhead(block: bytes) -> bytes:
-    """Return `block` with zeroed space for the salt before it and the tag after it."""
+    """Pad `block` with zeros to its encrypted size: room for the salt before it, and for the AES-GCM tag
+    after it."""
     return bytes(_SALT_BYTES) + block + bytes(_TAG_BYTES)
 
 
 def without_overhead(block: bytes) -> bytes:
-    """Return `block` without the space reserved for the salt and the tag."""
+    """Strip the room for the encryption salt and the AES-GCM tag from the two ends of `block`."""
     return block[_SALT_BYTES:-_TAG_BYTES]
 
 
@@ -65,8 +66,8 @@ class Cipher:
 
 
 class FileKeys:
-    """The key of one node or one user snapshot, which wraps and unwraps the encryption keys of its individual
-    files."""
+    """A key-encryption key that wraps and unwraps the keys of individual files. Each node and each user
+    snapshot has its own."""
 
     def __init__(self, key: bytes, chance: Callable[[int], bytes]) -> None:
         assert len(key) == KEY_BYTES

@@ -187,7 +187,8 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
     """Decode all WAL records in `data`, which must be valid and start at file offset `position`.
 
-    With `has_room`, strip the space that the C core reserves in each payload for the encryption salt and tag.
+    If `has_room` is true, each payload has space that the C extension reserved for the encryption salt and
+    tag. That space is stripped.
     """
     at = 0
     while at < len(data):
@@ -286,8 +287,8 @@ def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> Rec
 def open_segment(
     directory: Directory, identity: str, number: int, keys: FileKeys | None
 ) -> tuple[File, RecordCodec]:
-    """Open a segment and return its file and codec. The segment must have passed recovery or been created
-    since."""
+    """Open a WAL segment and return its file and record codec. The segment must have been validated by
+    startup recovery, or created after it."""
     file = directory.open(segment_name(number))
     if keys is None:
         return file, RecordCodec(number, segment_seed(identity, number), None)

@@ -26,7 +26,8 @@ class LogOutline:
         self._terms: list[int] = []
 
     def outline(self) -> "LogOutline":
-        """Return a copy without the record positions."""
+        """Return a copy of this log index that has only the terms and segments, without the entries' file
+        offsets."""
         copy = LogOutline(self.first_index, self._base_term)
         copy.last_index = self.last_index
         copy._segment_starts, copy._segments = self._segment_starts[:], self._segments[:]
@@ -76,8 +77,8 @@ class LogOutline:
             starts[0] = up_to + 1
 
     def holds(self, mark: SnapshotMark) -> bool:
-        """Return whether the log is consistent with a snapshot that ends at the entry `mark`: the log
-        contains that entry, or starts after it."""
+        """Return whether the log can be kept alongside a snapshot whose last entry is `mark`. It can if the
+        log contains that entry or starts after it."""
         if mark.index >= self.first_index:
             return mark.index <= self.last_index and self.term(mark.index) == mark.term
         return mark.index < self.first_index - 1 or self._base_term in (None, mark.term)
@@ -97,8 +98,8 @@ class LogOutline:
         return self._base_term is not None
 
     def learn_base(self, mark: SnapshotMark) -> None:
-        """Fill in the term of the entry just before the log's first entry, if that term is unknown and the
-        snapshot `mark` ends at that entry."""
+        """Take the term of the entry before the log's first entry from the snapshot `mark`. Does nothing if
+        that term is already known, or if the snapshot ends at another entry."""
         if self._base_term is None and mark.index == self.first_index - 1:
             self._base_term = mark.term
 
@@ -110,7 +111,8 @@ class LogOutline:
 
 
 class LogPositions(LogOutline):
-    """A `LogOutline` that also has each entry's position in its segment, at 4 bytes per entry."""
+    """An in-memory index of the log with each entry's term, WAL segment and file offset. The offsets take 4
+    bytes per entry."""
 
     def __init__(self, first_index: int = 1, base_term: int = 0) -> None:
         super().__init__(first_index, base_term)

@@ -56,8 +56,8 @@ from azimuth.cluster.wal.index import LogPositions
 
 @dataclass(slots=True)
 class Recovered:
-    """The log state that was read from the WAL at startup. If `cut_bytes` > 0, that many bytes of a torn
-    write follow the offset `end` and are discarded."""
+    """The log state that was read from the WAL at startup. `cut_bytes` is the size of a torn write that
+    follows the offset `end` and is discarded, or 0."""
 
     hard_state: HardState
     snapshot: SnapshotMark | None
@@ -113,8 +113,8 @@ class Recovery:
         return found
 
     def _check_beginning(self, covered: int) -> None:
-        """Raise WalCorrupt unless the snapshot, which ends at index `covered`, includes all entries of the
-        deleted segments."""
+        """Raise WalCorrupt if there is a gap between the snapshot and the oldest remaining WAL segment.
+        `covered` is the snapshot's last index."""
         positions = self._positions
         if positions.first_index - 1 > covered:
             raise WalCorrupt(
@@ -191,8 +191,8 @@ class Recovery:
     def _check_torn_write(
         self, number: int, seed: int, data: bytes, position: int, used: int, *, is_last: bool
     ) -> None:
-        """Raise WalCorrupt unless the bad record at `position` can belong to a batch that was never
-        synced."""
+        """Check that the invalid WAL record at `position` can be explained by a torn final write. Raises
+        WalCorrupt if the record must have been synced."""
         if not is_last:
             raise corrupt(number, position, "a bad record in a segment that was finished")
         at = data.find(MARK, position)

@@ -82,7 +82,7 @@ class Written:
 
 
 class Place(NamedTuple):
-    """The position and parameters with which the C core continues writing the WAL."""
+    """The file position and parameters that the C extension needs to take over writing the WAL."""
 
     seed: int  # of each record's crc
     position: int
@@ -92,8 +92,8 @@ class Place(NamedTuple):
     key: bytes = b""  # for an encrypted log; the native path encrypts like encryption.py
 
     def decode(self, records: bytes, position: int) -> Iterator[Record]:
-        """Decode the WAL records that the C core built for the file offset `position`. `records` is
-        unencrypted, whether or not the core has written it to disk."""
+        """Decode WAL records that the C extension built, starting at the file offset `position`. `records` is
+        always plaintext, even if the extension has already written it to disk."""
         return decode_records(self.seed, records, position, has_room=bool(self.key))
 
 
@@ -166,8 +166,8 @@ class WalWriter:
         return writer
 
     def _settle(self, found: Recovered) -> None:
-        """Make the disk hold exactly what recovery read. Overwrite any torn write at the end with zeros. Then
-        rewrite and sync the last batch, because it may exist only in the page cache."""
+        """Make the recovered WAL state durable at startup. A torn write at the end is overwritten with zeros.
+        The last batch is rewritten and synced, because it may exist only in the page cache."""
         # A torn batch, or zeros that may exist only in the page cache
         behind = self._file.data_end() - found.end
         if behind > 0:
@@ -219,11 +219,11 @@ class WalWriter:
         return written
 
     def hand_off(self) -> Place | None:
-        """Return the position and parameters with which the C core continues writing the WAL. Returns None if
-        the active segment holds only its header.
+        """Return the file position and parameters that the C extension needs to take over writing the WAL.
+        Returns None if the active segment holds only its header.
 
-        The caller must not write through this object again until it has passed all of the core's records to
-        `adopt`.
+        The caller must pass all of the extension's records to `adopt` before it writes through this object
+        again.
         """
         if self._fresh():
             return None
@@ -234,8 +234,8 @@ class WalWriter:
         return Place(self._codec.seed, self._position, zeroed, self._size, key=key)
 
     def adopt(self, records: bytes) -> Written:
-        """Advance this writer past `records`, which the C core has durably appended to the active segment,
-        and return their entries and locations. `records` is unencrypted, even for an encrypted log."""
+        """Advance this writer past `records`, which the C extension has durably appended to the WAL. Returns
+        their entries and locations. `records` is plaintext, even for an encrypted log."""
         written = Written(self._segment, None, [], [], len(records))
         self._ends_with_sync_marker = self._ends_with_sync_marker and not records
         has_room = self._codec.cipher is not None
@@ -250,9 +250,9 @@ class WalWriter:
         return written
 
     def encrypted_batch(self, position: int, records: bytes) -> bytes:
-        """Return the bytes to store at `position` for `records` that the C core built: encrypted for an
-        encrypted log, and otherwise unchanged. Used when Python writes the records in place of the core's
-        disk thread."""
+        """Encrypt WAL records that the C extension built, for writing at the file offset `position`. Returns
+        `records` unchanged if the log is not encrypted. Used when Python does the disk writes for the
+        extension."""
         if self._codec.cipher is None:
             return records
         found = decode_records(self._codec.seed, records, position, has_room=True)
@@ -265,10 +265,10 @@ class WalWriter:
         )
 
     def resume(self, zeroed: int, unfinished: int) -> None:
-        """Resume writing after the C core has written the WAL and zero-filled the segment up to the offset
-        `zeroed`.
+        """Take WAL writing back from the C extension. `zeroed` is the offset up to which the extension has
+        pre-filled the segment with zeros.
 
-        The core may have written up to `unfinished` bytes after its last durable record. Those bytes are
+        The extension may have written up to `unfinished` bytes after its last durable record. Those bytes are
         overwritten with zeros. Otherwise recovery could mistake them for part of the next batch, or find that
         the segment ends later than the next segment states.
         """
@@ -397,8 +397,9 @@ class WalWriter:
         self.sizes += size
 
     def _begin_batch(self, pieces: list[bytes], size: int) -> tuple[int, int]:
-        """Start a batch of about `size` bytes, in a new segment if needed. Return the batch's position and
-        that of its next record."""
+        """Start a WAL write batch of about `size` bytes, in a new segment if needed. A new segment's initial
+        records are appended to `pieces`. Returns the file offsets of the batch and of the next record to
+        add."""
         if self._position + size > self._size and not self._fresh():
             self._roll()
         batch = self._position

@@ -30,7 +30,8 @@ SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once w
 
 
 class Passing:
-    """The forwarding state of a node: which leader to forward to, and which sessions must switch leaders."""
+    """The state with which a follower forwards client commands to the leader when cluster mode is disabled.
+    It tracks the current leader, and the sessions that still forward to a former leader."""
 
     def __init__(self, context: NodeContext, sessions: Mapping[int, Session], connect: Connect) -> None:
         self.token = token_of(context.topology.cluster_id)
@@ -58,7 +59,7 @@ class Passing:
         return Route.LEADER if self.is_open else Route.WAIT
 
     def _pause_forwarding(self) -> None:
-        """Pause forwarding briefly after the leader could not be reached. It may have failed."""
+        """Pause command forwarding briefly, because the leader was unreachable and may have failed."""
         self._paused_until_us = self._context.host.now_us() + UNREACHABLE_PAUSE_US
 
     def front(self, session: Client) -> LeaderFront:

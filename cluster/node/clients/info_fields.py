@@ -84,7 +84,7 @@ class Facts:
         return context.shard_map.slots_of(context.shard.id)
 
     def settings(self) -> dict[str, str]:
-        """Return the read-only CONFIG GET values with which programs check the server's address, limits and
+        """Return the read-only settings that CONFIG GET reports, such as the server's address, limits and
         durability."""
         spec, settings = self._context.spec, self._context.settings
         return {

@@ -33,8 +33,8 @@ class Lanes:
         on_lost: Callable[[], None],
         slow_clients: SlowClients,
     ) -> None:
-        """Create the pool of connections to the engine (lanes). `on_lost` is called when the engine closes a
-        connection that clients share, which means that the engine is dying or misbehaving."""
+        """Create the pool of client connections to the engine. `on_lost` is called if the engine closes a
+        shared connection, which indicates an engine failure."""
         self._context = context
         self._sessions = sessions
         self._turns = turns
@@ -46,9 +46,9 @@ class Lanes:
         self._engine_links = 0  # an upper bound on the sessions' own engine connections
 
     def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
-        """Return the engine connection that all clients with these parameters share, opening it if needed.
-        `user` is the engine's user name, or None for the node itself and for clients without
-        authentication."""
+        """Return the shared engine connection for this route, protocol, user and database, opening it if
+        needed. `user` is the user name on the engine. It is None for the node's own commands and when
+        authentication is off."""
         lane = self._shared.get((route, protocol, user, database))
         if lane is None:
             on_lost = partial(self.on_shared_lost, protocol)
@@ -57,8 +57,9 @@ class Lanes:
         return lane
 
     def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
-        """Run a command on the primary's engine with full permissions. `on_reply` gets the reply once the
-        result is committed. It is never called if the engine connection is lost first."""
+        """Run a command on the primary's engine with full permissions. `words` holds the command's name and
+        arguments. `on_reply` gets the reply once the result is committed. It is never called if the engine
+        connection is lost first."""
         self.shared(Route.PRIMARY, 2, None).submit(ReplyTo(on_reply), encode_command(words))
 
     def execute_in(self, database: int, raw: bytes, on_reply: Callable[[bytes], None]) -> None:
@@ -78,14 +79,14 @@ class Lanes:
         )
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
-        """Open an engine connection that receives the invalidation messages of CLIENT TRACKING with REDIRECT,
-        and passes them to `relay`."""
+        """Open an engine connection for CLIENT TRACKING with REDIRECT. The invalidation messages that arrive
+        on it are passed to `relay`."""
         self._check_engine_links()
         return self._open(route, 3, None, on_lost, relay, self._context.replica.engine)
 
     def engine_of(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """Return the target that executes the session's commands (the local engine or the leader), and the
-        user to log in as."""
+        """Return (target, user name) for running the session's commands. The target is the local engine, or
+        the leader if this node forwards commands. The user name is None if no engine login is needed."""
         if self.passing is not None and not self._context.is_primary:
             front = self.passing.front(session)
             session.leader = session.leader or front
@@ -95,8 +96,9 @@ class Lanes:
         return engine, self._context.users.engine_user(session.user)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        """Return where a new dedicated connection for `session` should go (the local engine or the leader),
-        and the user to log in as. Raises Err if there are too many dedicated connections."""
+        """Return (target, user name) for a new connection dedicated to `session`. The target is the local
+        engine, or the leader if this node forwards commands. Raises Err if there are too many dedicated
+        connections."""
         self._check_engine_links()
         return self.engine_of(session)
 
@@ -110,8 +112,8 @@ class Lanes:
         engine: OpensLanes | None = None,
         database: int = 0,
     ) -> ClientLane:
-        """Open a connection for client commands (lane). For a connection dedicated to one client, `engine` is
-        its target. For a shared connection, `engine` is None and the node's own engine is used."""
+        """Open a connection that carries client commands to an engine. `engine` is the target of a connection
+        dedicated to one client. Pass None for a shared connection, which goes to this node's own engine."""
         replica = self._context.replica
         serves = engine or replica.engine
         assert serves is not None and route is not Route.WAIT
@@ -141,9 +143,8 @@ class Lanes:
         self._context.touch()  # the batch's replies may need a ReadIndex round
 
     def _check_engine_links(self) -> None:
-        """Count one more engine connection dedicated to a single client, or raise Err if the limit is
-        reached. The limit exists because each connection takes a file descriptor in this process and in the
-        engine."""
+        """Count a new dedicated engine connection against the limit. Raises Err if the limit is reached. Such
+        connections are limited because each takes a file descriptor in this process and in the engine."""
         links_max = self._context.settings.sessions_max
         if self._engine_links >= links_max:
             self._engine_links = sum(session.engine_links for session in self._sessions.values())
@@ -165,9 +166,11 @@ class Lanes:
             lane.refuse_gathered(busy_reply)
 
     def ask_boundaries(self) -> None:
-        """Send ROLE to the engine if a replicated command that no client caused, such as an expiry, waits to
-        be logged. The offset in the reply shows where a log entry may end. Also resend ROLE on the
-        connections where the engine refused it."""
+        """Ask the engine for its replication offset (with ROLE), to learn where the next log entry may end.
+
+        The request is sent only if a write that no client caused, such as an expiry, is waiting to be logged.
+        Also retries the ROLE commands that the engine refused.
+        """
         if self._context.replica.batcher.wants_boundary:
             lane = self.shared(Route.PRIMARY, 2, None)
             if not lane.asking:

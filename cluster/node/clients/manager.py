@@ -54,12 +54,12 @@ INFO_BYTES_PER_SESSION = 512
 
 
 class Clients:
-    """The manager of a node's client sessions, which routes their commands. It also supplies node state to
-    the sessions (`SessionHost`) and to commands that are answered without the engine (`NodeView`)."""
+    """The manager of a node's client sessions, responsible for routing their commands. It also exposes node
+    state to the sessions (`SessionHost`) and to the commands that the node answers itself (`NodeView`)."""
 
     def __init__(self, context: NodeContext, connect: Connect | None = None) -> None:
         """Set up client handling. `connect` opens a connection to another node's client port, to forward
-        commands to the leader. It is given only if Redis cluster mode is disabled."""
+        commands to the leader. It is None if Redis cluster mode is enabled."""
         self._context = context
         self.node_id = context.node_id
         self.shard_map = context.shard_map
@@ -151,8 +151,12 @@ class Clients:
         return session
 
     def crowded(self, host: str, arriving: int = 0, arriving_from_there: int = 0) -> str:
-        """Return the reason to refuse another client from `host`, or "" to accept it. `arriving` and
-        `arriving_from_there` count connections that have no session yet, in total and from that host."""
+        """Check the connection limits for a new client from `host`. Returns an error message, or "" if the
+        client may connect.
+
+        `arriving` is the number of connections that have no session yet. `arriving_from_there` is how many of
+        those come from `host`.
+        """
         sessions_max = self._context.settings.sessions_max
         if len(self.sessions) + arriving >= sessions_max:
             return "max number of clients reached"
@@ -187,7 +191,8 @@ class Clients:
             self.native_path.sweep()
 
     def _sweep_sessions(self, sessions: list[Session]) -> None:
-        """Enforce session timeouts, a limited number of sessions per turn of the event loop."""
+        """Disconnect the sessions that have timed out. Checks a limited number per event loop iteration, and
+        schedules the rest."""
         timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
         for session in sessions[:SWEPT_PER_TURN_MAX]:
             if session.closed:
@@ -236,8 +241,8 @@ class Clients:
         self.update_native_path()
 
     def _follow_scripts(self) -> None:
-        """Select the engine from which MONITOR clients get the commands that scripts run. That is the local
-        engine on a primary, and the leader's engine on a node that forwards commands."""
+        """Select the engine that reports commands run by Lua scripts to MONITOR clients. A primary uses its
+        local engine. A node that forwards commands uses the leader's engine."""
         listener = self.monitors.first
         if self.is_primary:
             self.monitors.follow(self._context.replica.engine)
@@ -247,9 +252,11 @@ class Clients:
             self.monitors.follow(None)
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Handle the greeting with which another node starts to forward a client over `session`: copy that
-        client's id, address and names to the session. Returns False if the greeting's token is wrong, or if
-        cluster mode is enabled, where nodes do not forward."""
+        """Handle the handshake of a node that forwards one of its clients to this node.
+
+        `words` holds a token and the original client's id, address and names, which `session` takes over.
+        Returns False if the token is wrong. Also returns False in cluster mode, where nodes do not forward.
+        """
         token, number, address, name, library, version = words
         if self.passing is None or not hmac.compare_digest(token, self.passing.token):
             return False
@@ -396,7 +403,8 @@ class Clients:
 
     @property
     def is_moving_blocked(self) -> bool:
-        """Whether many blocked clients are being unblocked or forwarded, which takes seconds."""
+        """Whether a bulk operation on blocked clients is in progress: unblocking them, or forwarding their
+        commands. That can take seconds."""
         return self._unblock_queue.is_busy or bool(self.lane_queue)
 
     def _is_unblocking(self) -> bool:
@@ -405,8 +413,8 @@ class Clients:
         return self._unblock_queue.is_busy and self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
-        """Return whether a read or write must wait because of CLIENT PAUSE or because too much data is
-        uncommitted."""
+        """Return whether a client command must be delayed by CLIENT PAUSE or by backpressure from uncommitted
+        data. `write` is whether the command is a write."""
         if self._pause.until_us:
             if self.now_us() >= self._pause.until_us:
                 self._end_pause()
@@ -443,7 +451,8 @@ class Clients:
 
     @property
     def holds_all(self) -> bool:
-        """Whether CLIENT PAUSE ALL is active, which also holds commands that need no engine."""
+        """Whether CLIENT PAUSE ALL is active. It also delays the commands that the node answers without the
+        engine."""
         return self._pause.holds_reads and self.is_paused
 
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
@@ -486,8 +495,8 @@ class Clients:
 
     @property
     def awaits_tick(self) -> bool:
-        """Whether the node must keep ticking at the normal interval, because a client waits for something
-        that only a tick checks."""
+        """Whether a client is waiting for something that is checked only on timer ticks. If so, the node must
+        not skip ticks."""
         passing = self.passing is not None and self.passing.awaits_tick
         return passing or bool(self._waiting or self.lane_queue or self._replicas.are_awaited)
 
@@ -506,8 +515,8 @@ class Clients:
     # -- lanes -----------------------------------------------------------------------------------------
 
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
-        """Return the engine connection that this user's sessions in `database` share for commands that need
-        no connection state. Without authentication, all users share one connection."""
+        """Return the shared engine connection for stateless commands of `user` in `database`. If
+        authentication is off, all users share one connection."""
         return self.lanes.shared(route, protocol, self.engine_user(user), database)
 
     def renew_subscriptions(self, session: Client) -> None:
@@ -557,9 +566,9 @@ class Clients:
         return shared or any(session.awaits_primary for session in self.sessions.values())
 
     def unblock_for_failover(self, slots: frozenset[Slot] | None = None) -> None:
-        """Interrupt blocking commands such as BLPOP, so that their outcome is not left unknown. Without
-        `slots` this applies to all clients, before a planned failover. With `slots` it applies to the clients
-        blocked on those slots, before a migration."""
+        """Interrupt blocking commands such as BLPOP before a planned failover or a slot migration. Otherwise
+        their outcome would be unknown to the client. With `slots`, only the clients blocked on those slots
+        are interrupted."""
         self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if slots is None:
             self._unblock_queue.start(lambda session: self._context.replica.draining_to is not None)
@@ -567,8 +576,8 @@ class Clients:
             self._unblock_queue.start(lambda session: session.blocks_in(slots))
 
     def _on_unblocked(self) -> None:
-        """Extend the timeouts of the planned failover and of waiting commands, because another batch of
-        blocked clients was just unblocked."""
+        """Extend timeouts after a batch of blocked clients was unblocked, because unblocking many clients
+        takes time. This applies to the planned failover in progress and to delayed client commands."""
         self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
         self._context.replica.extend_drain()
 
@@ -597,9 +606,11 @@ class Clients:
         self.lanes.on_shared_lost(2)
 
     def update_native_path(self) -> None:
-        """Update the C core with the slots that it serves, whether it must hold commands back, the commit
-        offset and the leader lease. Call this before sending any Raft message, because the message may end
-        the lease."""
+        """Copy this primary's current state to the C fast path for client commands. That state is the served
+        slots, the commit offset, the leader lease, and whether commands must wait.
+
+        The caller must do this before sending any Raft message, because the message may end the lease.
+        """
         native_path, context = self.native_path, self._context
         if native_path is None or not self.is_primary:
             return

@@ -63,9 +63,12 @@ class Replicas:
         return sum(node != self._context.node_id and match >= raft.commit_index for node, match in matched)
 
     def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Start a WAIT command, and pass its reply to `on_done` when enough replicas have the committed log
-        or the timeout expires. Acknowledged writes are already on a majority, so WAIT blocks only if it asks
-        for more replicas than that."""
+        """Start a WAIT command whose arguments are `words`. `on_done` gets the reply when enough replicas
+        have the committed log, or when the timeout expires.
+
+        Acknowledged writes are already on a majority, so WAIT blocks only if it asks for more replicas than
+        that.
+        """
         how_many = wanted(words)
         until_us = self._context.host.now_us() + how_many.timeout_ms * 1000 if how_many.timeout_ms else None
         asked = session.asked

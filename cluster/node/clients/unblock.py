@@ -24,9 +24,12 @@ def unblock(
     words: list[bytes],
     on_done: Callable[[bytes], None],
 ) -> None:
-    """Run the CLIENT UNBLOCK command `words` on the engine connection `lane`, and pass its reply to
-    `on_done`. If the target client is blocked in WAIT, that WAIT is answered with `replicas()`, the number of
-    replicas that have all committed entries."""
+    """Run CLIENT UNBLOCK on the engine connection `lane`, and pass the reply to `on_done`. `words` holds the
+    command's arguments.
+
+    The node itself unblocks a client that is blocked in WAIT. `replicas()` supplies the result of that WAIT:
+    the number of replicas that have all committed entries.
+    """
     number = strict_integer(words[2])
     target = sessions.get(number or 0)
     blocked_by, attempts = None if target is None else target.blocked_by, 0

@@ -32,8 +32,12 @@ class UnblockQueue:
         return bool(self._queue)
 
     def start(self, is_wanted: Callable[[Session], bool]) -> None:
-        """Unblock the clients selected by `is_wanted`, unless an earlier call is still in progress. Call this
-        on every tick, because a command that has not reached the engine yet cannot be unblocked."""
+        """Start unblocking the blocked clients for which `is_wanted(session)` is true. Does nothing while an
+        earlier run is in progress.
+
+        The caller must repeat this on every tick, because a blocking command can be interrupted only after it
+        has reached the engine.
+        """
         if not self._queue:
             self._is_wanted = is_wanted
             self._queue.extend(

@@ -7,8 +7,8 @@ from azimuth.cluster.front.engine.client_state import Client
 
 class HeldClients:
     def __init__(self, conditions: Callable[[], object]) -> None:
-        """Create an empty queue of clients whose commands must wait. `conditions()` returns the node state
-        that makes commands wait; the clients are retried when that value changes."""
+        """Create an empty queue for clients whose commands are delayed. `conditions()` returns the node state
+        that can delay commands. The commands are retried when that value changes."""
         self._conditions = conditions
         self._clients: list[Client] = []
         self._held_under: object = None  # the conditions when the clients were added; None if they differed
@@ -27,9 +27,12 @@ class HeldClients:
             client.retry()  # a client that must keep waiting adds itself again
 
     def retry_due(self, now_us: int, *, may_time_out: bool) -> None:
-        """Retry the commands of all waiting clients if the node state that made them wait has changed.
-        Otherwise retry only those that timed out, because retrying thousands on every tick would overload a
-        node that has no primary."""
+        """Retry delayed client commands that may now succeed or have timed out.
+
+        All commands are retried if the node state that delayed them has changed. Otherwise only timed-out
+        commands are retried, because retrying thousands on every tick would overload a node that has no
+        primary.
+        """
         if self._held_under != self._conditions():
             self.retry()
             return

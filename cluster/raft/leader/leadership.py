@@ -123,8 +123,8 @@ class Leadership:
         """Return whether the leader should step down because its own disk blocks commits. That is so if
         nothing was committed for several election timeouts, and no pending entry is durable locally.
 
-        A leader commits without its own disk if enough followers acknowledge, so it must be reaching too few
-        of them. Another member might reach a quorum, but cannot be elected while this leader sends
+        Enough followers could commit without the leader's disk, so this stall means that too few are
+        reachable. Another member might reach a quorum, but cannot be elected while this leader sends
         heartbeats.
         """
         log, ticked_us = self._log, self._clock.ticked_us
@@ -138,7 +138,8 @@ class Leadership:
     # ── reads ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def lease_until_us(self) -> int:
-        """Return when the lease expires, or 0 during a transfer or before this term's no-op is committed."""
+        """Return the time at which the leader lease expires. Returns 0 during a leadership transfer, and
+        until this term's no-op entry is committed."""
         if self.transfer is not None or self._log.commit_index < self.noop_index:
             return 0
         return max(0, self.lease.until_us)
@@ -164,8 +165,8 @@ class Leadership:
         return index
 
     def change_membership(self, wanted: Membership) -> Index:
-        """Append the first entry of a change to `wanted` and return its index. Raises ValueError if the
-        change is not allowed now."""
+        """Start changing the membership to `wanted`, and return the index of the appended membership entry.
+        Raises ValueError if the change is not allowed now."""
         node, commit_index = self._node, self._log.commit_index
         current = node.membership
         if commit_index < self.noop_index:
@@ -205,8 +206,8 @@ class Leadership:
     # ── responses ───────────────────────────────────────────────────────────────────────────────────────────
 
     def on_append_response(self, from_node: NodeId, message: AppendResponse) -> None:
-        """Update a peer's progress, the lease and the commit index from its response, whose term must not be
-        higher than the leader's."""
+        """Handle a peer's AppendEntries response: update its replication progress, the lease and the commit
+        index. The caller must have handled responses with a higher term already."""
         progress, term = self.progress.get(from_node), self._node.term
         if message.term < term or progress is None or self._ignore_foreign_ack(from_node, message):
             return
@@ -226,8 +227,8 @@ class Leadership:
             self.send_wanted = True
 
     def _ignore_foreign_ack(self, from_node: NodeId, message: AppendResponse) -> bool:
-        """Return True, and log a warning, if an acknowledgement must be ignored because its (index, term) is
-        not in the leader's log."""
+        """Return whether a peer acknowledges an entry (index, term) that is not in the leader's log. Such an
+        acknowledgement must be ignored. Also logs a warning for it."""
         log = self._log
         if not message.success or log.first_index - 1 > message.match_index:
             return False
@@ -237,8 +238,8 @@ class Leadership:
         return True
 
     def _back_up(self, peer: NodeId, progress: Progress, message: AppendResponse) -> None:
-        """Handle a rejected append: probe from where the logs may match (Raft thesis 3.5), or mark the peer
-        as needing a snapshot."""
+        """Handle a rejected AppendEntries by moving the peer's next index back (Raft thesis 3.5). If the
+        required entries are compacted, mark the peer as needing a snapshot."""
         compacted = Index(self._log.first_index - 1)
         if message.hint_index < compacted and progress.match_index < compacted:  # else it is stale
             self._needs_snapshot(peer, progress)
@@ -348,8 +349,9 @@ class Leadership:
     def is_responsive(self, peer: NodeId) -> bool:
         """Return whether `peer` answered within the minimum election timeout.
 
-        Both the tick time of the answer and the send time of the answered message are checked. The tick time
-        alone can be too old, because the C core receives answers while Python skips ticks.
+        Either of two timestamps can show that: the tick at which Python saw the answer, or the send time of
+        the answered message. The first alone can be too old, because the C extension receives answers while
+        Python skips ticks.
         """
         progress, clock = self.progress.get(peer), self._clock
         if progress is None:
@@ -382,8 +384,8 @@ class Leadership:
         return sorted(live, key=lambda peer: -self.progress[peer].match_index)
 
     def hand_over(self, to: NodeId | None, avoid: Collection[NodeId]) -> NodeId:
-        """Start transferring leadership to `to`, or by default to the most caught-up voter, and return the
-        target. A member in `avoid` is chosen only if there is no other. Raises ValueError if the transfer
+        """Start a leadership transfer to the voter `to`, and return the target. If `to` is None, the most
+        caught-up voter is chosen, preferably one that is not in `avoid`. Raises ValueError if the transfer
         cannot start."""
         if self.transfer is not None:
             raise ValueError(f"{self._node.node_id} is already handing over to {self.transfer.to}")

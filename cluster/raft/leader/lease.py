@@ -27,8 +27,9 @@ _UNANSWERED_MAX = 1024  # per peer; older rounds are dropped, which can only sho
 
 
 class LeaderLease:
-    """A leader's record of which AppendEntries its peers have answered in one term, used for the leader lease
-    and for ReadIndex. Each message has a sequence number (round), and `round` is the latest one."""
+    """A leader's record of the AppendEntries that its peers have answered in one term. The leader lease and
+    ReadIndex are computed from it. Each message has a sequence number, and `round` is the latest such
+    number."""
 
     __slots__ = ("_first_round", "_lease_us", "_quorum", "_round_of", "_sent", "_sent_at_of", "quorum_round",
                  "quorum_sent_at_us", "round", "void")  # fmt: skip
@@ -50,8 +51,8 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def change_quorum(self, peers: tuple[NodeId, ...], quorum: Quorum) -> None:
-        """Recompute the lease for a new membership, in which new members have answered nothing yet. Leases
-        stay safe across the change, because a change of voters needs both the old and the new majority."""
+        """Recompute the leader lease after a membership change. New members count as not having answered yet.
+        The lease stays safe, because a change of voters needs both the old and the new majority."""
         self._quorum = quorum
         for peer in peers:
             if peer not in self._sent:
@@ -61,8 +62,8 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def draw(self, peer: NodeId, now_us: int) -> int:
-        """Allocate and return the sequence number (round) for the next AppendEntries to `peer`. `now_us` is
-        recorded as its send time for the lease, so the message must not be sent earlier."""
+        """Allocate and return the sequence number for the next AppendEntries to `peer`. The lease uses
+        `now_us` as the send time, so the caller must not send the message earlier."""
         self.round += 1
         self._sent[peer].append((self.round, now_us))
         return self.round
@@ -85,9 +86,12 @@ class LeaderLease:
         return self._round_of[peer], self._sent_at_of[peer]
 
     def adopt(self, round_: int, answers: Mapping[NodeId, tuple[int, int, int]]) -> None:
-        """Update the lease with the answers that the C core received. `round_` is the sequence number of the
-        core's latest AppendEntries. `answers` holds each peer's match index, and the number and send time of
-        the last message that it answered."""
+        """Update the leader lease with the AppendEntries responses that the C extension received.
+
+        `round_` is the sequence number of the extension's latest AppendEntries. `answers` maps each peer to
+        (match index, sequence number, send time). The last two describe the newest message that the peer
+        answered.
+        """
         self.round = max(self.round, round_)
         for peer, (_, answered, sent_at_us) in answers.items():
             if answered > self._round_of[peer]:
@@ -97,8 +101,8 @@ class LeaderLease:
         self.quorum_sent_at_us = self._quorum.value(self._sent_at_of)
 
     def confirms(self, round_: int) -> bool:
-        """Return whether the AppendEntries with sequence number `round_` was sent in this term, and a quorum
-        has answered it or a later one."""
+        """Return whether a quorum has answered AppendEntries number `round_` or a later one. Always False if
+        `round_` is from an earlier term."""
         return self._first_round <= round_ <= self.quorum_round
 
     @property

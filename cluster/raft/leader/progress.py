@@ -27,7 +27,7 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """A leader's view of one peer. `next_index > match_index` always holds."""
+    """A leader's record of one peer's log replication progress. `next_index > match_index` always holds."""
 
     __slots__ = (
         "has_lost_entries",
@@ -106,8 +106,9 @@ class Progress:
         self.inflight.clear()
 
     def become_probe(self, next_index: Index, round_: int) -> None:
-        """Restart the search for the last matching entry at `next_index`, sending one message at a time.
-        Responses to messages with sequence numbers up to `round_` are stale from now on."""
+        """Switch the peer to the PROBE state, which sends one message at a time to find the last matching
+        entry. Probing starts at `next_index`. Responses with sequence numbers up to `round_` are stale from
+        now on."""
         self.state = ProgressState.PROBE
         self.next_index = Index(max(next_index, self.match_index + 1))
         self.probe_sent = False
