@@ -57,8 +57,8 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """The cluster's users and ACLs (named lists of users), and the name of the one ACL that decides who may
-    log in. Every change increases `version`."""
+    """The cluster's access control configuration: its users and its ACLs. An ACL is a named list of users,
+    and the active ACL decides who may log in. Every change increases `version`."""
 
     version: int = 0
     users: Mapping[str, User] = field(default_factory=dict)
@@ -118,10 +118,10 @@ def decode(data: bytes) -> Access:
 
 
 def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
-    """Apply an action such as "user create" with the arguments in `fields`, and return the new record.
+    """Return a copy of the cluster's users and ACLs with one change applied.
 
-    An action that changes nothing returns `access` with the same version. Raises ConfigError if the change is
-    invalid.
+    `action` names the change, such as "user create", and `fields` holds its arguments. If nothing changes,
+    `access` is returned with the same version. Raises ConfigError if the change is invalid.
     """
     try:
         changed = _ACTIONS[action](access, **fields)

@@ -32,8 +32,8 @@ HANDOFF_BYTES_MAX = 2 << 20  # limit on unproposed effects; with more, the nativ
 
 
 class StreamEnd(NamedTuple):
-    """The part of the engine's replication stream that is not proposed to Raft yet. Python and the C core
-    pass it to each other when one takes over the log from the other."""
+    """The tail of the engine's replication stream that has not been proposed to Raft yet. It is handed over
+    whenever control of the Raft log moves between Python and the C extension."""
 
     proposed: Offset
     crc: int  # checksum of the stream before `proposed`
@@ -46,8 +46,9 @@ class EffectBatcher:
     """A buffer that groups the primary engine's replication stream into Raft entries, and tracks each entry
     until it commits.
 
-    Its stream offsets satisfy committed ≤ proposed ≤ received (`tapped`). The known offsets at which a
-    command ends (boundaries) are strictly increasing and greater than `proposed`.
+    Its stream offsets satisfy committed ≤ `proposed` ≤ `tapped`, where `tapped` is the end of the received
+    data. It also queues the offsets at which commands end. These are strictly increasing and greater than
+    `proposed`.
     """
 
     def __init__(
@@ -62,13 +63,14 @@ class EffectBatcher:
         hand_off: Callable[[], bool] | None = None,
         request_scan: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create a batcher with these callbacks:
+        """Create a batcher that groups replicated commands into Raft entries. It uses these callbacks:
 
         * `propose` appends a payload to the Raft log and returns its index, or None if that is refused.
         * `hold` must schedule a call of `flush` in about a millisecond. Without it, entries are never
           delayed.
-        * `hand_off` is called when an entry is due and no earlier one is uncommitted. It returns True if the
-          C core takes over the log, now or soon. Nothing is then proposed until the next commit or tick.
+        * `hand_off` offers control of the Raft log to the C extension, and returns True if the extension will
+          take it. The batcher then proposes nothing until the next commit or tick. It is called before
+          proposing an entry, if all earlier entries are committed.
         * `request_scan` must schedule a call of `scan` in a later turn of the event loop.
         """
         self._propose = propose
@@ -109,21 +111,21 @@ class EffectBatcher:
 
     @property
     def idle(self) -> bool:
-        """Whether everything received from the engine's replication stream is committed. False while the C
-        core manages the log."""
+        """Whether everything received from the engine's replication stream is committed. Always False while
+        the C extension manages the Raft log."""
         return not self.is_handed_off and not self.inflight and self.tapped == self.proposed
 
     @property
     def can_hand_off(self) -> bool:
-        """Whether the unproposed replication data is small enough to pass to the C core. There is a limit
-        because the C core remembers only the newest offset at which a log entry may end."""
+        """Whether the backlog of unproposed replication data is small enough for the C extension to take over
+        the Raft log. The limit exists because the extension cannot split a backlog into several entries."""
         return self.tapped - self.proposed <= min(HANDOFF_BYTES_MAX, self._entry_bytes_max)
 
     @property
     def wants_boundary(self) -> bool:
-        """Whether replication data has arrived beyond the last known end of a command, for example because a
-        key expired. The caller must then ask the engine for its replication offset, to learn where a log
-        entry may end."""
+        """Whether the caller must ask the engine for its replication offset, to learn where the next log
+        entry may end. This is the case when replication data has arrived after the last known end of a
+        command, for example because a key expired."""
         return not self.is_handed_off and self.tapped > (
             self._boundaries[-1] if self._boundaries else self.proposed
         )
@@ -150,8 +152,11 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def maybe_propose(self, term: Term) -> bool:
-        """Propose the buffered complete commands as one Raft entry, unless too much is uncommitted or the
-        entry should wait for more commands. Return whether an entry was proposed."""
+        """Propose the buffered commands as one Raft entry if one is due, and return whether it was proposed.
+
+        No entry is due while too much data is uncommitted, or while the batcher waits to collect more
+        commands.
+        """
         if not self._boundaries or len(self.inflight) >= self._inflight_max:
             return False
         if (
@@ -186,12 +191,11 @@ class EffectBatcher:
         return True
 
     def scan(self, term: Term) -> None:
-        """Parse the next part of a large range of replication data, to find offsets at which it can be split
-        into log entries.
+        """Continue parsing a large backlog of replication data, to find where it can be split into log
+        entries.
 
-        If one command or transaction is too large for an entry, nothing in the range is proposed. Every
-        command that was sent after the start of the range is then certain to be undone, so its client can get
-        a definite error.
+        If a single command or transaction is too large for an entry, none of the backlog is proposed. All
+        writes since the start of the backlog will then be undone, so their clients can get a definite error.
         """
         scanner = self._scanner
         if scanner is None:
@@ -205,8 +209,8 @@ class EffectBatcher:
         self.maybe_propose(term)
 
     def hand_off(self) -> StreamEnd:
-        """Remove and return the unproposed replication data, so that the C core can take over the log. The
-        batcher tracks nothing until `resume` is called."""
+        """Remove and return the unproposed replication data, so that the C extension can take over the Raft
+        log. The batcher is inactive until `resume` is called."""
         assert not self.inflight
         boundary = self._boundaries[-1] if self._boundaries else Offset(0)
         end = StreamEnd(self.proposed, self.crc, self.major_minor, b"".join(self._chunks), boundary)
@@ -215,8 +219,8 @@ class EffectBatcher:
         return end
 
     def resume(self, end: StreamEnd, inflight: Iterable[tuple[Index, Term, Offset]]) -> None:
-        """Continue batching after the C core has stopped managing the log. `end` holds the replication data
-        that the C core has not proposed, and `inflight` lists the uncommitted entries."""
+        """Resume batching in Python after the C extension has stopped managing the Raft log. `end` holds the
+        replication data that is not proposed yet. `inflight` lists the uncommitted entries."""
         usual_bytes = self._usual_bytes
         self.reset(end.proposed, end.crc)
         self.is_handed_off, self._usual_bytes = False, usual_bytes
@@ -240,8 +244,8 @@ class EffectBatcher:
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
     def _hold_for_more(self, gathered_bytes: int) -> bool:
-        """Return whether to wait for more commands because the next log entry would be much smaller than
-        recent ones. If so, schedule the end of the wait (`flush`)."""
+        """Return whether to delay the next log entry to collect more commands. An entry is delayed if it
+        would be much smaller than recent ones. Also schedules the `flush` that ends the delay."""
         if self._flushing or self._hold is None or gathered_bytes * 4 >= self._usual_bytes * 3:
             return False
         if not self._holding:
@@ -250,19 +254,19 @@ class EffectBatcher:
         return True
 
     def flush(self, term: Term) -> None:
-        """Stop waiting for more commands to fill the next log entry, and propose the complete commands that
-        have arrived."""
+        """End the batching delay and propose the buffered commands as a log entry. Does nothing if no entry
+        is being delayed."""
         if self._holding:
             self._flushing = True
             self.maybe_propose(term)
             self._flushing = self._holding = False
 
     def _take_boundary(self) -> Offset | None:
-        """Choose the stream offset at which the next log entry ends, and remove the known command ends up to
-        that offset.
+        """Return the replication offset at which the next log entry should end.
 
-        The result is the last command end that keeps the entry within its target size, but at least the first
-        one. Only ends whose data has arrived count; returns None if there is no such end.
+        The entry gets as many complete commands as fit its target size. It always extends at least to the
+        first known end of a command. Returns None if the received data does not reach such an end yet. Also
+        removes the used offsets from the queue of command ends.
         """
         boundaries = self._boundaries
         end: Offset | None = None

@@ -48,7 +48,7 @@ class CrossShardWrites:
         is_ours: Callable[[bytes, bytes], bool],
         remove: Callable[[Sequence[bytes]], None],
     ) -> None:
-        """Create a checker that finds keys of other shards among the writes of scripts.
+        """Create a checker that detects when a Lua script has written keys that belong to another shard.
 
         `keys_of` returns the keys that a replicated command may change. `is_ours(key, command)` returns
         whether that write is allowed on this shard. `remove` deletes the keys that were wrongly written.
@@ -63,10 +63,10 @@ class CrossShardWrites:
         self.found = False  # a stray key was found before, so more are likely
 
     def on_executed(self, script: WaitingScript, begin: Offset, end: Offset) -> None:
-        """Register an executed script, so that its writes are checked for keys of other shards once they
-        commit.
+        """Register an executed Lua script for the cross-shard write check, which runs once its writes commit.
 
-        The writes lie in `[begin, end)` of the replication stream. A complete command must end at `end`.
+        The script's writes lie in `[begin, end)` of the replication stream. A complete command must end at
+        `end`.
         """
         if begin < end:
             self._scripts.setdefault((begin, end), []).append(script)
@@ -74,8 +74,11 @@ class CrossShardWrites:
                 self._check_scripts(begin, end)
 
     def on_committed(self, payload: bytes) -> None:
-        """Look for keys of other shards in the writes of each script that is fully committed with this log
-        entry. Call this before the entry's replies are sent to clients."""
+        """Check newly committed Lua scripts for writes to keys of other shards.
+
+        `payload` is the log entry that has just committed. A script is checked once all its writes are
+        committed. The caller must call this before sending the entry's replies to clients.
+        """
         start, _, until = decode_header(payload)
         recent = self._recent
         recent.append((start, until, payload))
@@ -85,9 +88,11 @@ class CrossShardWrites:
             self._check_scripts(begin, end)
 
     def _check_scripts(self, begin: Offset, end: Offset) -> None:
-        """Delete any keys of other shards that were written in the committed range `[begin, end)` of the
-        replication stream. If there are some, the scripts executed in that range get an INDOUBT error as
-        their reply."""
+        """Delete any keys that Lua scripts wrote here although they belong to another shard.
+
+        `[begin, end)` is the committed range of the replication stream to check. If such a key is found,
+        every script in that range gets an INDOUBT error as its reply.
+        """
         scripts = self._scripts.pop((begin, end))
         effects = b"".join(
             payload[HEADER_BYTES + max(begin - start, 0) : HEADER_BYTES + end - start]
@@ -104,8 +109,8 @@ class CrossShardWrites:
             self._remove(strays)
 
     def forget(self) -> None:
-        """Forget all scripts that wait to be checked, and the recent log entries. The clients of those
-        scripts must already have been answered."""
+        """Discard all pending checks for cross-shard writes by Lua scripts, and the log entries buffered for
+        them. The caller must already have answered the clients of those scripts."""
         self._scripts.clear()
         self._recent.clear()
 

@@ -20,7 +20,7 @@ _PIECE_BYTES: Final = 16 << 10
 
 
 class EffectScanner:
-    """A parser that finds the offsets at which a large range of the replication stream can be split into log
+    """An incremental parser that finds where a large backlog of replication data can be split into log
     entries. It works in short steps, so that the node can send heartbeats in between."""
 
     def __init__(self, chunks: Iterable[bytes], start: Offset, end: Offset, entry_bytes_target: int) -> None:

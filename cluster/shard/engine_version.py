@@ -25,8 +25,8 @@ _VERSION: Final = re.compile(r"(\w+) (\d{1,2})\.(\d{1,2})\b")
 
 
 def major_minor_of(version: str) -> bytes:
-    """Encode the product, major and minor of a version such as "Valkey 9.1.2". Returns UNKNOWN if it cannot
-    be parsed."""
+    """Encode an engine version such as "Valkey 9.1.2" as three bytes: product, major version and minor
+    version. Returns UNKNOWN if the text cannot be parsed."""
     found = _VERSION.match(version)
     if found is None or found[1] not in PRODUCTS:
         return UNKNOWN
@@ -34,8 +34,8 @@ def major_minor_of(version: str) -> bytes:
 
 
 def selecting(major_minor: bytes) -> bytes:
-    """Return the encoded engine version with a flag set, which means that the replication stream may select
-    databases other than 0. UNKNOWN is returned unchanged."""
+    """Return the encoded engine version with its multi-database flag set. The flag marks a replication stream
+    that may SELECT databases other than 0. UNKNOWN is returned unchanged."""
     return (
         major_minor
         if major_minor == UNKNOWN

@@ -76,8 +76,8 @@ class FunctionsHost(Protocol):
 
 @dataclass(slots=True)
 class _PendingRequest:
-    """A client's FUNCTION command that this node forwards to the primary of the first shard, and whose reply
-    has not arrived yet."""
+    """A client's FUNCTION command that is waiting for its reply. The node forwards such commands to the first
+    shard's primary, which coordinates them."""
 
     words: tuple[bytes, ...]
     on_done: OnReply
@@ -88,8 +88,11 @@ class _PendingRequest:
 
 @dataclass(slots=True)
 class _Task:
-    """A queued job on the primary of the first shard, which orders all changes to Redis functions. It is
-    either a client's FUNCTION command or a check that all libraries have Azimuth's source edits."""
+    """A queued operation on the cluster's Redis function libraries.
+
+    It either runs a client's FUNCTION command, or reloads the libraries whose Lua source Azimuth has yet to
+    rewrite. The first shard's primary runs these operations one at a time.
+    """
 
     asker: NodeId | None  # the requesting node; None for a review
     shard: ShardId
@@ -101,8 +104,8 @@ class _Task:
 
 @dataclass(slots=True)
 class _Done:
-    """A completed FUNCTION command and its reply. Some clients send the same command to every shard, and
-    those repeats get this reply."""
+    """The cached reply to a completed FUNCTION command. Some clients send the same command to every shard,
+    and the duplicates are answered from this cache."""
 
     reply: bytes
     library: bytes | None  # name of the changed library; None if all changed
@@ -114,10 +117,11 @@ class ClusterFunctions:
     def __init__(
         self, host: FunctionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int
     ) -> None:
-        """Create the object that keeps Redis functions equal on all shards, for a node of shard `own`.
+        """Create a node's service for keeping Redis function libraries identical on all shards. `own` is the
+        node's shard.
 
-        Requests are numbered after `first_number`. It must differ at each start of the node, so that a
-        request is never mistaken for an earlier one.
+        Request ids count up from `first_number`. The caller must pass a different value at each start of the
+        node, so that ids are not reused.
         """
         self._host = host
         self._shards = shards
@@ -341,8 +345,11 @@ class ClusterFunctions:
             self._end(task, InDoubt(f"The functions may not be the same everywhere: {why}").resp())
 
     def on_tick(self) -> None:
-        """Check the function libraries for missing source edits if that is due, and resend the libraries to
-        shards that missed a change. Call this about twice a second."""
+        """Run the periodic maintenance of Redis function libraries. Call this about twice a second.
+
+        It reloads libraries whose Lua source Azimuth has yet to rewrite, and resends the libraries to shards
+        that missed a change.
+        """
         self._review_if_due()
         self._propagate_in_background()
 

@@ -31,8 +31,8 @@ from azimuth.cluster.types import Clock, Offset
 
 
 class LeadershipProof(Protocol):
-    """The methods of `RaftNode` with which a primary proves, before it sends a reply, that it is still the
-    leader."""
+    """The methods of `RaftNode` that confirm leadership, by lease or by ReadIndex. A primary uses them before
+    it sends a reply to a client."""
 
     def lease_valid(self, now_us: int) -> bool: ...
     def read_round(self) -> int: ...
@@ -61,29 +61,31 @@ class ReplyGate:
         self._uncommitted.on_effects(data)
 
     def forget_effects(self) -> None:
-        """Restart the tracking of keys with uncommitted changes, after the C core has stopped managing the
-        log. The caller must then pass all uncommitted replication data to `on_effects` again."""
+        """Reset the record of which keys have uncommitted changes.
+
+        This is needed when Python takes the Raft log back from the C extension. The caller must then pass all
+        uncommitted replication data to `on_effects` again.
+        """
         self._uncommitted.reset(self.committed)
         self.is_clean = self._uncommitted.is_clean
 
     @property
     def tapped(self) -> Offset:
-        """The offset up to which the engine's replication stream has been passed to `on_effects`."""
+        """The offset up to which the engine's replication stream has been received."""
         return self._uncommitted.tapped
 
     def shows_committed(self, key: bytes, offset: Offset) -> bool:
-        """Return whether the reply to a read of `key` may be sent without waiting for a commit. That requires
-        a valid leader lease, and that all changes of the key before replication offset `offset` are
-        committed."""
+        """Return whether a read of `key` can be answered without waiting for a commit. This requires a valid
+        leader lease. All changes to `key` before replication offset `offset` must also be committed."""
         leased = self._use_lease and self._proof.lease_valid(self._clock.now_us())
         return leased and self.is_clean(key, offset)
 
     def submit(self, offset: Offset, deliver: Callable[[], None], size: int = 0) -> None:
-        """Hold a reply of `size` bytes until replication offset `offset` is committed and this node has
-        proved that it still leads.
+        """Queue a client's reply until the data that it depends on is committed.
 
-        `deliver` is then called once to send the reply, possibly before this method returns. It is never
-        called after `abandon`.
+        The reply waits until replication offset `offset` is committed and this node's leadership is
+        confirmed. `deliver` is then called once to send it, possibly before this method returns. It is never
+        called after `abandon`. `size` is the reply's size in bytes.
         """
         now_us = self._clock.now_us()
         leased = self._use_lease and self._proof.lease_valid(now_us)
@@ -125,11 +127,11 @@ class ReplyGate:
             deliver()
 
     def _take_rounds(self) -> None:
-        """Start one ReadIndex round for all waiting replies that relied on the leader lease, which has since
-        expired.
+        """Start one shared ReadIndex round for the waiting replies, because the leader lease has expired.
 
-        The round is shared because separate rounds would release only one reply per round trip until the
-        lease is renewed. If a round trip takes longer than the lease, the lease is never renewed.
+        Replies that already have a round keep it. Separate rounds would release only one reply per round trip
+        until the lease is renewed. On a link whose round trip is longer than the lease, that renewal never
+        happens.
         """
         shared_round = self._ask_round()
         self._parked = deque(

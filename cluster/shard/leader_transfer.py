@@ -19,8 +19,8 @@ TURN_US = 2_000_000
 
 
 class LeaderTransfer:
-    """The policy that decides whether, and to which member, a Raft leader transfers leadership when its
-    engine cannot serve.
+    """The policy for transferring Raft leadership away from a node whose engine cannot serve clients. It
+    decides when to transfer, and to which member.
 
     The callback `is_loading` returns whether a peer reports that its engine is loading data.
     """
@@ -100,8 +100,8 @@ class LeaderTransfer:
         return True
 
     def _all_load(self, successors: Sequence[NodeId]) -> bool:
-        """Return whether every candidate for leadership is still loading data or has no engine, as after a
-        restart of the whole cluster.
+        """Return whether every candidate for leadership is either loading data or has no engine. This is
+        typical after a restart of the whole cluster.
 
         Returns False once this node has led for `LOADING_TURN_US`, so that other members get to lead too.
         """
@@ -110,10 +110,10 @@ class LeaderTransfer:
         return self._clock.now_us() - self._elected_us < LOADING_TURN_US
 
     def _avoided(self) -> Collection[NodeId]:
-        """Return the members to which leadership should not be transferred, leaving at least one candidate.
+        """Return the members to exclude as targets of a leadership transfer.
 
-        Members without an engine are the worst choice, then members that are loading data, then members that
-        were already tried.
+        These are members that have no engine, are loading data, or were already tried. If that would exclude
+        everyone, the tried members are allowed again first, then the loading ones, then all.
         """
         successors = self._raft.successors()
         unable = self.journals | {peer for peer in successors if self._is_loading(peer)}

@@ -83,11 +83,11 @@ class ShardReplica:
         start: Snapshot | None = None,
         has_databases: bool = False,
     ) -> None:
-        """Create the replica, which connects a Raft member to its engine. `engine` is None on a member that
-        only stores the log, and `journals` lists all such members.
+        """Create the replica, which connects a Raft member to its engine.
 
-        `keys_of` returns the keys that a replicated command may change. `start` is the snapshot after which
-        Raft delivers entries. `has_databases` means that clients may select databases other than 0.
+        `engine` is None on a log-only member, and `journals` lists the shard's log-only members. `keys_of`
+        returns the keys that a replicated command may change. `start` is the snapshot to start from, and Raft
+        delivers the entries after it. `has_databases` means that clients may select databases other than 0.
         """
         self.raft = raft
         self.engine = engine
@@ -212,24 +212,24 @@ class ShardReplica:
 
     @property
     def waiting_bytes(self) -> int:
-        """The total size of the replies that wait for a commit and of the uncommitted replication data. It is
-        0 unless this node is primary."""
+        """The number of bytes that wait for a Raft commit: queued client replies plus uncommitted replication
+        data. It is 0 unless this node is primary."""
         if self.serving is not Serving.PRIMARY:
             return 0
         return self.gate.parked_bytes + self.batcher.tapped - self.stream.offset
 
     @property
     def awaits_progress(self) -> bool:
-        """Whether `on_progress` has anything to check: replies are waiting to be sent, or the primary is
-        waiting for in-flight commands to finish (a drain)."""
+        """Whether the caller needs to call `on_progress`. This is True while client replies are queued, or
+        while the primary is draining in-flight commands."""
         return len(self.gate) > 0 or self.draining_to is not None
 
     def on_progress(self) -> None:
-        """Send the waiting replies that may now be sent, and check whether a wait for in-flight commands (a
-        drain) is complete.
+        """Send the queued client replies that are now safe to send. If the primary is draining in-flight
+        commands, also check whether they have finished.
 
-        Call this after a follower's response or a tick, because either may have proved that this node still
-        leads.
+        Call this after a follower's response or a tick, because either may have confirmed this node's
+        leadership.
         """
         self.gate.advance(self.stream.offset)
         if self.draining_to is not None:
@@ -278,11 +278,10 @@ class ShardReplica:
     # -- taking over -----------------------------------------------------------------------------------
 
     def _maybe_promote(self) -> None:
-        """Make the local engine a primary, if this node leads and all writes of earlier primaries are
-        committed and applied.
+        """Promote the local engine to primary if this node is the Raft leader and the engine has caught up.
 
-        That includes the writes of this node's previous engine process. The promoted engine's replies are
-        held until the no-op entry of this term commits.
+        All writes of earlier primaries must be committed and applied, including the writes of this node's
+        previous engine process. After promotion, replies are held until the no-op entry of this term commits.
         """
         if self._leader_term is None or self.engine is None:
             return
@@ -361,11 +360,11 @@ class ShardReplica:
         self.drain(to, partial(self._hand_over, to))
 
     def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
-        """Hold back new commands until all in-flight commands have committed and been answered, and then call
-        `then`. If that takes too long, resume serving without calling it.
+        """Pause new client commands, wait for the in-flight ones to commit and be answered, and call `then`.
 
-        `to` is the next primary, and may be this node. `then` returns whether it started a leadership
-        transfer. This node must be primary and not draining yet.
+        On a timeout, the node resumes serving without calling `then`. `then` returns whether it started a
+        leadership transfer. `to` is the next primary, and may be this node. The caller must ensure that this
+        node is primary and not already draining.
         """
         self.raft.reclaim_log()
         self.draining_to, self._when_drained = to, then
@@ -374,7 +373,7 @@ class ShardReplica:
         self._follow_drain()
 
     def extend_drain(self) -> None:
-        """Restart the timeout for in-flight commands to finish (the drain). Call this when they are making
+        """Restart the timeout for draining in-flight commands. Call this while those commands are making
         progress."""
         self._drain_deadline_us = self._clock.now_us() + DRAIN_LIMIT_US
 
@@ -465,10 +464,10 @@ class ShardReplica:
             self._continue_feed(offset)
 
     def start_from(self, snapshot: Snapshot | None) -> None:
-        """Set the snapshot that the engine loads the next time its data is rebuilt. The snapshot must cover
-        only committed entries.
+        """Set the snapshot from which the engine's data will next be rebuilt.
 
-        With None the engine replays the whole log, so the log must not have been compacted.
+        The snapshot must cover only committed entries. If it is None, the engine replays the whole log, so
+        the log must not have been compacted.
         """
         assert snapshot is None or snapshot.index <= self.stream.index, "a snapshot of what is not committed"
         self._snapshot = snapshot
@@ -551,8 +550,8 @@ class ShardReplica:
     # -- the engine's offset ---------------------------------------------------------------------------
 
     def poll_offset(self) -> None:
-        """Ask the engine for its applied offset. This is safe at any time, for example for a status
-        request."""
+        """Ask the engine how far it has applied the replication stream. The answer arrives later in
+        `on_offset`. This may be called in any state, for example for a status request."""
         # A booting engine does not answer, and only one request may be outstanding.
         if self._feeding and not self._polling and self.engine is not None:
             self._polling = True
@@ -599,12 +598,13 @@ class ShardReplica:
             self.batcher.on_effects(data, self._leader_term)
 
     def hand_off_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
-        """Remove and return the unproposed replication data, so that the C core can manage the log until
-        `resume_stream` is called.
+        """Hand the unproposed replication data over to the C extension, which then manages the Raft log.
 
-        Meanwhile `is_clean(key, offset)` is asked whether all changes of a key before an offset are
-        committed. Returns None if this node is not primary, is waiting for in-flight commands to finish, has
-        replies that wait for a commit, or has too much unproposed data.
+        Returns that data. Returns None if this node is not primary, is draining commands, has queued replies,
+        or has too much unproposed data.
+
+        Until `resume_stream` is called, reads use the callback `is_clean(key, offset)`. It must return
+        whether all changes to `key` before `offset` are committed.
         """
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
@@ -614,9 +614,9 @@ class ShardReplica:
         return self.batcher.hand_off()
 
     def resume_stream(self, end: StreamEnd) -> None:
-        """Resume proposing log entries in Python after the C core has stopped managing the log. `end` holds
-        the replication data that the C core has not proposed. The tracking of keys with uncommitted changes
-        is rebuilt too."""
+        """Resume proposing log entries in Python after the C extension has stopped managing the Raft log.
+        `end` holds the replication data that is not proposed yet. Also rebuilds the record of which keys have
+        uncommitted changes."""
         raft = self.raft
         uncommitted = raft.entries(Index(self.stream.index + 1), raft.last_index, 1 << 62)
         ends = [(entry.index, entry.term, decode_header(entry.payload)[2]) for entry in uncommitted]
@@ -630,8 +630,8 @@ class ShardReplica:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
         end there.
 
-        `is_awaited` means that replies wait for this offset to commit. While the C core manages the log, it
-        already knows the offset and is notified only if replies are waiting.
+        `is_awaited` means that client replies wait for this offset to commit. If the C extension manages the
+        log, only awaited offsets are passed on, because the extension already knows where commands end.
         """
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             if self.batcher.is_handed_off:
@@ -646,8 +646,8 @@ class ShardReplica:
             self._check_oversized()
 
     def _check_oversized(self) -> None:
-        """Restart the engine if a script or transaction wrote more than fits into one log entry, because that
-        is the only way to undo the writes.
+        """Restart the engine if a script or transaction wrote too much data for one log entry. A restart is
+        the only way to undo those writes.
 
         The restart waits until all earlier entries have committed, so that their clients get replies.
         """
@@ -682,8 +682,8 @@ class ShardReplica:
             self.batcher.flush(self._leader_term)
 
     def on_tap_lost(self) -> None:
-        """Restart the engine after the replication connection from it (tap) was lost, because writes that it
-        executed may never have reached the log."""
+        """Restart the engine because the connection that carries its replication stream was lost. The engine
+        may hold writes that never reached the Raft log."""
         self._log.warning("tap_lost")
         self._replace_engine()
 

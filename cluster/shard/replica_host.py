@@ -36,17 +36,17 @@ class ReplicaHost(Protocol):
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """Notify the node that the replica's state is now `serving`. Unless that is PRIMARY, the node closes
-        its command connections to the engine (lanes).
+        """Notify the node that the replica's state is now `serving`. In any state but PRIMARY, the node
+        closes the connections that carry client commands to the engine.
 
-        This is also called, with the state unchanged, when the primary starts or stops holding back new
-        commands (a drain).
+        This is also called, with the state unchanged, when the primary starts or stops draining in-flight
+        commands.
         """
         ...
 
     def on_own_effects(self, payload: bytes) -> None:
-        """Pass the node the payload of a committed log entry whose commands the local engine executed as
-        primary."""
+        """Notify the node that a log entry with its own engine's writes has committed. `payload` is the
+        entry's payload. This is called only on the primary."""
         ...
 
     def is_loading(self, node: NodeId) -> bool:
@@ -54,8 +54,8 @@ class ReplicaHost(Protocol):
         ...
 
     def lanes_busy(self) -> bool:
-        """Return whether commands or replies are in flight on the connections to the engine that clients
-        share (lanes)."""
+        """Return whether any client command or reply is in flight on the node's shared connections to the
+        engine."""
         ...
 
     def touch(self) -> None:
@@ -63,11 +63,11 @@ class ReplicaHost(Protocol):
         ...
 
     def maybe_hand_off(self) -> bool:
-        """Try to let the C core take over managing the log from Python. Returns True if it has taken over or
-        is about to."""
+        """Try to hand control of the Raft log from Python to the C extension. Returns True if the extension
+        has taken over or is about to."""
         ...
 
     def on_native_boundary(self, offset: Offset) -> None:
-        """Notify the C core, while it manages the log, that a complete command ends at `offset` of the
-        replication stream and that replies wait for its commit."""
+        """Notify the C extension that client replies are waiting for replication offset `offset` to commit. A
+        complete command ends at that offset. This is called only while the extension manages the Raft log."""
         ...

@@ -52,11 +52,11 @@ def major_minor_in(payload: bytes) -> bytes:
 
 
 def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
-    """Decode the header of a log entry with replicated commands. Return its start offset in the replication
-    stream, the checksum of the stream before that offset, and its end offset.
+    """Decode the header of a log entry that holds replicated commands.
 
-    Raises StreamDiverged if the entry has no commands or an unknown format, so that a node that is too old
-    stops.
+    Returns `(start, crc, end)`. `start` and `end` are the entry's offsets in the replication stream, and
+    `crc` is the stream's checksum before `start`. Raises StreamDiverged if the entry has no commands or an
+    unknown format. This stops a node whose version is too old.
     """
     if len(payload) <= HEADER_BYTES:
         raise StreamDiverged("an EFFECTS entry carries no effects")
@@ -74,12 +74,11 @@ def check_passable(entry: Entry) -> None:
 
 
 class CommittedStream:
-    """The committed part of a shard's replication stream: its length, its checksum, and the offset at which
-    each log entry ends.
+    """An index of the committed part of a shard's replication stream.
 
-    It starts at a snapshot, or empty. `offset` is the end of the stream, and the entries' end offsets are
-    strictly increasing. `index` is the index of the last committed entry of any kind. `whole_index` is the
-    same, but ignores entries that hold a piece of a bulk load's file.
+    It tracks the stream's end `offset`, its checksum, and the strictly increasing end offsets of its log
+    entries. Tracking begins at a snapshot or at the start of the log. `index` is the last committed log
+    index. `whole_index` is the last one that is not a chunk of an uploaded RDB file.
     """
 
     def __init__(self, start: StreamPoint | None = None) -> None:
@@ -106,8 +105,8 @@ class CommittedStream:
         return end
 
     def skip(self, index: Index, *, is_piece: bool = False) -> None:
-        """Advance past a committed log entry that holds no replicated commands. `is_piece` means that it
-        holds a piece of a bulk load's file."""
+        """Advance past a committed log entry that holds no replicated commands. `is_piece` is True if the
+        entry is a chunk of an uploaded RDB file."""
         self.index = index
         if not is_piece:
             self.whole_index = index

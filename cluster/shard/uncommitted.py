@@ -36,8 +36,8 @@ class UncommittedKeys:
         self.reset(Offset(0))
 
     def reset(self, offset: Offset) -> None:
-        """Forget all tracked key changes and continue at `offset` of the replication stream, which must be
-        committed up to there."""
+        """Forget which keys have uncommitted changes, and restart tracking at replication offset `offset`.
+        Everything before that offset must be committed."""
         self.tapped = self._committed = self._read = self._all_until = offset
         self._reader = hiredis.Reader()
         self._keys_max = KEYS_MAX
@@ -45,8 +45,8 @@ class UncommittedKeys:
         self._until.clear()
 
     def on_effects(self, data: bytes) -> None:
-        """Buffer data from the engine's replication stream, to be parsed for changed keys when a read needs
-        them. `data` may end in the middle of a command."""
+        """Buffer data from the engine's replication stream. It is parsed lazily, when a read needs to know
+        which keys have uncommitted changes. `data` may end in the middle of a command."""
         self._unread.append(data)
         self.tapped = Offset(self.tapped + len(data))
 
@@ -85,8 +85,7 @@ class UncommittedKeys:
     def _parse_unread(self) -> None:
         """Parse the buffered replication data and record which keys it changes.
 
-        Each of those keys counts as uncommitted until all of this data commits, which may be slightly later
-        than its own change.
+        As a simplification, all these keys count as uncommitted until the whole buffer has committed.
         """
         end = self._read = self.tapped
         reader = self._reader

@@ -229,13 +229,13 @@ def load_set(store: SnapshotRepository, name: str) -> SnapshotSet:
 
 
 def _is_ours(key: str) -> bool:
-    """Return whether an object key has the form of a file of a complete or unfinished snapshot."""
+    """Return whether `key` is a path that Azimuth uses for snapshot files in a store."""
     return _OURS.fullmatch(key.partition("/")[2]) is not None
 
 
 def check_free(store: SnapshotRepository, name: str) -> None:
-    """Raise ConfigError if the store already has a snapshot called `name`, or has files under that name that
-    are not snapshot files."""
+    """Raise ConfigError if `name` is already taken in the store, either by a snapshot or by unrelated
+    files."""
     keys = [each.key for each in store.list(f"{name}/")]
     foreign = next((key for key in keys if not _is_ours(key)), None)
     if foreign is not None:
@@ -295,8 +295,8 @@ def delete_set(store: SnapshotRepository, name: str) -> bool:
 
 
 def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -> None:
-    """Raise ConfigError unless `keys`, the object keys under `name`, belong to a complete or unfinished
-    snapshot."""
+    """Raise ConfigError unless the files stored under `name` are a snapshot, complete or unfinished. `keys`
+    lists the paths of those files."""
     # A `manifest.json` alone proves nothing, because other programs use that name too.
     if all(map(_is_ours, keys)) and any(key != f"{name}/{MANIFEST}" for key in keys):
         return
@@ -307,8 +307,8 @@ def _check_snapshot(store: SnapshotRepository, name: str, keys: Sequence[str]) -
 
 
 def publish(store: SnapshotRepository, found: SnapshotSet) -> None:
-    """Write the manifest, which makes the snapshot exist. Raises ConfigError if another command took the name
-    first."""
+    """Complete a snapshot by writing its manifest to the store. Raises ConfigError if a concurrent command
+    created a snapshot of that name first."""
     key, data = f"{found.name}/{MANIFEST}", found.encode()
     try:
         store.create(key, data)
@@ -322,8 +322,8 @@ def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
 
 
 def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the data files that other attempts to create snapshot `name` have written. None of those
-    attempts can complete, because `attempt` has taken the name."""
+    """Delete the data files left by other attempts to create snapshot `name`. `attempt` is the attempt that
+    succeeded, and its files are kept."""
     with suppress(StoreError):  # an attempt that is still running cleans up after itself
         for key, _ in store.list(f"{name}/"):
             if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
@@ -331,8 +331,8 @@ def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) ->
 
 
 def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the manifest of snapshot `name` if the failed `attempt` wrote it, so that no manifest refers to
-    deleted data files."""
+    """Delete the manifest of snapshot `name` if it was written by `attempt`, a failed attempt to create the
+    snapshot. Otherwise the manifest would refer to deleted data files."""
     key = f"{name}/{MANIFEST}"
     with suppress(ObjectMissing):
         if f'"{attempt}/'.encode() in store.read(key):
@@ -422,7 +422,7 @@ def check_file(
 
 
 def check_digest(label: str, snapshot: Snapshot, digest: str) -> None:
-    """Raise SnapshotInvalid unless `digest`, reported by an engine that loaded the file, matches the
+    """Raise SnapshotInvalid if the DEBUG DIGEST of a loaded snapshot file differs from the digest in its
     manifest."""
     if digest != snapshot.digest:
         raise SnapshotInvalid(
@@ -468,9 +468,9 @@ def copy_set(
 ) -> SnapshotSet:
     """Copy a snapshot to `new_name` in the same or another store, verifying all its data.
 
-    `provider` is the key provider that the caller trusts; a key command named in the manifest is run only if
-    it is that provider. If `encryption` names a provider, the copy is encrypted with a new key that this
-    provider wraps. Otherwise the copy keeps the original's key.
+    `provider` is the trusted encryption key provider. If decrypting needs an external command, that command
+    must be `provider`. If `encryption` names a key provider, the copy gets a new key from that provider.
+    Otherwise the copy keeps the original's key.
     """
     check_name(new_name)
     found = load_set(source, name)
@@ -517,9 +517,9 @@ def export_set(
 ) -> Sequence[Path]:
     """Export a snapshot as one unencrypted `NAME-SHARD.rdb` per shard in `directory`, and return the paths.
 
-    The directory is created if necessary. `provider` is the key provider that the caller trusts; a key
-    command named in the manifest is run only if it is that provider. `finish` is called with each written
-    file and may rewrite it. Raises ConfigError if one of the files already exists.
+    The directory is created if necessary. `provider` is the trusted encryption key provider. If decrypting
+    needs an external command, that command must be `provider`. `finish` is called with each written file and
+    may rewrite it. Raises ConfigError if one of the files already exists.
     """
     from azimuth.cluster.control.snapshots.store import open_new, write_all
 

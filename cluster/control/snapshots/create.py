@@ -152,8 +152,8 @@ def _received(
     admin: AsksNodes,
     report: Report,
 ) -> Iterator[tuple[Snapshot, Path]]:
-    """Receive and verify one shard's snapshot, and yield its manifest and a temporary data file encrypted
-    with `keys`."""
+    """Download one shard's snapshot to a temporary file and verify it. Yields the manifest and the file's
+    path. The file is encrypted if `keys` are given."""
     answers, committed = _ask_committed(shard, admin)
     order = preferred(shard, answers)
     with _receiving_directory(directory) as temporary:
@@ -194,11 +194,10 @@ def _ask_committed(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, adm
 
 @contextmanager
 def _receiving_directory(directory: Path) -> Iterator[Path]:
-    """Yield a temporary directory for receiving snapshot data, inside the cluster's directory. First remove
-    any such directories that killed processes left behind.
+    """Yield a temporary directory for downloading a snapshot, inside the cluster's directory.
 
-    The location is chosen so that leftovers cannot make a later `azimuth up` fail. Raises AzimuthError if the
-    directory cannot be created.
+    Also removes the download directories of killed processes. The location is chosen so that leftovers cannot
+    make a later `azimuth up` fail. Raises AzimuthError if the directory cannot be created.
     """
     parent = directory / SNAPSHOTS_NAME
     try:
@@ -262,7 +261,8 @@ def preferred(shard: ShardSpec, answers: dict[NodeId, admin_pb2.StatusReply]) ->
 
 @dataclass(slots=True)
 class _Receiver:
-    """A consumer of a node's Snapshot replies, which arrive in the order progress, manifest, data."""
+    """A handler that writes a snapshot streamed by a node to a file. The node sends progress reports first,
+    then the manifest, then the data."""
 
     write: Callable[[bytes], None]
     label: str
@@ -332,8 +332,8 @@ def _receive(
 
 @dataclass(frozen=True, slots=True)
 class Automatic:
-    """The result of `create_automatic`. `why` is the reason that no snapshot was taken, or empty if one
-    was."""
+    """The outcome of an attempt to take the daily automatic snapshot. If no snapshot was taken, `why` holds
+    the reason; otherwise it is empty."""
 
     name: str
     made: SnapshotSet | None
@@ -396,7 +396,7 @@ def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, no
 
 
 def _named_before(names: Iterable[str], config: ClusterConfig, day: datetime) -> list[str]:
-    """Return those of `names` that have the form `automatic.CLUSTER-DATE`, with this cluster's name and a
-    date before `day`."""
+    """Filter `names` to this cluster's automatic snapshots that are dated before `day`. The cluster and the
+    date are read from the name."""
     limit = automatic_name(config, day)
     return [name for name in names if name[:-DAY_CHARS] == limit[:-DAY_CHARS] and name < limit]

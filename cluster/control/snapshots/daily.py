@@ -26,8 +26,8 @@ NICE = 5  # lower priority than the serving engines
 
 @dataclass(frozen=True, slots=True)
 class ConfiguredCluster:
-    """A cluster to take a snapshot of, for a process that has only the cluster's configuration and a scratch
-    directory. It implements `Source`."""
+    """The configuration and scratch directory of a cluster, as needed to take its daily snapshot. It
+    implements `Source`."""
 
     config: ClusterConfig
     config_path: Path

@@ -27,8 +27,8 @@ PIECE_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class WrappedKey:
-    """A snapshot's data key, encrypted (wrapped) with a master key, and the provider of that master key. Both
-    are stored in the snapshot's manifest."""
+    """A snapshot's encryption key, itself encrypted with a master key. `provider` names the provider of the
+    master key. Both fields are stored in the snapshot's manifest."""
 
     key: str
     provider: str
@@ -69,8 +69,8 @@ def writer(descriptor: int, keys: FileKeys | None) -> Callable[[bytes], None]:
 
 @contextmanager
 def encrypted(file: DataFile, keys: FileKeys | None) -> Iterator[Path]:
-    """Yield the path of a temporary copy of `file` that is encrypted with `keys`, or the file's own path if
-    `keys` is None."""
+    """Yield the path of a temporary copy of `file`, encrypted with `keys`. If `keys` is None, no copy is made
+    and the original path is yielded."""
     if keys is None:
         yield file.path
         return
@@ -96,8 +96,8 @@ def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
 def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys | None:
     """Return the keys that decrypt the files of snapshot `name`, or None if it is not encrypted.
 
-    `trusted` is the key provider in the cluster's configuration; a key command named in the manifest is run
-    only if it is that provider. Raises SnapshotInvalid if the key cannot be decrypted.
+    `trusted` is the key provider in the cluster's configuration. If decrypting needs an external command,
+    that command must be `trusted`. Raises SnapshotInvalid if the key cannot be decrypted.
     """
     return None if key is None else _keys(unwrap_key(name, key, [trusted]))
 
@@ -105,8 +105,8 @@ def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys |
 def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
     """Decrypt and return the data key of snapshot `name`. Raises SnapshotInvalid if that fails.
 
-    A key provider that is a command is run only if it is in `trusted`, because the manifest that names it may
-    come from anywhere.
+    The snapshot's manifest may name an external command as its key provider. A manifest can come from
+    anywhere, so the command is run only if it is in `trusted`.
     """
     try:
         if key.provider not in trusted and key.provider.startswith("command:"):

@@ -24,10 +24,10 @@ _NAME: Final = re.compile(rb"\bname=[\"']?(\w+)", re.IGNORECASE)
 
 
 def make_portable(rdb: Path) -> dict[str, bool]:
-    """Rewrite the function libraries in the file `rdb` so that Redis can load them. Raises OSError if the
-    file cannot be rewritten.
+    """Rewrite the function libraries in the file `rdb` so that Redis can load them.
 
-    Returns the name of each library that used Valkey-only Lua API, mapped to whether it could be converted.
+    Returns `{library name: whether it was converted}` for the libraries that used Valkey-only Lua API. Raises
+    OSError if the file cannot be rewritten.
     """
     found = {}
     with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:

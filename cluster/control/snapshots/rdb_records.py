@@ -23,7 +23,8 @@ Skip = Callable[[bytes, int], int]  # maps the start position of an item to its 
 
 
 class Unknown(Exception):
-    """The file contains something that this parser does not support, so an engine must read it."""
+    """An RDB file uses a format that the Python parser does not support. The caller must load the file into
+    an engine instead."""
 
 
 class Records(NamedTuple):
@@ -78,8 +79,8 @@ class Reader:
         return at
 
     def _other(self, data: bytes, at: int) -> int:
-        """Parse the RDB record at `at` that is not a key, such as a database selector or a function library,
-        and return its end position. Raises IndexError if the record is a key or is incomplete."""
+        """Parse one RDB metadata record, such as a database selector or a function library, and return its
+        end position. Raises IndexError if the record at `at` holds a key or is incomplete."""
         kind = data[at]
         if kind == _SELECT:
             self._database, end = _length(data, at + 1)
@@ -102,8 +103,8 @@ class Reader:
 
 
 def _keys(data: bytes, begin: int, found: Records) -> int:
-    """Append consecutive complete key records to `found`, and return the position after them. This is the hot
-    loop."""
+    """Parse consecutive RDB key records from position `begin` and append them to `found`. Returns the
+    position after the last complete one. This is the parser's hot loop."""
     _, keys, records = found
     size, skip_of = len(data), _VALUES.get
     try:
@@ -219,7 +220,8 @@ def _many(*parts: Skip) -> Skip:
 
 
 def _stream(data: bytes, at: int) -> int:
-    """Skip a stream value: its listpacks, its length, three ids, a counter and its consumer groups."""
+    """Skip the RDB encoding of a Redis stream at position `at`, and return its end position. The encoding
+    consists of listpacks, a length, three ids, a counter and the consumer groups."""
     return _GROUPS(data, _lengths(data, _PAIRS(data, at), 8))
 
 

@@ -28,8 +28,8 @@ class SnapshotKey:
 
 
 def check_key(found: SnapshotSet, provider: str) -> str:
-    """Return the reason why the current master key of `provider` cannot decrypt the snapshot `found`, or ""
-    if it can."""
+    """Check that the current master key of `provider` can decrypt the snapshot `found`. Returns "" if it can,
+    and the reason otherwise."""
     assert found.key is not None
     if found.key.provider != provider:
         return f"still needs {found.key.provider}"
@@ -43,11 +43,10 @@ def check_key(found: SnapshotSet, provider: str) -> str:
 def rewrap_set(
     store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Container[str]
 ) -> SnapshotSet:
-    """Re-encrypt a snapshot's data key with the current master key of `provider`, store the new manifest, and
-    read it back to verify it.
+    """Re-encrypt a snapshot's data key with the current master key of `provider`.
 
-    If the snapshot's old key provider is a command, it is run only if it is in `trusted`. Raises AzimuthError
-    on failure.
+    The new manifest is stored and then read back to verify it. If decrypting the old key needs an external
+    command, that command must be in `trusted`. Raises AzimuthError on failure.
     """
     assert found.key is not None
     key = unwrap_key(found.name, found.key, trusted)

@@ -60,7 +60,8 @@ class Scratch:
         self._database = 0
 
     def batch_keys(self) -> int:
-        """Return the number of keys of average size that fit into one batch."""
+        """Return how many keys a restore should read per batch, based on the average size of the loaded
+        keys."""
         keys = sum(self.keys_of_databases().values())
         return max(1, min(BATCH_KEYS, keys * BATCH_BYTES // self.memory_bytes()))
 
@@ -97,7 +98,7 @@ class Scratch:
 
     def everything(self) -> Iterator[tuple[int, list[bytes], list[int], list[bytes]]]:
         """Yield all keys of all databases in batches of (database, keys, expiry times, DUMP payloads).
-        Expired keys are included if the engine can show them, as in `digest`."""
+        Expired keys are included if the engine supports Valkey's import mode."""
         count = self.batch_keys()
         with self._importer() as importer:
             for database, (_, expiring) in self.key_counts().items():
@@ -242,8 +243,8 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
 
 
 def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
-    """Decrypt `rdb` into the engine through a named pipe, so that no unencrypted copy is written to disk. If
-    the stream breaks off, the engine reports the error."""
+    """Decrypt `rdb` and stream it to a starting engine through a named pipe. This avoids writing an
+    unencrypted copy to disk. If the stream ends early, the engine reports the error."""
     while process.poll() is None:
         try:
             descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)

@@ -22,11 +22,13 @@ class Verified:
 def verify_set(
     store: SnapshotRepository, name: str, engine: str | None, report: Report, provider: str = ""
 ) -> list[Verified]:
-    """Check each data file's size and SHA-256, load it into an engine, and compare its DEBUG DIGEST with the
-    manifest. Raises SnapshotInvalid at the first mismatch.
+    """Verify every data file of snapshot `name` against the manifest.
 
-    `engine` is the engine binary, or None for the bundled one. `provider` is the key provider that the caller
-    trusts; a key command named in the manifest is run only if it is that provider.
+    The size, the SHA-256 and the DEBUG DIGEST after loading into an engine must all match. Raises
+    SnapshotInvalid at the first mismatch.
+
+    `engine` is the engine binary, or None for the bundled one. `provider` is the trusted encryption key
+    provider. If decrypting needs an external command, that command must be `provider`.
     """
     found = load_set(store, name)
     keys = open_key(name, found.key, provider)

@@ -20,7 +20,7 @@ from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
 
 
 class Settling(Protocol):
-    """A pending wait for in-flight commands to finish and commit."""
+    """A handle with which a slot migration waits for in-flight client commands to finish and commit."""
 
     def look(self) -> None:
         """Check whether the awaited in-flight commands have finished and committed. Call this on every
@@ -31,8 +31,8 @@ class Settling(Protocol):
 class SlotsHost(Protocol):
     @property
     def orphans(self) -> frozenset[Slot]:
-        """The slots that were first assigned to shards that have since been removed. All of them have moved
-        to other shards (routing/member_directory.py)."""
+        """The slots whose original owner was a shard that has since been removed. Other shards own all of
+        them now (routing/member_directory.py)."""
         ...
 
     def now_us(self) -> int: ...
@@ -59,8 +59,8 @@ class SlotsHost(Protocol):
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
 
     def propose_slots(self, record: bytes) -> None:
-        """Propose a Raft entry that holds `record`, the shard's encoded state of slot ownership and moves.
-        Raises NotLeader if this node does not lead."""
+        """Propose a Raft entry that stores the shard's slot ownership and migration state. `record` is the
+        encoded state. Raises NotLeader if this node is not the leader."""
         ...
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
@@ -73,17 +73,18 @@ class SlotsHost(Protocol):
         ...
 
     def offsets(self) -> tuple[Offset, Offset]:
-        """Return two offsets of the replication stream: how far it is committed, and how far the local engine
-        has applied it."""
+        """Return the `(committed, applied)` offsets of the replication stream. The second is how far the
+        local engine has applied the stream."""
         ...
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
-        """Notify the node that the transfer of `slots` from its shard to another shard has committed."""
+        """Notify the node that its shard no longer owns `slots`, because their migration to another shard has
+        committed."""
         ...
 
     def on_route_changed(self) -> None:
-        """Retry the client commands that are held back, because the owner or the availability of some slots
-        has changed."""
+        """Notify the node that the owner or availability of some slots has changed. The node then retries the
+        client commands that were waiting for those slots."""
         ...
 
 
@@ -97,8 +98,8 @@ class SlotLedger:
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     def change(self, **fields: Any) -> bool:
-        """Propose a Raft entry that changes the given fields of the shard's `SlotRecord`, its state of slot
-        ownership and moves.
+        """Propose a Raft entry that updates the shard's slot ownership and migration state. The keyword
+        arguments are the `SlotRecord` fields to change.
 
         Returns False if the node is not the serving primary or an earlier change is uncommitted. The caller
         should then retry later.

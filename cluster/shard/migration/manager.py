@@ -88,16 +88,16 @@ class SlotMoves(SlotLedger):
             self.host.on_slots_given(given)
 
     def _owned(self, slot: Slot, since: Since | None) -> bool:
-        """Return whether `since`, a slot's owner and epoch, names this shard. If `since` is None, the slot
-        has never moved and its initial owner counts."""
+        """Return whether this shard owns `slot` according to the ownership record `since`. If `since` is
+        None, the slot has never moved, and the initial slot assignment decides."""
         owner = self.shard_map.topology.shard_of_slot(slot).id if since is None else since.shard
         return owner == self.own
 
     def on_committed(self, *, leads: bool) -> None:
-        """Continue slot moves after a change of the shard's slot state has committed. If this node leads,
-        also broadcast the slot owners.
+        """Advance the slot migrations after a Raft entry about slot ownership has committed. If `leads` is
+        True, also broadcast the slot owners.
 
-        Call this after `learn`, once the other entries of the same commit are processed.
+        The caller must first pass the entry to `learn` and process the other entries that committed with it.
         """
         if self._behind is not None:
             self._catch_up()
@@ -110,8 +110,8 @@ class SlotMoves(SlotLedger):
     # -- slot owners --
 
     def learn_update(self, ownership: Ownership) -> None:
-        """Merge the committed slot owners that a peer has sent. If slots were transferred to this shard,
-        propose recording that in its log."""
+        """Update the slot map with committed ownership information from a peer. If this shard has gained
+        slots, also propose a Raft entry that records them."""
         if self.shard_map.learn_slots(ownership):
             held = self.held
             self.update_held()
@@ -120,8 +120,8 @@ class SlotMoves(SlotLedger):
         self._claim()
 
     def _claim(self) -> None:
-        """Propose a log entry which records that this shard owns the slots transferred to it. Does nothing
-        while received keys are still being written to the engine."""
+        """Propose a Raft entry that records this shard as the owner of newly migrated slots. Does nothing
+        while migrated keys are still being written to the engine."""
         if self.unclaimed and not self.incoming.executing:
             self.change(ownership=self.record.ownership.merged(self.shard_map.ownership))
 
@@ -143,13 +143,13 @@ class SlotMoves(SlotLedger):
 
     @property
     def holds_whole(self) -> bool:
-        """Whether a slot move requires commands that may change any key, such as FLUSHALL, to wait."""
+        """Whether a slot migration currently blocks commands that can change any key, such as FLUSHALL."""
         return (self.export is not None and bool(self.export.step)) or self.incoming.holds_whole
 
     @property
     def shard_numbers_named(self) -> int:
-        """The highest shard number among the known owners of moved slots. Removed shards count too, because
-        the local log may name a shard long after its removal."""
+        """The highest shard number that appears as the owner of a migrated slot. This includes removed
+        shards, which the local log may still mention long after their removal."""
         runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
         return max((int(run.since.shard) for run in runs), default=0)
 
@@ -205,11 +205,10 @@ class SlotMoves(SlotLedger):
         self.update_held()
 
     def forget(self, *, is_primary: bool) -> None:
-        """Abort slot migration work, because the engine has stopped serving or the connections to it were
-        lost.
+        """Abort this node's slot migration work after its engine has stopped serving or become disconnected.
 
-        An outgoing move continues only if this node is still primary and has proposed an ownership change
-        that may still commit.
+        There is one exception. If this node is still primary, an outgoing migration continues while its
+        proposed ownership change may still commit.
         """
         self._sweeping = None
         self.incoming.forget()
@@ -242,8 +241,11 @@ class SlotMoves(SlotLedger):
             self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
-        """Answer a shard that asks whether a slot move to it has ended: send `MoveOver` if so, and nothing
-        otherwise. Only a primary whose term is at least the move's term can know the answer."""
+        """Answer a target shard that asks whether a slot migration has ended.
+
+        Sends `MoveOver` if it has, and nothing otherwise. Only a primary in the migration's term or a later
+        one answers, because no other node knows the outcome.
+        """
         term = self.host.served_term()
         if term is None or term < move.term or (self.export is not None and self.export.move == move):
             return
@@ -269,8 +271,8 @@ class SlotMoves(SlotLedger):
     # -- leftovers -------------------------------------------------------------------------------------
 
     def _sweep(self, slots: frozenset[Slot]) -> None:
-        """Delete all keys in `slots`, which this shard does not own, and then record in the log that they are
-        deleted.
+        """Delete the keys that a slot migration left behind in `slots`, which this shard does not own. Then
+        record the cleanup in the Raft log.
 
         One SCAN pass finds every key, because no client command for these slots reaches the engine.
         """

@@ -37,16 +37,16 @@ class MovePiece:
 
 @dataclass(frozen=True, slots=True)
 class MoveGiven:
-    """A notice to the shard that receives slots: the sending shard has committed the change of ownership. The
-    receiver answers once its own log records the change too."""
+    """A slot migration message that tells the target shard that it now owns the slots. The source shard sends
+    it after committing the ownership change. The target replies after committing the change too."""
 
     ownership: bytes  # all moved slots, encoded
 
 
 @dataclass(frozen=True, slots=True)
 class MoveOver:
-    """A notice to the receiving shard that a slot move has ended. Slots whose ownership has not changed by
-    now stay with the sending shard."""
+    """A message that tells the target shard that a slot migration has ended. Slots that have not been
+    transferred stay with the source shard."""
 
     ownership: bytes
 
@@ -67,15 +67,16 @@ class MoveAnswer:
 
 @dataclass(frozen=True, slots=True)
 class MoveQuestion:
-    """A question from the shard that receives slots to the shard that sends them: has this move ended? It is
-    asked when no request has arrived for a while."""
+    """A message in which the target shard of a slot migration asks the source shard whether the migration has
+    ended. It is sent when the source has been silent for a while."""
 
     move: MoveId
 
 
 @dataclass(frozen=True, slots=True)
 class SlotUpdate:
-    """The committed owners of all moved slots, as far as the sender knows them."""
+    """A message that announces the owners of all migrated slots, as far as the sender knows them. It contains
+    only committed ownership changes."""
 
     ownership: bytes
 

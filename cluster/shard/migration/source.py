@@ -179,8 +179,11 @@ class Export:
                 pass
 
     def give_up(self, why: str) -> None:
-        """Abort the slot move, resume serving the slots that were being copied, and notify the receiving
-        shard. Must not be called while a proposed change of ownership may still commit."""
+        """Abort the outgoing slot migration and notify the target shard.
+
+        This shard resumes serving the slots that were being copied. The caller must ensure that no proposed
+        ownership change can still commit.
+        """
         assert self.can_stop
         self.trouble, self.gave_up = why, True
         self._release()
@@ -232,8 +235,11 @@ class Export:
                 self._keys.setdefault(slot, {})[key] = None
 
     def on_effects(self, payload: bytes) -> None:
-        """Add the keys that a committed log entry writes to the keys to be copied, if they are in the slots
-        being moved. The entry must come from this primary's engine."""
+        """Track the keys written during a slot migration, so that they are copied too.
+
+        `payload` is a committed log entry, which must come from this primary's engine. Keys outside the
+        migrating slots are ignored.
+        """
         if self.phase is Phase.OFFER:
             return
         effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
@@ -336,8 +342,8 @@ class Export:
             self._proposed = self._ledger.give(self.step, self.to)
 
     def on_record(self) -> None:
-        """Check whether the transfer of the copied slots has now committed in this shard's log, and if so,
-        notify the receiving shard."""
+        """Notify the target shard of a slot migration if the ownership change has committed on this shard.
+        Otherwise do nothing."""
         ownership = self._ledger.record.ownership
         owners = {None if (since := ownership.since(slot)) is None else since.shard for slot in self.step}
         if self.phase is not Phase.DECIDE or owners != {self.to}:

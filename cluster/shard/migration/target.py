@@ -39,8 +39,8 @@ QUESTION_INTERVAL_US: Final = 300_000
 
 
 class Import:
-    """The primary's in-memory state of a slot move into its shard. It is not replicated, so a new primary
-    starts without it."""
+    """The state of an incoming slot migration, kept in memory on the target shard's primary. It is not
+    replicated, so a new primary starts without it."""
 
     def __init__(self, ledger: SlotLedger, learn_update: Callable[[Ownership], None]) -> None:
         self._learn_update = learn_update
@@ -49,8 +49,9 @@ class Import:
         self.forget()
 
     def forget(self) -> None:
-        """Reset the state of the incoming slot move, because the engine has stopped serving. The reset state
-        assumes that keys may already have arrived, as any new primary must."""
+        """Reset the state of the incoming slot migration, because the engine has stopped serving. Afterwards
+        the node conservatively assumes that some migrated keys have already arrived, just as a new primary
+        does."""
         self._done: tuple[MoveId, int] | None = None  # the last piece that was committed here
         self._last: tuple[NodeId, MoveRequest] | None = None  # the unanswered request and its sender
         self._ask_us = self._host.now_us() + QUESTION_INTERVAL_US
@@ -62,8 +63,8 @@ class Import:
 
     @property
     def holds_whole(self) -> bool:
-        """Whether commands that may change any key, such as FLUSHALL, must wait. They must while the engine
-        may hold keys from an incoming slot move whose outcome is not known yet."""
+        """Whether an incoming slot migration blocks commands that can change any key, such as FLUSHALL. They
+        are blocked while the engine may hold migrated keys whose ownership is still undecided."""
         return self._has_keys and self._ledger.record.incoming is not None
 
     # -- from the source -------------------------------------------------------------------------------
@@ -89,14 +90,15 @@ class Import:
                 self._on_over(request, request.body)
 
     def _is_newest(self, request: MoveRequest) -> bool:
-        """Return whether the sending shard issued `request` after every batch of keys that has arrived here.
-        If so, all received keys belong to slots that this shard now owns."""
+        """Return whether the slot migration message `request` is newer than every batch of keys received from
+        the source shard. If so, this shard now owns the slots of all received keys."""
         late = self._done is not None and self._done[0] == request.move and self._done[1] > request.number
         return self._saw_offer and not late and not self.executing and self._settling is None
 
     def on_record(self) -> None:
-        """Process the sending shard's last unanswered request again, because a newly committed change of this
-        shard's slot state may allow an answer."""
+        """Retry the pending slot migration request from the source shard, if there is one. Call this after a
+        change to this shard's slot state has committed, because the request may have been waiting for that
+        change."""
         if self._last is not None and not isinstance(self._last[1].body, MovePiece):
             self.on_request(*self._last)
 

@@ -14,8 +14,8 @@ from azimuth.cluster.types import NodeId, ShardId, Term
 
 
 class ParameterChange(NamedTuple):
-    """A configuration parameter that a client has set (node/parameters.py). Two changes of the same parameter
-    are compared as tuples, and the greater one wins."""
+    """A client's change to a configuration parameter, as spread by gossip (node/parameters.py). Conflicting
+    changes are resolved by tuple comparison: the greater one wins."""
 
     name: str
     version: int
@@ -63,8 +63,8 @@ class Publication:
 
 @dataclass(frozen=True, slots=True)
 class FunctionsRequest:
-    """A client's command that changes Redis functions, forwarded to the primary of the first shard, which
-    orders all such changes. `number` is assigned by the forwarding node and identifies the reply."""
+    """A message that forwards a client's FUNCTION command to the first shard's primary. That node orders all
+    changes to Redis functions. `number` is a request id chosen by the sender and echoed in the reply."""
 
     number: int
     words: tuple[bytes, ...]
@@ -78,8 +78,8 @@ class FunctionsReply:
 
 @dataclass(frozen=True, slots=True)
 class FunctionsChange:
-    """A message from the primary of the first shard that carries all Redis function libraries, as a command
-    that replaces the receiver's libraries."""
+    """A message that replaces all Redis function libraries on the receiving shard. The first shard's primary
+    sends it. `words` holds the FUNCTION RESTORE command to execute."""
 
     term: Term
     number: int

@@ -44,11 +44,10 @@ class Roster:
         return Membership(voters=frozenset(node.id for node in self._configured if not node.joining))
 
     def members(self, membership: Membership) -> Members:
-        """Return the members, with their addresses, that are stored in a Raft membership. If it stores none,
-        return the shard's nodes from the configuration.
+        """Return the member nodes, with their addresses, of a Raft membership.
 
-        Nodes that are configured as joining are left out, because they would otherwise seem to join for a
-        second time.
+        If the membership stores no addresses, the shard's configured nodes are returned instead. That
+        fallback omits nodes configured as joining, so that they do not appear to join twice.
         """
         if membership.details:
             return decode_nodes(membership.details)
@@ -86,8 +85,8 @@ class Roster:
             self._rebuild_topology()
 
     def voters(self) -> tuple[Membership, Index] | None:
-        """Return the voters of this node's shard according to its newest known committed membership, and that
-        membership's log index. Returns None if no committed membership is known."""
+        """Return `(voters, log index)` of the newest known committed Raft membership of this node's shard.
+        Returns None if none is known."""
         record = self._records.get(self._me.shard)
         if record is None:
             return None
@@ -113,8 +112,8 @@ class Roster:
         )
 
     def newer_than(self, versions: tuple[tuple[ShardId, int], ...]) -> list[MembersRecord]:
-        """Return the member lists of shards that this node knows in a newer version than a peer does.
-        `versions` holds the peer's `(shard, version)` pairs."""
+        """Return the shard member lists that a peer is missing or has in an older version. `versions` holds
+        the peer's `(shard, version)` pairs."""
         known = dict(versions)
         return [
             self._records[shard]
@@ -142,8 +141,11 @@ class Roster:
                 self._log.warning("members_contradict", reason=str(error))
 
     def _is_without_us(self, members: Members) -> bool:
-        """Return whether `members` shows that this node was removed from its shard. A missing node does not
-        count as removed if its number is higher than any used so far, because it has yet to join."""
+        """Return whether this node has been removed from its shard, according to the member list `members`.
+
+        Node numbers are assigned in increasing order. So an unlisted node with a number that was never
+        assigned has not joined yet, and does not count as removed.
+        """
         known = members_of(members.nodes, members.numbers_used).numbers_used
         is_to_come = bool(members.nodes) and number_of(self._me.id) > known
         return not is_to_come and all(node.id != self._me.id for node in members.nodes)

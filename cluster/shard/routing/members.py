@@ -59,8 +59,8 @@ class Members:
 
 
 def decode_nodes(data: bytes) -> Members:
-    """Decode the member list of a shard. b"" stands for a shard whose members never changed, and gives an
-    empty list. Raises ValueError if the data is malformed."""
+    """Decode the member list of a shard. Empty data means that the members never changed, and gives an empty
+    list. Raises ValueError if the data is malformed."""
     if not data:
         return Members((), 0)
     try:
@@ -102,13 +102,15 @@ def shard_of(node: NodeId) -> ShardId:
 
 
 def members_of(nodes: Iterable[NodeSpec], numbers_used: int = 0) -> Members:
-    """Build a members record from `nodes`, sorted by id and with `joining` cleared."""
+    """Build a shard's member list from `nodes`, sorted by id and with each node's `joining` flag cleared.
+    `numbers_used` is the highest node number that the shard has assigned before."""
     found = tuple(sorted((replace(node, joining=False) for node in nodes), key=lambda node: node.id))
     return Members(found, max([numbers_used, *(number_of(node.id) for node in found)]))
 
 
 def in_membership(members: Members, membership: Membership) -> tuple[NodeSpec, ...]:
-    """Return the nodes of `members` that are in `membership`, with learners marked as `joining`."""
+    """Return the node specifications from `members` that belong to the Raft configuration `membership`. Raft
+    learners get their `joining` flag set."""
     return tuple(
         replace(node, joining=node.id in membership.learners)
         for node in members.nodes
@@ -133,11 +135,12 @@ def next_step(
     comes: Sequence[NodeSpec],
     goes: Collection[NodeId],
 ) -> Step:
-    """Return the next step of a change that adds the nodes `comes` and removes the nodes `goes`.
+    """Return the next step of a Raft membership change. `comes` lists the nodes to add, and `goes` the nodes
+    to remove.
 
-    `membership` and `members` are the newest in the leader's log, and `decided` means that they are
-    committed. `is_ready` means that all new nodes have caught up and could serve. Raises ConfigError if the
-    change is not possible.
+    `membership` and `members` describe the newest configuration in the leader's log. `decided` means that
+    this configuration is committed. `is_ready` means that all new nodes have caught up and could serve.
+    Raises ConfigError if the change is not possible.
     """
     came, gone = frozenset(node.id for node in comes), frozenset(goes)
     new = [node for node in comes if node.id not in membership.members]
@@ -179,6 +182,7 @@ def _check_newcomer(members: Members, comes: NodeSpec, coming: int) -> None:
 
 
 def newcomer_like(gone: NodeSpec, numbers_used: int, *, host: str, port: int, peer_port: int) -> NodeSpec:
-    """Return the specification of a replacement for `gone`, in the same AZ and with the next unused id."""
+    """Return the specification of a new node that replaces the node `gone`. It has the same availability zone
+    and the next unused node id."""
     node = NodeId(f"{gone.shard}-{numbers_used + 1:03}")
     return replace(gone, id=node, host=host, port=port, peer_port=peer_port, joining=False)

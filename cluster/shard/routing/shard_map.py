@@ -61,8 +61,8 @@ class ShardMap:
         return False
 
     def lose(self, shard: ShardId) -> bool:
-        """Stop treating the known leader of `shard` as its current leader, and return whether the map
-        changed. `last_leader` still returns that node."""
+        """Mark `shard` as having no known current leader, and return whether the map changed. `last_leader`
+        still returns the previous leader."""
         known = self._known.get(shard)
         if known is None or known.lost:
             return False

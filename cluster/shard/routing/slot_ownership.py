@@ -55,8 +55,7 @@ class Run(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A range of slots that have a newer owner in one ownership map than in another, with the new and the
-    previous owner."""
+    """An ownership change of a range of slots. `since` holds the new owner, and `before` the previous one."""
 
     first: Slot
     last: Slot
@@ -99,8 +98,8 @@ class Ownership:
         return self.runs[place].since if place >= 0 and slot <= self.runs[place].last else None
 
     def news(self, before: "Ownership") -> list[Change]:
-        """Return the slot ranges for which this map has a newer owner than `before`: those that `before`
-        lacks or has with a lower epoch."""
+        """Return the slot ownership changes that this map has and the map `before` lacks. A slot counts as
+        changed if it is missing from `before` or has a lower epoch there."""
         if self.runs == before.runs:
             return []
         return [
@@ -122,7 +121,8 @@ class Ownership:
         return Ownership(Run(*run) for run in newest)
 
     def given(self, slots: Iterable[Slot], to: ShardId) -> "Ownership":
-        """Return a copy in which `slots` belong to shard `to`, each with its next epoch."""
+        """Return a copy of this ownership map in which shard `to` owns `slots`. The epoch of each of those
+        slots is incremented."""
         runs = []
         for slot in sorted(slots):
             since = self.since(slot)
@@ -141,8 +141,8 @@ class Ownership:
 
 
 def _compared(a: Sequence[Run], b: Sequence[Run]) -> Iterator[tuple[Slot, Slot, Since | None, Since | None]]:
-    """Split the slots at all run boundaries, and yield `(first, last, owner in a, owner in b)` for each
-    range."""
+    """Align two lists of slot ownership ranges, so that they can be compared. Yields `(first slot, last slot,
+    owner in a, owner in b)` for each range in which neither owner changes."""
     bounds = sorted({bound for run in (*a, *b) for bound in (run.first, run.last + 1)})
     at_a = at_b = 0
     for first, following in pairwise(bounds):
@@ -177,8 +177,7 @@ def decode_ownership(data: bytes) -> Ownership:
 
 @dataclass(frozen=True, slots=True)
 class Incoming:
-    """A move of slots to this shard that has begun, but is not yet known to have completed or been
-    aborted."""
+    """A slot migration into this shard whose outcome is not known yet."""
 
     move: MoveId
     slots: frozenset[Slot]
@@ -202,8 +201,8 @@ class SlotRecord:
 
 
 def decode_record(data: bytes) -> SlotRecord:
-    """Decode a shard's state of slot ownership and moves, as its log stores it. Raises ValueError if the data
-    is malformed or has another format version."""
+    """Decode a shard's slot ownership and migration state from its Raft log format. Raises ValueError if the
+    data is malformed or has another format version."""
     try:
         format_version, version, ownership, incoming, leftovers = msgpack.unpackb(data)
         if format_version != FORMAT_VERSION:

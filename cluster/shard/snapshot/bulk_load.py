@@ -42,13 +42,14 @@ _LOADED_BYTES_US = 2  # lowest expected rate of writing and loading a file, in b
 
 
 def load_timeout_us(size: int) -> int:
-    """Return the time within which a shard should serve again after accepting a file of `size` bytes."""
+    """Return the timeout in microseconds for a shard to load a restored data file of `size` bytes and serve
+    again."""
     return _RESTART_US + size // _LOADED_BYTES_US
 
 
 def decode_load(payload: bytes) -> tuple[Index, Snapshot]:
-    """Decode the LOAD entry that completes a bulk load. Return the log index of the first entry that holds a
-    piece of the data file, and the file's manifest."""
+    """Decode the LOAD log entry that completes a bulk load of an RDB file. Returns `(log index of the file's
+    first chunk, the file's manifest)`."""
     return Index(int.from_bytes(payload[:_INDEX_BYTES], "little")), decode(payload[_INDEX_BYTES:])
 
 
@@ -61,11 +62,11 @@ class Upload:
     """
 
     def __init__(self, raft: RaftNode, replica: ShardReplica, manifest: Snapshot, seen: Offset) -> None:
-        """Begin a bulk load of the file that `manifest` describes. The manifest's replication offset and
-        stream checksum are assigned here.
+        """Begin uploading an RDB file that will replace the shard's data.
 
-        `seen` is the shard's committed offset as the caller last saw it. Raises ValueError if a client has
-        written since.
+        `manifest` describes the file; its replication offset and stream checksum are filled in here. `seen`
+        is the shard's committed offset as the caller last saw it. Raises ValueError if a client has written
+        since.
         """
         raft.reclaim_log()
         self.is_proposed = False  # whether the LOAD entry has been proposed
@@ -81,8 +82,9 @@ class Upload:
             raise ValueError("a client has written to the shard")
 
     def _check(self, draining_to: NodeId | None = None) -> None:
-        """Raise ValueError unless this node is still the serving primary and only pieces of the uploaded file
-        have been appended to the log since the upload began."""
+        """Raise ValueError if the upload of an RDB file to the shard cannot continue. This node must still be
+        the serving primary. The Raft log must have received nothing but the file's chunks since the upload
+        began."""
         raft, replica = self._raft, self._replica
         raft.reclaim_log()
         serves = replica.serving is Serving.PRIMARY and replica.draining_to == draining_to
@@ -93,10 +95,11 @@ class Upload:
 
     @property
     def is_ahead(self) -> bool:
-        """Whether the upload should pause because too many pieces of the file are uncommitted.
+        """Whether the upload of an RDB file should pause because too many of its chunks are uncommitted
+        (backpressure).
 
-        After the last piece it pauses until all are committed. Otherwise clients would have to wait for those
-        commits, because the final step holds back their commands.
+        After the last chunk, the upload pauses until all chunks are committed. This keeps the final step
+        short, which matters because that step blocks client commands.
         """
         leads = self._raft.is_leader and self._raft.term == self._term
         allowed = _PIECES_AHEAD if self._size < self._manifest.size else 0
@@ -111,11 +114,11 @@ class Upload:
         self._sha256.update(piece)
 
     def finish(self) -> None:
-        """Verify the uploaded file, hold back new commands, and propose the LOAD entry once all in-flight
-        commands have finished.
+        """Verify the uploaded RDB file and start replacing the shard's data with it.
 
-        `is_proposed` later shows whether the entry was proposed. The load takes effect only if the entry
-        commits; the file is then the next primary's snapshot.
+        New client commands are paused. Once the in-flight ones have finished, a LOAD entry is proposed to
+        Raft and `is_proposed` becomes True. The data is replaced only if that entry commits. The file then
+        becomes the next primary's snapshot.
         """
         self._check()
         wanted = self._manifest
@@ -136,8 +139,8 @@ class Upload:
 
 
 class Assembly:
-    """A task that joins the log entries of a bulk load into a snapshot file. A disk error raises WalFailed,
-    which stops the node."""
+    """A task that reassembles an uploaded RDB file from its chunks in the Raft log and stores it as a
+    snapshot. A disk error raises WalFailed, which stops the node."""
 
     def __init__(
         self, load: Entry, raft: RaftNode, files: store.SnapshotFiles, on_done: Callable[[Snapshot], None]

@@ -183,8 +183,8 @@ class SnapshotJob(EngineEvents):
         store.sweep(directory)
 
     def _withdraw(self, directory: Directory) -> None:
-        """Delete the job's snapshot if the job had begun to give its files their final names. That step may
-        have succeeded partly or fully although the job failed or was aborted."""
+        """Delete the snapshot that a failed or aborted job may already have published. Does nothing if the
+        job never began to give its files their final names."""
         if self._publishing and self._snapshot is not None:
             store.remove(directory, self._snapshot)
 

@@ -163,7 +163,8 @@ class ShardSnapshots:
         return self.kept[-1] if self.kept else None
 
     def stop(self) -> None:
-        """Abort the running job and transfer, and fail all waiting requests. Later requests fail at once."""
+        """Stop all snapshot work on this node. A snapshot that is being created or downloaded is aborted.
+        Pending and future snapshot requests fail."""
         self._stopped = True
         if self.job is not None:
             self.job.abort()
@@ -284,10 +285,10 @@ class ShardSnapshots:
         self.job.start()
 
     def adopt(self, manifest: Snapshot) -> Snapshot:
-        """Return a copy of the manifest of a file to be bulk loaded, filled in with this shard's identity,
-        users, members and state of slot moves.
+        """Adapt the manifest of an uploaded RDB file to this shard, for a restore.
 
-        Raises ValueError if the file covers other slots than the shard or does not fit on the disk.
+        Returns a copy with the shard's identity, users, members and slot migration state. Raises ValueError
+        if the file's slots differ from the shard's, or if the file does not fit on the disk.
         """
         origin = self.origin
         if [*map(parse_slot_range, manifest.slots)] != [*map(parse_slot_range, origin.slots)]:
@@ -350,8 +351,8 @@ class ShardSnapshots:
         self.last_failure = reason
 
     def _keep(self, snapshot: Snapshot) -> None:
-        """Add a complete snapshot to the retained snapshots, rebuild future engines from the newest, and
-        record the snapshot in the log."""
+        """Register a newly completed snapshot and record it in the Raft log. Future rebuilds of the engine
+        start from the newest registered snapshot."""
         others = [one for one in self.kept if one.index != snapshot.index]
         self.kept = sorted([*others, snapshot], key=lambda one: one.index)
         mark = SnapshotMark(Index(snapshot.index), Term(snapshot.term))
@@ -397,8 +398,11 @@ class ShardSnapshots:
             self._host.compact(Index(oldest.index))
 
     def _is_in_use(self, snapshot: Snapshot) -> bool:
-        """Return whether `snapshot` must be kept: a new snapshot is being built from it, or a follower that
-        is not too far behind is downloading it."""
+        """Return whether `snapshot` is in use and must not be deleted.
+
+        It is in use while a new snapshot is being built from it or a follower is downloading it. A download
+        no longer counts once the log after the snapshot has grown too large.
+        """
         if self.job is not None and self.job.base == snapshot:
             return True
         asked_us = self._sending.get(snapshot.name)
@@ -416,11 +420,11 @@ class ShardSnapshots:
             self._files.run(partial(_check, snapshot), partial(self._on_checked, snapshot))
 
     def on_engine_died(self) -> None:
-        """Check whether a damaged snapshot caused the engine's death, by verifying the snapshot that it was
-        loading. Call this before `ShardReplica` is notified of the death.
+        """Re-verify the snapshot that the engine was loading when it died, in case the file is damaged.
 
-        Raises WalCorrupt if the local snapshots and log no longer suffice to rebuild the engine and the node
-        can recover from its peers.
+        The caller must call this before notifying `ShardReplica` of the death. Raises WalCorrupt if the
+        engine can no longer be rebuilt from local data, so that the node recovers from its peers. Nothing is
+        raised in a shard that is too small for such a recovery.
         """
         filled_from = self._replica.filled_from
         if filled_from in self.kept:

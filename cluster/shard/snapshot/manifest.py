@@ -82,8 +82,8 @@ class Snapshot:
 
 
 def checksum(record: dict[str, Any], but: str) -> str:
-    """Return the SHA-256 of a JSON object without the key `but`. The object is serialised canonically, so
-    reformatting does not change the result."""
+    """Return the SHA-256 of the JSON object `record`, excluding the field named by `but`. The object is
+    serialised canonically, so reformatting does not change the result."""
     content = {name: value for name, value in record.items() if name != but}
     return hashlib.sha256(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 

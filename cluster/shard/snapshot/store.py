@@ -92,7 +92,7 @@ def _report(events: Log, name: str, reason: str) -> None:
 
 
 def _drop_parts(directory: Directory, newest: Snapshot) -> None:
-    """Delete the partly downloaded files of snapshots that are not newer than `newest`."""
+    """Delete the partial downloads of the snapshot `newest` and of all older snapshots."""
     for name in directory.list():
         stem = name.removesuffix(PART_SUFFIX).removesuffix(NOTE_SUFFIX)
         if stem != name and stem <= newest.name:
@@ -114,9 +114,9 @@ def sweep(directory: Directory) -> None:
 class Opened:
     """The snapshots that a node finds at startup.
 
-    The node starts from the snapshot `start`, or from the beginning of the log if that is None. `install` is
-    True if the log lacks the last entry that `start` covers. The snapshot must then be recorded in the log
-    first.
+    `start` is the snapshot to start from, or None to replay the whole log. `install` is True if the Raft log
+    does not contain that snapshot's last entry. The caller must then record the snapshot in the log before
+    starting.
     """
 
     snapshots: list[Snapshot]  # oldest first; `start` is the last
@@ -171,10 +171,10 @@ def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
 
 
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
-    """Complete a snapshot: rename the synced file `temporary` to its data file and write its manifest.
-    Partial downloads of snapshots that are not newer are deleted.
+    """Complete a snapshot by giving its data file the final name and writing its manifest.
 
-    After a failure the snapshot may or may not exist, so the caller must `remove` it.
+    `temporary` is the data file, which must already be synced. Also deletes partial downloads of this and
+    older snapshots. After a failure the snapshot may or may not exist, so the caller must `remove` it.
     """
     if snapshot.name + MANIFEST_SUFFIX in directory.list():  # same index, but different content
         directory.unlink(snapshot.name + MANIFEST_SUFFIX)
@@ -205,8 +205,8 @@ def verify(directory: Directory, snapshot: Snapshot) -> None:
 
 @contextmanager
 def _unreadable_is_invalid(name: str) -> Iterator[None]:
-    """Convert EIO to SnapshotInvalid, because a bad sector is damage. Other OS errors do not imply damage and
-    propagate."""
+    """Convert an EIO error in the `with` block to SnapshotInvalid, because a bad sector means that the
+    snapshot is damaged. Other OS errors propagate unchanged."""
     try:
         yield
     except OSError as error:
@@ -232,7 +232,8 @@ def quarantine(directory: Directory, stem: str) -> None:
 
 
 def set_aside(directory: Directory, *names: str) -> None:
-    """Delete all *.bad files, then add that suffix to those of `names` that exist, in the given order."""
+    """Quarantine the given files by adding the suffix `.bad`, in the given order. Missing files are skipped.
+    Previously quarantined files are deleted first."""
     there = directory.list()
     for name in there:
         if name.endswith(BAD_SUFFIX):
@@ -327,7 +328,8 @@ def finish_part(directory: Directory, snapshot: Snapshot) -> None:
 
 
 def _unpublish(directory: Directory, snapshot: Snapshot) -> None:
-    """Undo a failed `publish`: delete the manifest and rename the data back to a partial file."""
+    """Turn a downloaded snapshot back into a partial download, after completing it has failed. The manifest
+    is deleted, and the data file gets its partial name again."""
     names = directory.list()
     if snapshot.name + MANIFEST_SUFFIX in names:
         directory.unlink(snapshot.name + MANIFEST_SUFFIX)

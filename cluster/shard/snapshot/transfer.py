@@ -107,8 +107,8 @@ class SnapshotReceiver:
         return self.snapshot is not None
 
     def on_offer(self, leader: NodeId, snapshot: Snapshot) -> None:
-        """Handle an offer from the current leader: start a transfer, continue the current one, or ignore the
-        offer."""
+        """Handle the leader's offer to send a snapshot. This starts a download, continues the current
+        download, or ignores the offer."""
         now_us = self._host.now_us()
         current = self.snapshot
         if current is not None:
@@ -192,8 +192,11 @@ class SnapshotReceiver:
         self._host.call_later(RETRY_US, self._watch(self._transfer))
 
     def _watch(self, transfer: int) -> Callable[[], None]:
-        """Return a periodic timer callback that requests missing chunks again, and ends the transfer if the
-        leader stays silent. The callback stops once transfer number `transfer` has ended."""
+        """Return the timer callback that watches a snapshot download for timeouts.
+
+        The callback periodically requests missing chunks again, and aborts the download if the leader stays
+        silent. `transfer` identifies the download, and the timer stops when that download ends.
+        """
 
         def check() -> None:
             if transfer != self._transfer or self.snapshot is None or self._checking:
@@ -211,7 +214,7 @@ class SnapshotReceiver:
         return check
 
     def _ask_again(self) -> None:
-        """Request again the outstanding chunks of the snapshot that have not arrived."""
+        """Resend the requests for snapshot chunks that have not arrived."""
         self._asked = self.position
         self._ask()
 
@@ -275,8 +278,8 @@ class SnapshotReceiver:
             self._write()
 
     def _fits(self, snapshot: Snapshot, chunk: SnapshotChunk) -> bool:
-        """Return whether `chunk` has a position and size that the current transfer would request. A late
-        reply to a request from before this node restarted may have others."""
+        """Return whether a received snapshot chunk has the position and size that the current download
+        expects. A late reply to a request from before a restart may not match."""
         if chunk.position >= snapshot.size or (chunk.position - self._begun_at) % self._chunk_bytes:
             return False
         return len(chunk.data) == self._piece_size(snapshot, chunk.position)
@@ -331,7 +334,8 @@ class SnapshotReceiver:
         self._host.on_received(snapshot)
 
     def _give_up(self, reason: str, *, pause_us: int = 0) -> None:
-        """Log the reason and end the transfer. The next offer after `pause_us` starts a new one."""
+        """Abort the snapshot download and log the reason. New offers from the leader are ignored for
+        `pause_us`."""
         assert self.snapshot is not None
         self._log.warning("snapshot_transfer_ended", index=self.snapshot.index, reason=reason)
         self._pause_until_us = self._host.now_us() + pause_us

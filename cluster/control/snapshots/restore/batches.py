@@ -63,8 +63,8 @@ class Batch:
         return [(b"MSETNX", *words[2 * some.start : 2 * some.stop]) for some in self._together]
 
     def places_of(self, write: int) -> range:
-        """Return the positions in `keys` of the keys that one write command sets. `write` is the command's
-        position in `writes()`. A command sets all of its keys or none."""
+        """Return the indexes in `keys` that the batch's write command number `write` covers. Commands are
+        numbered as in `writes()`. A command sets all of its keys or none."""
         return range(write, write + 1) if self.is_dumped or self.expiries else self._together[write]
 
     def reads(self) -> Sequence[Command]:
@@ -84,8 +84,8 @@ class Batch:
 
     @cached_property
     def _together(self) -> list[range]:
-        """The ranges of positions in `keys` that one MSETNX or MGET can handle. Each range has at most
-        `STRINGS_TOGETHER` keys, all in the same slot."""
+        """The batch's keys grouped for MSETNX or MGET, as one range of indexes per command. A group has at
+        most `STRINGS_TOGETHER` keys, all in the same slot."""
         found, end = list[range](), 0
         for _, same in itertools.groupby(key_slots(self.keys)):
             first, end = end, end + len(list(same))
@@ -106,8 +106,9 @@ def in_turn(sources: Sequence[Iterator[Batch]]) -> Iterator[Batch]:
 
 
 class Reading:
-    """A reader that turns the selected database of a temporary engine into batches of keys to restore.
-    Reading may modify the engine's data, and so its DEBUG DIGEST."""
+    """A reader that produces the batches of keys for a snapshot restore. It reads the selected database of a
+    temporary engine that has loaded the snapshot. Reading may modify that engine's data and so change its
+    DEBUG DIGEST."""
 
     def __init__(self, scratch: Scratch, shard_of: Sequence[ShardId], command_bytes_max: int) -> None:
         self.scratch = scratch
@@ -160,8 +161,8 @@ class Reading:
 
 
 def _split(batch: Batch, bytes_max: int) -> tuple[Batch, Batch]:
-    """Split a batch in two. The first has the keys that have a value and whose key and value together take at
-    most `bytes_max` bytes. The second has all other keys."""
+    """Split a batch into `(small entries, other entries)`. An entry is small if its key and value total at
+    most `bytes_max` bytes. Keys whose value is None go into the second batch."""
     fit, others = list[int](), list[int]()
     for place, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True)):
         (fit if value is not None and len(key) + len(value) <= bytes_max else others).append(place)

@@ -56,10 +56,11 @@ POLL_S: Final = 0.2  # frequent status requests slow down nodes that are loading
 
 
 def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
-    """Decide whether to restore `size` bytes by sending each shard a whole data file (a bulk load). Return
-    the status of each shard's primary if that is possible and worthwhile, and an empty dict otherwise.
+    """Decide whether a restore of `size` bytes should use a bulk load, which sends each shard a whole data
+    file.
 
-    After this call, the caller must check that the cluster is empty.
+    Returns the status of each shard's primary if it should. Returns an empty dict if a bulk load is
+    impossible or not worthwhile. After this call, the caller must check that the cluster is empty.
     """
     if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_space(launcher, size):
         return {}
@@ -96,8 +97,11 @@ class Loading:
     def __init__(
         self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
     ) -> None:
-        """Prepare a bulk load. The shards' data files are built in `directory`. The caller must keep that
-        directory until any files that were not loaded (`left`) have been written key by key."""
+        """Prepare a restore that sends each shard a whole data file.
+
+        The files are built in `directory`. The caller must keep that directory until the restore ends,
+        because a file that fails to load is restored key by key from there.
+        """
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
         self._launcher = launcher
@@ -143,11 +147,11 @@ class Loading:
         return True
 
     def _nodes_have_space(self, admin: AdminClient) -> bool:
-        """Return whether every node still has disk space to store the uploaded file as a snapshot. A node
-        without that space would stop.
+        """Return whether every node has the disk space to store its uploaded restore file as a snapshot. A
+        node without that space would stop.
 
-        A node reports half of its usable space as `load_bytes_max`, to allow for a copy in the log. That copy
-        is already written, so the value is doubled here.
+        A node's reported limit, `load_bytes_max`, is half of its usable space, because the Raft log needs a
+        second copy. The log already has its copy by now, so this check doubles the limit.
         """
         answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
         sizes = {shard: made.manifest.size for shard, made in self._files.items()}
@@ -193,7 +197,7 @@ class Loading:
             time.sleep(POLL_S if self._awaited else 0)
 
     def _end_of(self, shard: ShardId) -> int:
-        """Return the replication offset that the shard will have once it has loaded its data file."""
+        """Return the replication offset that `shard` will have after a successful bulk load."""
         return self._primaries[shard].commit_offset + self._files[shard].manifest.size
 
     def _is_loaded(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:

@@ -71,7 +71,7 @@ def shards_of_slots(owners: ShardMap) -> list[ShardId]:
 
 
 class Given:
-    """The number of keys written to one database, by shard."""
+    """The number of keys that a restore has written to one database, by shard."""
 
     def __init__(self) -> None:
         self.permanent: Counter[ShardId] = Counter()  # keys without a time to live
@@ -83,8 +83,8 @@ class Target:
     per shard."""
 
     def __init__(self, launcher: Launcher, login: Login | None = None, *, undoes: bool = True) -> None:
-        """Prepare the connections. `undoes` means that written keys are removed after an error, so disk space
-        is reserved for that."""
+        """Prepare a restore's connections to all shards. If `undoes` is True, a failed restore deletes its
+        keys again, and disk space is reserved for those deletions."""
         config = self.config = launcher.config
         self.disk_space = DiskSpace(launcher)
         self.shard_of = shards_of_slots(ShardMap(config.topology))
@@ -155,9 +155,12 @@ class Target:
             self._libraries_before |= functions
 
     def check_libraries(self, functions: dict[str, bytes]) -> None:
-        """Raise ConfigError if the cluster had a function library before the restore that is not among
-        `functions`, the libraries to restore. Identical libraries are accepted, because an earlier attempt
-        may have left them."""
+        """Raise ConfigError if the target cluster already had a function library that is not part of this
+        restore.
+
+        `functions` holds the libraries to restore. An identical existing library is accepted, because an
+        earlier attempt may have left it.
+        """
         if others := sorted(self._libraries_before.items() - functions.items()):
             raise ConfigError(
                 f"the cluster is not empty: it holds the function library {others[0][0]!r}; "
@@ -236,8 +239,10 @@ class Target:
             )
 
     def _resolve(self, batch: Batch, outcomes: Sequence[Any]) -> None:
-        """Resend those writes of `batch` that got no definite reply and were not executed. `outcomes` has one
-        reply per write. Raises RestoreFailed if a write was refused or its key already existed.
+        """Retry the writes of a restore batch whose replies were lost, unless they took effect.
+
+        `outcomes` has one reply per write. Raises RestoreFailed if a write was refused or its key already
+        existed.
 
         A shard executes the writes in order. So if the key of one write exists, all earlier writes were
         executed too. They are not sent again, because a client may have deleted their keys since.
@@ -260,8 +265,8 @@ class Target:
         raise ShardSilent(f"shard {batch.shard} does not take writes: their replies keep getting lost")
 
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
-        """Build the error for a write that failed with `reply`: either the shard refused it, or a key already
-        existed. `batch` holds only the keys of that write."""
+        """Build the error for a failed write of a restore. `reply` shows whether the shard refused the write
+        or a key already existed. `batch` holds only the keys of that write."""
         if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
             return RestoreFailed(f"key {printable(batch.keys[0])} was refused: {reply}")
         found = self._links[batch.shard].run([("EXISTS", key) for key in batch.keys])
@@ -282,8 +287,8 @@ class Target:
         return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
 
     def _differing(self, batch: Batch, replies: list[Any]) -> list[int]:
-        """Return the positions of the keys in `batch` whose value was read back differently from how it was
-        written. `replies` are the replies to the batch's read commands."""
+        """Return the indexes of the keys in `batch` that were read back with a wrong value. `replies` are the
+        replies to the batch's read commands."""
         found = batch.found(replies)
         if found == batch.values:
             return []
@@ -297,11 +302,12 @@ class Target:
         return sorted(places)
 
     def write_large(self, client: Any, key: bytes, expire_ms: int) -> int:
-        """Copy a large value in parts from the engine behind `client`, and return the number of bytes
+        """Restore one large value by copying it to the cluster in parts, and return the number of bytes
         written.
 
-        The key appears only when the value is complete. `expire_ms` is its expiry time, or 0. Raises the same
-        errors as `write`.
+        The value is read through `client`. The key appears only when the value is complete. `expire_ms` is
+        its expiry time, or 0. Raises RestoreFailed or ShardSilent if a write fails, and ConfigError if the
+        disk is too full.
         """
         shard, name, size = self.owner(key), name_beside(key), 0
         self._changed.add(shard)
@@ -342,7 +348,8 @@ class Target:
         del self._unfinished[shard]
 
     def holds_large(self, client: Any, key: bytes) -> bool:
-        """Return whether the cluster's value of `key` equals the value in the engine behind `client`."""
+        """Return whether the large value of `key` was restored correctly. The original value is read through
+        `client`."""
         link, thread = self._links[self.owner(key)], self._threads[self.owner(key)]
 
         def is_same(reads: Sequence[Words]) -> bool:
@@ -353,11 +360,11 @@ class Target:
         return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
 
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
-        """Record that a shard has loaded a whole data file, and restart the count of its write commands,
-        which is used to detect writes by clients.
+        """Record that `shard` was restored from a whole data file.
 
-        `counts_from_file` means that the primary's engine started from that file, so every write that it has
-        executed came from a client. Otherwise writes by clients cannot be ruled out.
+        Also resets the shard's expected number of write commands, which is used to detect writes by clients.
+        Pass `counts_from_file=True` if the primary's engine started from that file; the expected number is
+        then 0. Otherwise the restore assumes that clients may have written.
         """
         self._changed.add(shard)
         self._counts.pop(shard, None)
@@ -380,8 +387,8 @@ class Target:
             return True
 
     def _count(self, shard: ShardId, writes: int) -> None:
-        """Add `writes` to the number of write commands that the restore has certainly executed on `shard`. If
-        the engine reports another number, a client may have written."""
+        """Add `writes` to the number of write commands that the restore has executed on `shard`. The total is
+        later compared with the engine's own count, to detect writes by clients."""
         if shard in self._counts:
             self._counts[shard].writes += writes
 
@@ -449,8 +456,8 @@ class Target:
                 pending.popleft().result()
 
     def expect(self, database: int, shard: ShardId, keys: int, expiring: int) -> None:
-        """Record the key count that `check_counts` should find in a database of a shard: `keys` keys, of
-        which `expiring` may expire."""
+        """Set the number of keys that a shard's database should hold after the restore. `keys` is the total,
+        and `expiring` is how many of them may expire."""
         given = self._given.setdefault(database, Given())
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
 

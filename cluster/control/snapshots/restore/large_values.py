@@ -36,9 +36,11 @@ class Part(NamedTuple):
 
 
 def parts(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
-    """Split the large value of `key`, read through `client`, into parts and yield them in order. Each part
-    has commands that write it to the temporary key `name`, and commands that read it from `key` for
-    comparison."""
+    """Yield the commands that restore one large value, split into parts.
+
+    The value is read from `key` through `client`. Each part has write commands for the temporary key `name`,
+    and read commands for verifying `key` afterwards.
+    """
     kind = client.type(key).decode()
     make = {"string": _string, "list": _list, "set": _set, "zset": _sorted_set, "hash": _hash}
     yield from make.get(kind, _stream)(client, key, name)

@@ -89,7 +89,8 @@ class ShardFile(NamedTuple):
 
 
 class _Share(NamedTuple):
-    """The key count and checksum of the RDB records that one shard gets from one source file of a restore."""
+    """The number of keys and the checksum of one shard's part of a source file, after a restore has split
+    that file by slot."""
 
     keys: int = 0  # in database 0
     crc: int = 0
@@ -105,7 +106,8 @@ def can_seed(launcher: Launcher) -> bool:
 
 
 class Seeding:
-    """A builder of one data file per shard. It cannot be reused after an error."""
+    """A builder that converts the source files of a restore into one RDB file per shard. It cannot be reused
+    after an error."""
 
     def __init__(
         self,
@@ -114,11 +116,11 @@ class Seeding:
         places: Mapping[ShardId, Sequence[DataFile]],
         inspect: Inspect,
     ) -> None:
-        """Prepare to build one data file per shard. `places` lists, for each shard, the files to which copies
-        of its data are written.
+        """Prepare to build one RDB file per shard for a restore. `places` maps each shard to its output
+        files, which all get the same data.
 
-        `inspect` is called with each temporary engine that has loaded a file. It checks the data and collects
-        the function libraries.
+        `inspect(engine, label, functions)` is called whenever a temporary engine has loaded a file. It must
+        check the data and add the file's function libraries to `functions`.
         """
         self.functions: dict[str, bytes] = {}
         self._launcher = launcher
@@ -192,8 +194,8 @@ class Seeding:
             threads.shutdown(cancel_futures=True)
 
     def _take(self, source: Source, shard: ShardId, report: Report) -> None:
-        """Copy a source file unchanged to be the shard's data file, and verify it. The source must cover
-        exactly the shard's slots."""
+        """Use an unchanged copy of a source file as the shard's data file, and verify the copy. The source
+        must cover exactly the shard's slots."""
         manifest = source.manifest
         assert manifest is not None
         known = manifest.digest if self._has_rehearsed(source) else ""
@@ -266,8 +268,8 @@ class Seeding:
         return digest
 
     def _distribute(self, batches: Iterable[Records], number: int) -> None:
-        """Write the records of source `number` to one temporary file per shard, replacing those of an earlier
-        attempt."""
+        """Split RDB records by slot into one temporary file per shard. `number` identifies the source file
+        that the records come from. Files from an earlier attempt for that source are replaced."""
         disk_space, shard_of = DiskSpace(self._launcher), self._shard_of
         writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
         for shard in self._places:
@@ -315,7 +317,7 @@ class Seeding:
     def _seed(
         self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
     ) -> ShardFile:
-        """Write the bytes in `pieces` as the shard's data file, verify that an engine loads it, and return it
+        """Write a shard's data file from `pieces`, and verify that an engine can load it. Returns the file
         with a new manifest.
 
         `digest` is the data's DEBUG DIGEST for the manifest. If it is empty, the engine computes it.
@@ -412,6 +414,6 @@ def _of_keys(digest: str) -> int:
 
 
 def _part(report: Report, first: int, last: int) -> Report:
-    """Return a progress callback for one step of a job. It reports the step's progress to `report` as `first`
-    to `last` percent of the whole job."""
+    """Return a progress callback for one step of a job. The callback scales the step's progress to the range
+    from `first` to `last` percent and passes it to `report`."""
     return lambda what, done, total: report(what, first + (last - first) * done // (total or 1), 100)

@@ -118,8 +118,8 @@ def copy_files(
 
 
 def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[Source]]:
-    """Yield groups of source files that can be loaded into engines at the same time within `free_bytes` of
-    memory. Each group has at least one file."""
+    """Split `sources` into groups of files that are small enough to load concurrently. `free_bytes` is the
+    available memory. Each group has at least one file."""
     some: list[Source] = []
     for source in sources:
         size = source.size + sum(other.size for other in some)
@@ -134,7 +134,8 @@ def side_by_side(sources: Sequence[Source], free_bytes: int) -> Iterator[list[So
 def copy_data(
     readings: Sequence[Reading], target: Target, label: str, done: Restored, report: Report
 ) -> None:
-    """Write all keys of one database and read them back. Raises RestoreFailed or ShardSilent on failure."""
+    """Restore all keys of one database to the target cluster, and read them back to verify them. Raises
+    RestoreFailed or ShardSilent on failure."""
     begin = time.monotonic()
     total, before = sum(reading.total for reading in readings), done.keys
     for batch in in_turn([reading.batches for reading in readings]):
@@ -170,8 +171,8 @@ def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
 
 
 def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
-    """Compare each value that was too large for one command with its restored copy. Raises RestoreFailed if
-    they differ, unless the key has expired."""
+    """Verify the large values that a restore had to write in several commands. Raises RestoreFailed if a
+    value differs from the original, unless its key has expired."""
     for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
         if not target.holds_large(reading.scratch.client, key) and not 0 < expire_ms <= time.time() * 1000:
             raise RestoreFailed(f"after the restore key {printable(key)} has another value")
@@ -189,7 +190,8 @@ def check_vacant(launcher: Launcher) -> None:
 
 
 def check_up(launcher: Launcher) -> None:
-    """Raise Unreachable if no node of some shard answers, so that the restore does not wait in vain."""
+    """Check before a restore that every shard has at least one reachable node. Raises Unreachable
+    otherwise."""
     with launcher.admin() as admin:
         answers = admin.statuses(launcher.node_ids(), STATUS_TIMEOUT_S)
     for shard in launcher.topology.shards:
@@ -328,8 +330,11 @@ def _restore_to_new_cluster(
 def _check_seeded(
     target: Target, files: dict[ShardId, ShardFile], functions: dict[str, bytes], done: Restored
 ) -> None:
-    """Check that the shards of a new cluster hold the key counts and function libraries of the files that
-    they started from. A wrong key count is accepted if a client may have written to that shard."""
+    """Verify a new cluster that was started from restored data files.
+
+    Each shard must have the key counts and function libraries of its file. A wrong key count is accepted if a
+    client may have written to that shard.
+    """
     begin = time.monotonic()
     for shard, file in files.items():
         target.note_loaded(shard, counts_from_file=True)
@@ -402,8 +407,8 @@ def _finish(
 
 
 def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain: bool) -> None:
-    """Check that the cluster can accept the data that the temporary engine `scratch` has loaded, and add the
-    data's function libraries to `functions`."""
+    """Check that a restore's source file is compatible with the target cluster. `scratch` is a temporary
+    engine that has loaded the file. Also adds the file's function libraries to `functions`."""
     check_databases(scratch, label, plain=plain)
     for library, code in sorted(scratch.functions().items()):
         if functions.setdefault(library, code) != code:
@@ -426,8 +431,8 @@ def import_file(
 ) -> Restored:
     """Import an RDB file into the launcher's empty cluster, or into a new cluster if `options` is given.
 
-    Raises AzimuthError on failure. The keys or the new cluster are then removed, or the error reports what is
-    left.
+    Raises AzimuthError on failure. A failed import removes its keys, or the cluster that it created. If
+    something cannot be removed, the error says so.
     """
     begin = time.monotonic()
     check_file(rdb)

@@ -79,13 +79,12 @@ class ShardLink:
         raw: bool = False,
         resend: bool = True,
     ) -> list[Any]:
-        """Run commands on the primary, retrying across failovers, and return the replies. Errors are returned
-        as ResponseError.
+        """Run commands on the primary, retrying across failovers, and return the replies. Error replies are
+        returned as ResponseError objects.
 
-        The positions of commands that may have been executed by a failed attempt are added to `doubtful`. If
-        `resend` is False, such commands are not retried and their reply is IN_DOUBT. `raw` skips redis-py's
-        reply processing, which is far faster. Raises ShardSilent after a timeout, and ConfigError if the
-        login fails.
+        A command is in doubt if a failed attempt may have executed it. Its index is then added to `doubtful`.
+        If `resend` is False, it is not retried and its reply is IN_DOUBT. `raw` skips redis-py's slow reply
+        processing. Raises ShardSilent after a timeout, and ConfigError if the login fails.
         """
         replies: list[Any] = [IN_DOUBT] * len(commands)
         left = list(range(len(commands)))
@@ -113,8 +112,8 @@ class ShardLink:
         *,
         raw: bool,
     ) -> tuple[str, list[int]]:
-        """Send the commands at the positions in `left` once. Return the last error text and the positions to
-        retry."""
+        """Make one attempt to run the commands whose indexes are in `left`, storing their replies in
+        `replies`. Returns the last error text and the indexes of the commands to retry."""
         sent = False
         try:
             if self._client is None:

@@ -54,10 +54,10 @@ def read_count(key: bytes) -> Words:
 
 
 def remove_batch(key: bytes, expected: WriteCount, cursor: bytes, keys_max: int) -> Words:
-    """Return an EVAL command that deletes the next batch of keys of a SCAN from `cursor`. `key` only routes
-    the command to a shard.
+    """Build an EVAL command that deletes one batch of keys, to undo a failed restore.
 
-    The command replies with the next cursor and the number of deletions. If the engine's number of executed
-    writes is not `expected`, a client may have written, so it deletes nothing and replies with an empty list.
+    The command continues a SCAN at `cursor`, and replies with the next cursor and the number of deletions.
+    `key` only routes it to a shard. It first compares the engine's count of write commands with `expected`.
+    If they differ, a client may have written, so the command deletes nothing and replies with an empty list.
     """
     return ("EVAL", _REMOVE, 1, key, expected.primary, expected.writes, cursor, keys_max)
