@@ -60,7 +60,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._upload: Upload | None = None
 
     async def _admit(self, context: Context) -> None:
-        """Abort the call unless the caller belongs to this cluster."""
+        """Abort the gRPC call if the caller lacks a certificate of this cluster. Does nothing without TLS."""
         if not self._process.transport.admits(context):
             self._process.log.warning("administrator_refused", **self._process.transport.caller(context))
             await context.abort(
@@ -109,9 +109,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def _is_confirmed(self) -> bool:
         """Return whether a majority currently follows this node as leader.
 
-        If reads use the leader lease and the lease is valid, the result is True at once. Otherwise wait up to
-        CONFIRMED_S for a majority to answer a round of heartbeats. That happens with quorum reads, or after a
-        failed planned failover.
+        If reads use the leader lease, a valid lease is sufficient. Otherwise the method waits up to
+        CONFIRMED_S for a majority to answer a round of heartbeats.
         """
         node = self._process.node
         raft = node.raft
@@ -205,8 +204,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def ReadAtOffset(self, requests: object, context: Context) -> None:
-        """Run read commands on this replica at a replication offset that the primary chooses, so that the
-        primary can compare the replies with its own (consistency/members.py)."""
+        """Run the reads of a consistency check on this replica. The primary chooses the replication offset at
+        which they run, so that the replies are comparable with its own."""
         await self._admit(context)
         process = self._process
 
@@ -243,10 +242,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Snapshot(
         self, request: admin_pb2.SnapshotRequest, context: Context
     ) -> AsyncIterator[admin_pb2.SnapshotReply]:
-        """Take a snapshot and stream its progress, its manifest and its data.
+        """Take a snapshot and stream its progress, its manifest and its data to the client.
 
-        Ending the call cancels the request. The data file is opened as soon as it exists, so it stays
-        readable if the node removes it. It is read in a thread, no faster than the caller receives it.
+        Ending the call cancels the request. The download continues even if the node deletes the snapshot
+        meanwhile. The data file is read in a thread, no faster than the client receives it.
         """
         await self._admit(context)
         self._process.node.refresh()  # the loop turn that processes the refresh runs before the task below
@@ -317,8 +316,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return admin_pb2.LogsReply(lines=lines, position=position)
 
     async def _slow_log(self, after: str) -> tuple[bytes, str]:
-        """Return the engine's slow log entries after position `after` as JSON lines, and the position for the
-        next call. Returns no entries if the engine is not running or is busy."""
+        """Return the engine's new slow log entries as JSON lines, and a cursor for the next call. `after` is
+        the previous cursor. Returns no entries if the engine is not running or is busy."""
         engine, node = self._process.engine, self._process.node
         if engine is None or not engine.pid:
             return b"", after
@@ -377,8 +376,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         )
 
     async def Access(self, request: admin_pb2.AccessRequest, context: Context) -> admin_pb2.AccessReply:
-        """Return the cluster's users and their permissions, after applying the requested change, if any.
-        Changes run one at a time, so each starts from the result of the previous one."""
+        """Apply the requested change to the cluster's users, if any, and return all users and their
+        permissions. Concurrent changes run one at a time."""
         await self._admit(context)
         node = self._process.node
         if not request.action:
@@ -454,7 +453,8 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
 
 async def _answer(ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:
-    """Call `ask` with a callback and return the value that the callback receives. Raises TimeoutError."""
+    """Await the result of the callback-style function `ask`, which is called as `ask(on_result)`. Raises
+    TimeoutError after `timeout_s`."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     ask(lambda value: None if answer.done() else answer.set_result(value))
     return await asyncio.wait_for(answer, timeout_s)

@@ -56,9 +56,9 @@ class Survey:
 def takes_over(
     me: NodeId, primary: NodeId, shard: ShardSpec, nodes: Sequence[NodeId], survey: Survey
 ) -> bool:
-    """Return whether replica `me` should promote itself without an election. That requires that most engines
-    suspect `primary` of having failed, and that no other replica has a higher replication offset.
+    """Return whether replica `me` should promote itself without an election.
 
+    Most Valkey servers must suspect that `primary` has failed, and `me` must be the most up-to-date replica.
     `nodes` are all nodes of the cluster. `survey` holds their status replies, including the reply of `me`.
     """
     engineless = {node for node, answer in survey.answers.items() if not answer.engine_pid}
@@ -73,11 +73,11 @@ def takes_over(
 
 
 def may_come_up_empty(me: NodeId, shard: ShardSpec, survey: Survey) -> bool:
-    """Return whether node `me` may start as a primary without data, which would make its replicas discard
-    their data.
+    """Return whether node `me` can safely start as an empty primary.
 
-    This is safe if a replica with data has already been promoted, or if all other nodes of the shard are dead
-    or empty. An engine at replication offset 0 or 1 counts as empty.
+    The risk is that its replicas resynchronize and lose their data. Starting is safe if a replica with data
+    has already been promoted. It is also safe if all other nodes of the shard are dead or empty (replication
+    offset 0 or 1).
     """
     others = [node.id for node in shard.nodes if node.id != me and node.id not in survey.gone]
     answers = [survey.answers[node] for node in others if node in survey.answers]
@@ -88,7 +88,7 @@ def may_come_up_empty(me: NodeId, shard: ShardSpec, survey: Survey) -> bool:
 
 
 class Wrappers:
-    """A client for the admin services of the other nodes."""
+    """A gRPC client for the other nodes' admin services, in a cluster with asynchronous replication."""
 
     def __init__(self, nodes: Sequence[NodeSpec], cluster_id: str) -> None:
         self._specs = {node.id: node for node in nodes}

@@ -83,8 +83,8 @@ _Base: Any = admin_pb2_grpc.AdminServicer  # generated code, not annotated
 
 
 class AsyncNode:
-    """A node of a cluster with asynchronous replication: a process that runs and supervises one stock Valkey.
-    The working directory must be `data`/engine before `run` is called."""
+    """A node that supervises one stock Valkey, in a cluster with asynchronous replication. The caller must
+    change the working directory to `data`/engine before calling `run`."""
 
     def __init__(
         self, config: ClusterConfig, node_id: NodeId, data: Path, addresses: dict[NodeId, Addresses]
@@ -157,9 +157,11 @@ class AsyncNode:
             await asyncio.sleep(RESTART_PAUSE_S)
 
     async def _wait_replaced(self) -> None:
-        """Delay the restart of a former primary, which has lost its data, so that its replicas do not discard
-        theirs. Wait until a replica with data has been promoted or no replica has data, but at most
-        COME_UP_EMPTY_AFTER_S."""
+        """Wait for a replica to take over before this former primary restarts without data.
+
+        Otherwise the replicas would copy the empty data set. The wait also ends if no replica has data, or
+        after COME_UP_EMPTY_AFTER_S.
+        """
         deadline = time.monotonic() + COME_UP_EMPTY_AFTER_S
         nodes = [node.id for node in self.shard.nodes if node.id != self.spec.id]
         while not may_come_up_empty(self.spec.id, self.shard, await self.wrappers.survey(nodes)):
@@ -285,7 +287,7 @@ class AsyncNode:
         return to
 
     async def _lead(self) -> NodeId:
-        """Start a planned failover to this replica, which takes over at an offset agreed with its primary."""
+        """Make this replica the primary by sending CLUSTER FAILOVER to its Valkey. Returns this node's id."""
         try:
             await self.link.order(("CLUSTER", "FAILOVER"), POLL_TIMEOUT_S)
         except EngineError as error:
@@ -306,9 +308,11 @@ def serving_of(view: View | None) -> str:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Ask the engine to exit with SIGTERM, and send SIGKILL if it still runs after END_TIMEOUT_S. If the
-    engine runs under a guard process that watches a pipe (guard.py), close that pipe instead of sending
-    SIGTERM."""
+    """Stop the engine with SIGTERM, and send SIGKILL if it still runs after END_TIMEOUT_S.
+
+    Outside Linux, `process` is a watchdog around the engine (guard.py). Its stdin is then closed instead of
+    sending SIGTERM.
+    """
     if process.stdin is not None:
         process.stdin.close()
     elif process.returncode is None:

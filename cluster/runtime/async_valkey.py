@@ -131,9 +131,11 @@ def is_primary_in(text: str) -> bool:
 
 
 def prepare(directory: Path, conf: str) -> bool:
-    """Create the engine's directory, remove stale files, and write `conf` to nodes.conf unless that file
-    exists. Return True if an existing nodes.conf would make the engine restart as a primary, without its
-    data."""
+    """Prepare the engine's directory for a start, and return whether the engine would restart as an empty
+    primary.
+
+    Creates the directory and removes stale files. Writes `conf` to nodes.conf unless that file exists.
+    """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for pattern in STALE_FILES:
         for stale in directory.glob(pattern):
@@ -245,8 +247,8 @@ def _pack(words: Sequence[str]) -> bytes:
 
 
 class EngineLink:
-    """A connection for control commands to the local Valkey. Its unix socket must be in this process's
-    working directory. Requests run one at a time."""
+    """A connection for sending control commands to the local Valkey, one request at a time. Valkey's unix
+    socket must be in this process's working directory."""
 
     def __init__(self, names: Mapping[str, NodeId]) -> None:
         self._names = names

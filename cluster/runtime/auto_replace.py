@@ -32,8 +32,8 @@ class AutoReplacer:
         self._log = log
 
     async def run(self) -> None:
-        """Replace each node that stays unreachable, until cancelled. If `azimuth` did not start the nodes on
-        this machine, only log that a replacement is needed."""
+        """Run `azimuth node replace` for each node that stays unreachable, until cancelled. If the cluster
+        was not launched locally by `azimuth`, the need for a replacement is only logged."""
         reported: NodeId | None = None
         not_before_s = 0.0
         while True:

@@ -111,7 +111,8 @@ class SnapshotSettings:
 
     @property
     def segment_bytes(self) -> int:
-        """The size of a WAL segment, small enough that each snapshot lets a segment be removed."""
+        """The size of a WAL segment. It is small enough that log compaction can delete a segment after each
+        snapshot."""
         return min(SEGMENT_BYTES_MAX, max(SEGMENT_BYTES_MIN, self.log_bytes))
 
     @property
@@ -120,7 +121,8 @@ class SnapshotSettings:
         return 2 * self.segment_bytes
 
     def is_due(self, now: datetime) -> bool:
-        """Return whether `now` is at or after the time of that day's automatic snapshot."""
+        """Return whether the time of day of `now` has reached the configured time of the daily snapshot
+        (UTC)."""
         hour, minute = (int(part) for part in self.daily_at.split(":"))
         return now.astimezone(UTC).time() >= time(hour, minute)
 
@@ -181,8 +183,8 @@ class ClusterConfig:
 
     @property
     def needs_users(self) -> bool:
-        """Whether all logins are refused until a user has been created. This applies if other machines may
-        reach a node, unless `allow_insecure_network` is set."""
+        """Whether clients are refused until an operator has created a user. This is true if any node has a
+        non-loopback address, unless `allow_insecure_network` is set."""
         return bool(beyond_loopback(self.topology)) and not self.allow_insecure_network
 
     def tls_in(self, directory: Path) -> Path:
@@ -231,9 +233,12 @@ def _is_loopback(host: str) -> bool:
 
 
 def check_runnable(config: ClusterConfig, config_path: Path, node_id: str) -> None:
-    """Raise ConfigError if node `node_id` must not start: it is not in `config`, a shard would not survive
-    the loss of an AZ, or a node is reachable from other machines without TLS. The configuration can
-    explicitly allow the last two."""
+    """Check that `config` allows node `node_id` to start. Raises ConfigError in these cases:
+
+    * The node is not in `config`.
+    * A shard would not survive the loss of an AZ, unless `allow_unsafe_placement` is set.
+    * Other machines can reach a node without TLS, unless `allow_insecure_network` is set.
+    """
     check_survives_a_zone(config, config_path)
     check_exposure(config, config_path)
     if node_id not in {node.id for node in config.topology.nodes}:
@@ -242,9 +247,11 @@ def check_runnable(config: ClusterConfig, config_path: Path, node_id: str) -> No
 
 
 def check_exposure(config: ClusterConfig, path: Path) -> None:
-    """Raise ConfigError if a node has a non-loopback address but the cluster has no TLS, unless
-    `allow_insecure_network` is set. Other machines could then eavesdrop or pose as a member. Call this
-    wherever a node starts."""
+    """Raise ConfigError if a node has a non-loopback address but the cluster has no TLS.
+
+    Other machines could then eavesdrop or pose as a member. `allow_insecure_network` disables this check.
+    Every code path that starts a node must call it.
+    """
     exposed = beyond_loopback(config.topology)
     if exposed and not config.tls and not config.allow_insecure_network:
         raise ConfigError(
@@ -259,8 +266,8 @@ def bus_port(node: NodeSpec) -> int:
 
 
 def _check_async(topology: Topology) -> None:
-    """Raise ConfigError if `topology` cannot be used with asynchronous replication: a node has no engine
-    (journal-only), or its Valkey cluster bus port is out of range or taken."""
+    """Raise ConfigError if `topology` cannot be used with asynchronous replication. Every node must run
+    Valkey, and its cluster bus port must be valid and not assigned to another node."""
     taken = {(node.host, port): node for node in topology.nodes for port in (node.port, node.peer_port)}
     for node in topology.nodes:
         port = bus_port(node)
@@ -313,8 +320,11 @@ def load(path: Path) -> ClusterConfig:
 
 
 def _member(root: Table, name: str) -> Table:
-    """Find the TOML table that defines `name`, such as `shard 0001` or `node 0001-002`, so that an error can
-    cite its line. Returns the last such table, or `root` if there is none."""
+    """Return the TOML table that defines a shard or node, so that an error can cite its line.
+
+    `name` looks like `shard 0001` or `node 0001-002`. Returns the last matching table, or `root` if none
+    matches.
+    """
     shards = root.tables("shards")
     members = [*shards, *(node for shard in shards for node in shard.tables("nodes"))]
     member_id = name.partition(" ")[2].strip("'")

@@ -36,8 +36,12 @@ class DailySnapshots:
         leads: Callable[[], bool],
         log: Log,
     ) -> None:
-        """Create the scheduler. `config` is the path of cluster.toml, `scratch` is a directory with enough
-        free space for one shard's data, and `node` is the identity used to call the other nodes."""
+        """Create the scheduler of the cluster's daily snapshot.
+
+        `config` is the path of cluster.toml. `scratch` is a directory with room for one shard's data. `node`
+        is this node's id. `leads()` returns whether this node is the primary of the first shard, which takes
+        the snapshot.
+        """
         self.settings = settings  # replaced when cluster.toml changes
         self._argv = [
             sys.executable,

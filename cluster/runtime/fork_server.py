@@ -61,7 +61,8 @@ class ForkServer:
 
 @contextmanager
 def forker(commands: Sequence[Sequence[str]], logs: Sequence[int]) -> Iterator[ForkServer]:
-    """Start a fork server for nodes with these command lines. `logs` are the descriptors for their stderr."""
+    """Start a fork server, which launches nodes quickly by forking after their code has been imported.
+    `commands` are the nodes' command lines, and `logs` are the file descriptors for their stderr."""
     padding = "-" * max(len(_line(argv)) for argv in commands)
     process = subprocess.Popen(
         [*PYTHON, MODULE, padding],
@@ -100,8 +101,8 @@ def main() -> int:
 
 
 def _set_up_child(request: SpawnRequest) -> None:
-    """Give a forked child the session, directory, command line and descriptors that `subprocess.Popen` would
-    have given it."""
+    """Set up a newly forked node process as if `subprocess.Popen` had started it. Sets its session, working
+    directory, command line and file descriptors."""
     os.setsid()
     os.chdir(request.directory)
     _rename(request.argv)

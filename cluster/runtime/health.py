@@ -11,7 +11,7 @@ STABLE_US: Final = 30_000_000  # an engine that has served this long is no longe
 
 
 class CrashLoop:
-    """A counter of the deaths of a node's engine since it was last stable."""
+    """A crash loop detector, which counts the engine's crashes since it last ran stably."""
 
     def __init__(self, engine: ValkeyEngine) -> None:
         self._engine = engine
@@ -20,8 +20,11 @@ class CrashLoop:
         self._unstable_at_us = 0
 
     def update(self, serving: Serving, now_us: int) -> None:
-        """Reset the count of engine crashes once the engine has run for STABLE_US without crashing, booting
-        or reloading its data. Call this about once a second."""
+        """Reset the engine's crash count if the engine has been stable for STABLE_US.
+
+        A crash, a boot or a reload of the data restarts that period. The caller must call this about once a
+        second.
+        """
         deaths = self._engine.deaths
         if deaths != self._deaths_seen or serving in (Serving.BOOTING, Serving.REBUILDING):
             self._deaths_seen, self._unstable_at_us = deaths, now_us
@@ -52,7 +55,8 @@ def engine_problems(node: Node, engine: ValkeyEngine, crash_loop: CrashLoop) -> 
 
 
 def snapshot_problems(node: Node) -> list[str]:
-    """Describe why the node's own snapshots fail. Without them its log grows until the disk is full."""
+    """Return a status message if this node's last snapshot failed, else []. Without snapshots, the Raft log
+    grows until the disk is full."""
     snapshots = node.snapshots
     if snapshots is None or not snapshots.failures_in_a_row:
         return []
@@ -62,8 +66,8 @@ def snapshot_problems(node: Node) -> list[str]:
 
 
 def follower_problems(node: Node) -> list[str]:
-    """Return a message for each follower that has lost log entries because it runs on an outdated copy of its
-    disk. This leader cannot bring such a follower up to date."""
+    """Return a status message for each follower that has lost log entries. This happens when a follower runs
+    on an outdated copy of its disk, and the leader cannot repair it."""
     return [
         f"{peer} runs on an outdated copy of its disk: restart it without its wal/ and snapshots/"
         for peer in node.raft.peers_with_lost_entries

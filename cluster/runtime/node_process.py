@@ -107,11 +107,10 @@ def _peers_in(topology: Topology, node_id: NodeId) -> dict[NodeId, str]:
 
 
 class NodeProcess:
-    """The process around one node. It gives the node its clock, log storage, network and engine on an asyncio
-    loop, and closes them at exit.
+    """The runtime of one node, which provides its clock, log storage, network and engine on an asyncio loop.
 
     Construction has no side effects. `start` binds the ports before it opens the WAL, so a node that cannot
-    listen leaves no data behind.
+    listen leaves no data behind. `close` releases all resources.
     """
 
     def __init__(self, config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path) -> None:
@@ -234,8 +233,8 @@ class NodeProcess:
         return None if self.keys is None else self.keys.files
 
     async def _mark_snapshot(self, snapshot: Snapshot) -> None:
-        """Record in the WAL that the log starts after `snapshot`, and wait until that record is on disk. The
-        node must not use the snapshot until then."""
+        """Record in the WAL that the log starts after `snapshot`, and wait until the record is on disk. The
+        caller must await this before the node uses the snapshot."""
         marked = asyncio.Event()
         self.wal.mark_snapshot(SnapshotMark(Index(snapshot.index), Term(snapshot.term)), marked.set)
         await marked.wait()
@@ -507,7 +506,8 @@ class NodeProcess:
         self.log.info("serves", role=self.node.replica.serving.value, after_ms=self._serving_after_us // 1000)
 
     def configured_key_provider(self) -> str:
-        """Return the key provider that cluster.toml names now, or "" if the file cannot be read."""
+        """Reread cluster.toml and return its encryption key provider. Returns "" if there is none or the file
+        is unreadable."""
         try:
             return load(self._config_path).encryption
         except ConfigError:
@@ -660,7 +660,8 @@ class NodeProcess:
 
 def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
     """Convert `settings` to the policy that decides when a node takes snapshots. If `settings.enabled` is
-    False, the node takes snapshots only on request, but still installs those from peers."""
+    False, automatic snapshots are off. The node then still takes requested snapshots and installs snapshots
+    from peers."""
     return SnapshotPolicy(
         log_bytes=settings.log_bytes if settings.enabled else NEVER,
         size_fraction=settings.size_fraction,

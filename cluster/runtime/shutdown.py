@@ -30,8 +30,8 @@ POLL_S: Final = 0.01
 
 
 async def leave(node: Node, listener: Listener | None, *, has_active_clients: bool) -> None:
-    """Transfer leadership and close all client connections gracefully. `has_active_clients` means that
-    clients have sent commands recently."""
+    """Prepare a graceful shutdown: transfer leadership, then drain and close all client connections. If
+    `has_active_clients` is True, clients first get time to become idle."""
     clients = node.clients
     if node.is_primary:
         has_active_clients = True

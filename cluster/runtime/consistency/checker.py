@@ -56,9 +56,11 @@ class ConsistencyChecker:
     def __init__(
         self, node: Node, engine: ValkeyEngine, identity: Identity | None, log: Log, *, logs_keys: bool
     ) -> None:
-        """Create the checker that compares a shard's data between primary and replicas. `logs_keys` allows
-        the names of differing keys in the node's log. It is False in an encrypted cluster, where they must
-        not reach a disk unencrypted."""
+        """Create the checker that compares a shard's data between primary and replicas.
+
+        If `logs_keys` is True, the names of mismatched keys are logged. An encrypted cluster passes False,
+        because the log file is not encrypted.
+        """
         self.enabled = True  # the background check
         self._keys_compared = 0
         self._passes = 0
@@ -76,8 +78,8 @@ class ConsistencyChecker:
         return list(self._known.values()) if self._node.replica.serving is Serving.PRIMARY else []
 
     def problems(self) -> list[str]:
-        """Return a message for `azimuth status` that names the first key found to differ between primary and
-        replicas, and counts the others. Returns [] if none is known."""
+        """Return a message for `azimuth status` about keys that differ between primary and replicas, or [] if
+        there are none. The message names one key and counts the rest."""
         known = self._reported()
         more = f" ({len(known) - 1} more; `azimuth check` lists them)" if len(known) > 1 else ""
         return [f"{known[0]}{more}"] if known else []
@@ -90,13 +92,13 @@ class ConsistencyChecker:
         }
 
     def adopt(self, mismatches: Iterable[admin_pb2.Mismatch]) -> None:
-        """Store the primary's list of keys that differ between members, replacing this replica's list, so
-        that the list survives a failover."""
+        """Replace this replica's list of mismatched keys with the primary's list, so that the list survives a
+        failover."""
         self._known = {(each.database, each.key): from_message(each) for each in mismatches}
 
     async def run_in_background(self) -> None:
-        """Compare all keys with the replicas repeatedly and at a throttled rate, whenever this node is the
-        primary. Runs until cancelled."""
+        """Run the throttled consistency check repeatedly, until cancelled. The check runs only while this
+        node is the primary."""
         checked_offset, idle_until = None, 0.0
         while True:
             await asyncio.sleep(PASS_INTERVAL_S)
@@ -169,8 +171,8 @@ class ConsistencyChecker:
             await comparison.compare_databases(range(1 if self._node.clients.cluster_enabled else DATABASES))
 
     async def _recheck_known(self, comparison: Comparison, members: ShardMembers, result: PassResult) -> None:
-        """Compare the keys that differed earlier again, and forget each key that is now equal on all
-        members."""
+        """Recheck the keys that an earlier consistency check reported as mismatched. Keys that now match are
+        removed from the list of known mismatches."""
         for place, known in list(self._known.items()):
             mismatch = await comparison.compare_key(*place)
             if mismatch is not None:

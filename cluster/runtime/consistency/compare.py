@@ -67,7 +67,7 @@ class Readings:
 
 
 class Members(Protocol):
-    """The primary of a shard and the replicas that take part in a check."""
+    """The interface through which the consistency check reads from a shard's primary and replicas."""
 
     @property
     def primary(self) -> NodeId: ...
@@ -91,14 +91,15 @@ class Members(Protocol):
         ...
 
     async def wait_before_recheck(self) -> None:
-        """Wait briefly before a key that differed is compared again, so that the engine can remove hash
+        """Sleep briefly before a mismatched key is compared again. This gives the engine time to remove hash
         fields that have just expired."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class _Window:
-    """A part of a value: the commands that read it, and how their replies are compared."""
+    """One chunk of a key's value in the consistency check. It holds the commands that read the chunk and the
+    function that compares their replies."""
 
     what: str
     commands: Sequence[Command]
@@ -116,11 +117,11 @@ class Comparison:
         *,
         on_demand: bool,
     ) -> None:
-        """Prepare to compare a shard's keys across `members`.
+        """Prepare to compare a shard's keys between its primary and its replicas (`members`).
 
-        `on_demand` is for a check that an operator requested. It uses larger batches, and also compares the
-        expiry times of small keys and their hash fields. The engine counts those extra reads in
-        `keyspace_hits`.
+        `on_key(database, key, mismatch)` receives the result for each key. `on_demand` is True if an operator
+        requested the check. Such a check uses larger batches and also compares the expiry times of small keys
+        and their hash fields. Those extra reads increase the engine's `keyspace_hits`.
         """
         self._members = members
         self._on_key = on_key
@@ -128,7 +129,8 @@ class Comparison:
         self._batch_keys = ON_DEMAND_BATCH_KEYS if on_demand else BATCH_KEYS
 
     async def compare_databases(self, databases: Sequence[int]) -> None:
-        """Compare all keys of these databases, including keys that only a replica has."""
+        """Compare all keys in `databases` between primary and replicas, including keys that only a replica
+        has."""
         for database in databases:
             suspects: set[NodeId] = set()
             cursor = None
@@ -145,7 +147,7 @@ class Comparison:
                     await self._compare_extra_keys(database, replica)
 
     async def _compare_extra_keys(self, database: int, replica: NodeId) -> None:
-        """Compare the keys that `replica` has and the primary lacks."""
+        """Scan `replica` for keys that the primary lacks, and report each as a mismatch."""
         cursor = None
         while cursor != b"0":
             cursor, keys = await self._members.scan_replica(replica, database, cursor or b"0")
@@ -159,9 +161,11 @@ class Comparison:
         return await self._members.read_primary(database, [(b"MEMORY", b"USAGE", key) for key in keys])
 
     async def _compare_batch(self, database: int, keys: list[bytes], streams: set[bytes]) -> set[NodeId]:
-        """Compare `keys` between primary and replicas, and pass each result to the `on_key` callback. Return
-        the replicas on which any key differs. `streams` names the keys that are streams, which cannot be
-        compared by digest."""
+        """Compare `keys` between primary and replicas, and return the replicas that have a mismatch.
+
+        Also passes each key's result to the `on_key` callback. `streams` is the subset of `keys` that are
+        Redis streams, which cannot be compared by digest.
+        """
         by_content: list[bytes] = []
         batches: list[list[bytes]] = []
         free_bytes = 0
@@ -231,9 +235,11 @@ class Comparison:
         return None
 
     async def _compare_window(self, database: int, key: bytes, window: _Window) -> tuple[str, set[NodeId]]:
-        """Compare one part (`window`) of a key's value, and the key's type and expiry time, between primary
-        and replicas. Return the name of what differs, such as "type", and the replicas on which it
-        differs."""
+        """Compare one chunk (`window`) of a key's value between primary and replicas.
+
+        The key's type and expiry time are compared too. Returns a label for the difference, such as "type",
+        and the set of mismatching replicas.
+        """
         head: list[Command] = [(b"TIME",), (b"TYPE", key), (b"PEXPIRETIME", key)]
         found = await self._members.read_all(database, [*head, *window.commands])
         clock, kind, expiry_ms, *ours = found.primary
@@ -254,8 +260,8 @@ class Comparison:
     # -- the windows of each type --------------------------------------------------------------------------
 
     async def _windows(self, database: int, key: bytes) -> AsyncIterator[_Window]:
-        """Split the value of `key` on the primary into parts of limited size (windows), and yield the
-        commands that read each part."""
+        """Yield the commands that read the value of `key` in chunks of limited size, for the consistency
+        check. The primary's copy determines the chunks."""
         read = partial(self._members.read_primary, database)
         kind, size = await read([(b"TYPE", key), (b"MEMORY", b"USAGE", key)])
         if kind not in LENGTH_COMMANDS:
@@ -287,9 +293,11 @@ class Comparison:
     async def _scanned_windows(
         self, database: int, key: bytes, kind: bytes, count: int
     ) -> AsyncIterator[_Window]:
-        """Scan a set or hash on the primary, and yield commands that look up each batch of its members or
-        fields by name. Lookups are needed because the scan order differs between engines. The caller detects
-        extra elements on a replica by comparing lengths."""
+        """Yield the commands that read a set or hash in batches, for the consistency check.
+
+        The element names come from a scan on the primary. The commands look them up by name, because the scan
+        order differs between engines. The caller must compare lengths to detect extra elements on a replica.
+        """
         cursor = None
         while cursor != b"0":
             scan = (b"SSCAN" if kind == b"set" else b"HSCAN", key, cursor or b"0", b"COUNT", b"%d" % count)
@@ -327,8 +335,8 @@ class Comparison:
     async def _pages(
         self, database: int, before: Command, last_id: bytes, after: Command, count: int
     ) -> AsyncIterator[Command]:
-        """Yield XRANGE or XPENDING commands that page through a stream up to `last_id`, `count` entries at a
-        time. `before` and `after` are the command's words before and after the range of ids."""
+        """Yield XRANGE or XPENDING commands that page through a stream up to `last_id`. Each command has the
+        form `*before START END *after count`."""
         first = b"-"
         while True:
             words = (*before, first, last_id, *after, b"%d" % count)
@@ -355,8 +363,8 @@ def _ms(clock: Sequence[bytes]) -> int:
 
 
 def _is_expiring(now_ms: int, *expiry_times_ms: int) -> bool:
-    """Return whether any of the given expiry times has passed or is within EXPIRY_MARGIN_MS of `now_ms`. Such
-    data cannot be compared, because each node hides expired data according to its own clock."""
+    """Return whether any given expiry time is in the past or at most EXPIRY_MARGIN_MS after `now_ms`. The
+    consistency check skips such data, because the nodes' clocks may disagree on whether it has expired."""
     return any(0 <= at_ms <= now_ms + EXPIRY_MARGIN_MS for at_ms in expiry_times_ms)
 
 
@@ -365,11 +373,12 @@ def _as_dict(pairs: Sequence[Any]) -> dict[bytes, Any]:
 
 
 def _strings_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether a part of a string differs between primary (`ours`) and replica (`theirs`). Each holds
-    the string's first 16 bytes, its length, and the part.
+    """Return whether a chunk of a string value differs between primary (`ours`) and replica (`theirs`).
 
-    Two harmless differences between HyperLogLogs are ignored. PFCOUNT caches its result in bytes 8 to 15,
-    also on a replica. The encoding (byte 4) may be sparse or dense, depending on a parameter of the engine.
+    Both arguments hold three replies: the string's first 16 bytes, its length, and the chunk. For a
+    HyperLogLog, the cached cardinality (bytes 8 to 15) is ignored, because PFCOUNT also updates it on
+    replicas. A sparse and a dense HyperLogLog count as equal, because the encoding depends on an engine
+    parameter.
     """
     if all(replies[0] is not None and replies[0].startswith(HYPERLOGLOG_MAGIC) for replies in (ours, theirs)):
         return bool(ours[0][:8] == theirs[0][:8] and ours[1:] != theirs[1:])
@@ -398,8 +407,8 @@ def _fields_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
 
 
 def _stream_states_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether two members' replies to XINFO STREAM and XINFO GROUPS differ. Fields that describe the
-    encoding or are estimates are ignored."""
+    """Return whether a stream's last id or consumer groups differ between primary (`ours`) and replica
+    (`theirs`). Both arguments hold the replies to XINFO STREAM and XINFO GROUPS."""
 
     def state(info: Any, groups: Any) -> object:
         names = (b"name", b"pending", b"last-delivered-id")

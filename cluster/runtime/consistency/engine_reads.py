@@ -30,8 +30,8 @@ class ReadFailed(AzimuthError):
 
 
 def is_allowed(words: Command) -> bool:
-    """Return whether `words` is one of the read-only commands that a primary may run on a replica during a
-    consistency check."""
+    """Return whether the consistency check may run the command `words` on a replica. Only certain read-only
+    commands are allowed."""
     return bool(words) and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"])
 
 
@@ -45,7 +45,8 @@ def condensed(reply: object) -> Any:
 
 
 class EngineReader:
-    """A connection to the engine. Every method raises ReadFailed if the engine is gone or busy."""
+    """A connection on which the consistency check reads from the local engine. Every method raises ReadFailed
+    if the engine has stopped or is busy."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -94,9 +95,11 @@ class EngineReader:
         return Offset(role[1]), results
 
     async def wait_for_offset(self, offset: Offset, before_poll: Callable[[], None]) -> None:
-        """Wait until the replica's engine has applied the replication stream up to exactly `offset`. The
-        caller must keep later data from the engine. `before_poll` is called before each poll and may raise to
-        end the wait."""
+        """Wait until the replica's engine has reached exactly the replication offset `offset`.
+
+        The caller must pause replication at that offset. The `before_poll` callback runs before each poll of
+        the engine, and may raise to abort the wait.
+        """
         while True:
             before_poll()
             match (await self.pipeline([(b"ROLE",)]))[0]:

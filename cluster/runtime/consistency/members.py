@@ -52,7 +52,8 @@ _make_stub: Any = admin_pb2_grpc.AdminStub  # generated code, not annotated
 
 
 class CheckInterrupted(AzimuthError):
-    """The check cannot continue: the node is no longer the primary, or its engine does not answer."""
+    """The error that aborts a consistency check because this node is no longer the primary or its engine does
+    not answer."""
 
 
 # -- on a replica ------------------------------------------------------------------------------------------
@@ -61,10 +62,12 @@ class CheckInterrupted(AzimuthError):
 async def serve_reads(
     node: Node, engine: ValkeyEngine, next_request: Callable[[], Awaitable[admin_pb2.ReadAtOffsetRequest]]
 ) -> AsyncGenerator[admin_pb2.ReadAtOffsetReply, None]:
-    """Serve one read of the primary's consistency check on this replica.
+    """Run one batch of consistency check reads on this replica, and yield the responses for the primary.
 
-    Pause replication into the engine, and yield an empty message to confirm that. Then await `next_request()`
-    for an offset and commands, let the engine reach that offset, run the commands, and yield their replies.
+    1. Pauses replication into the engine, and yields an empty response as confirmation.
+    2. Awaits `next_request()`, which returns a replication offset and the commands.
+    3. Lets the engine reach that offset, runs the commands, and yields their replies.
+
     Raises ReadFailed or TimeoutError.
     """
     term = node.raft.term
@@ -126,9 +129,10 @@ class ShardMembers:
         """Open gRPC channels to `replicas` for one pass of the consistency check.
 
         * `lock` keeps two passes from pausing replication on a replica at the same time.
-        * `mismatches()` returns the keys known to differ. They are sent with each read, so that a future
-          primary knows them.
-        * `throttle(seconds)` is awaited after each read, with the duration of that read.
+        * `mismatches()` returns the keys known to differ. This list is sent to the replicas with each read,
+          so that it survives a failover.
+        * `throttle(seconds)` limits the check's rate. It is awaited after each read and receives the read's
+          duration.
         """
         self.primary = node.node_id
         self.has_field_expiry = node.clients.table is not None and any(
@@ -147,7 +151,8 @@ class ShardMembers:
 
     @property
     def replicas(self) -> list[NodeId]:
-        """The replicas that have taken part in every read so far."""
+        """The replicas that are still part of this consistency check. Replicas that kept failing are
+        excluded."""
         return [replica for replica in self._stubs if replica not in self.skipped]
 
     async def close(self) -> None:

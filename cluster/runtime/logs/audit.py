@@ -43,7 +43,7 @@ def without_secrets(text: str) -> str:
 
 
 def described(request: Any) -> dict[str, object]:
-    """Return the human-readable fields of `request`, without secrets and binary data."""
+    """Return the fields of an admin `request` for the audit log, without secrets and binary data."""
     found: dict[str, object] = {}
     for field, value in request.ListFields():
         if field.name == "fields":  # the JSON of a change to users
@@ -68,8 +68,8 @@ class Audited:
     def __init__(
         self, service: Any, log: Log, history: History, caller: Callable[[Any], dict[str, str]]
     ) -> None:
-        """Wrap `service` so that calls that may change something are logged. `caller(context)` returns the
-        address and certificate names of the client that made a call."""
+        """Wrap the admin `service` so that mutating calls are written to the audit log. `caller(context)`
+        returns the address and certificate names of a call's client."""
         self._service = service
         self._log = log
         self._history = history

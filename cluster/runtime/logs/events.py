@@ -64,8 +64,8 @@ class History:
         )
 
     def note(self, event: str, line: str) -> None:
-        """Append `line` to the events, audit or refusals file, depending on the event name `event`. Does
-        nothing for events that belong in none of them."""
+        """Append the log `line` to the file for events of type `event`. There are files for cluster events,
+        audit events and refused connections. Other event types are ignored."""
         if event in self._files:
             self._files[event].add(line)
 
@@ -74,8 +74,7 @@ class History:
         return all(file.is_synced for file in self._durable)
 
     def sync(self) -> None:
-        """Flush the logs of administrative requests and of refused connections and logins to disk. May be
-        called from any thread."""
+        """Flush the audit log and the log of refused connections and logins to disk. Thread-safe."""
         for file in self._durable:
             if not file.is_synced:
                 file.sync()

@@ -36,9 +36,11 @@ def labels_of(node: NodeSpec) -> Labels:
 
 
 def read_files(directory: Path, log: str, after: str, labels: Labels) -> tuple[bytes, str]:
-    """Return the new lines of a node's "engine" or "audit" log as JSON lines, and the position for the next
-    call. `after` is the position from the previous call, or "". The node need not be running. Raises OSError,
-    or ValueError if `after` is invalid."""
+    """Return the new lines of a node's "engine" or "audit" log as JSON lines, and a cursor for the next call.
+
+    `after` is the previous cursor, or "" to start at the beginning. The node need not be running. Raises
+    OSError, or ValueError if `after` is invalid.
+    """
     names = FILES[log]
     positions, found = [], b""
     for name, position in zip(names, after.split(" ") if after else [""] * len(names), strict=True):
@@ -72,9 +74,12 @@ def engine_lines(data: bytes) -> Iterator[dict[str, object]]:
 def slow_lines(
     entries: Iterable[list[Any]], clients: SlowClients, pid: int, after: str, labels: Labels
 ) -> tuple[bytes, str]:
-    """Format the SLOWLOG GET `entries` that are newer than position `after` as JSON lines. Return the lines
-    and the position for the next call. A position includes the engine's `pid`, because entry ids restart with
-    each engine process."""
+    """Format the new `entries` of a SLOWLOG GET reply as JSON lines. Returns the lines and a cursor for the
+    next call.
+
+    `after` is the previous cursor. A cursor includes the engine's `pid`, because entry ids restart with each
+    engine process.
+    """
     known_pid, _, last = after.partition(":")
     newest = int(last) if known_pid == str(pid) else -1
     lines = []

@@ -54,12 +54,11 @@ def old_of(path: Path) -> Path:
 
 
 def read_after(path: Path, after: str = "") -> tuple[bytes, str]:
-    """Read up to PIECE_BYTES_MAX of whole lines from a rotating log file. Return the lines and the position
+    """Read the next complete lines from a rotating log file. Returns up to PIECE_BYTES_MAX bytes and a cursor
     for the next call.
 
-    `after` is the position from the previous call, or "" to start at the oldest line. Raises ValueError if it
-    is invalid. A position holds an offset in the current file, and the modification time of the rotated file,
-    which reveals whether a rotation has happened since.
+    `after` is the previous cursor, or "" to start at the oldest line. Raises ValueError if it is invalid. A
+    cursor holds a file offset and the rotated file's modification time, which is used to detect a rotation.
     """
     seen, offset = (int(part) for part in after.split(":")) if after else (-1, 0)
     old = old_of(path)

@@ -31,7 +31,7 @@ class AdminCall(Protocol):
 
 
 class EngineMemory:
-    """The memory limits of one engine process, from its start to its end."""
+    """The manager of one engine process's memory limits: `maxmemory` and RLIMIT_DATA."""
 
     def __init__(
         self, node: NodeMemory, pid: int, parameter: Callable[[str], str], call: AdminCall, log: Log
@@ -56,9 +56,11 @@ class EngineMemory:
         node.set_rlimit_room(rlimit_room_bytes(pid))
 
     def before_promotion(self) -> None:
-        """Apply a primary's memory limits to an engine that is about to be promoted. If `maxmemory` is "auto"
-        and the policy evicts keys, disable `maxmemory` until the data set has been measured, so that the
-        promotion itself evicts nothing."""
+        """Apply a primary's memory limits to an engine that is about to be promoted.
+
+        The promotion itself must not evict keys. With an eviction policy, an automatic `maxmemory` is
+        therefore disabled until the data set has been measured.
+        """
         if self._parameter("maxmemory") == AUTO and self._evicts():
             self._send("0", None)
         self._is_primary = True
@@ -90,8 +92,8 @@ class EngineMemory:
             self._call(self._on_measured, "INFO", "memory")
 
     def check_full(self) -> None:
-        """Check whether this engine is a primary that refuses writes for lack of memory. If so, set the
-        message that `azimuth status` shows; otherwise clear it."""
+        """Update the out-of-memory warning that `azimuth status` shows. The warning is set while this engine
+        is a primary that refuses writes for lack of memory."""
         limit = self._sent or "0"
         size = process_memory(self._pid).data_bytes  # at least what the engine counts; 0 if unknown
         is_far_below = limit.isdecimal() and (limit == "0" or 0 < size < int(limit) * FULL_FRACTION)

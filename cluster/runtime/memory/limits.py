@@ -32,7 +32,7 @@ class MemoryPool(NamedTuple):
 
 
 def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
-    """Return the host's memory, followed by each cgroup that limits this process."""
+    """Return the total and available memory of the host, and then of each cgroup that limits this process."""
     meminfo = _fields(root / "proc/meminfo")
     total = meminfo.get("MemTotal") or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     pools = [MemoryPool("", total, meminfo.get("MemAvailable", total))]
@@ -54,8 +54,11 @@ def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
 
 
 def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPool | None:
-    """Return a memory pool (the host or a cgroup) that is nearly exhausted and has less than `resident_bytes`
-    available, or None. Killing a process of that size would at least double the pool's available memory."""
+    """Return the first of `pools` (the host or a cgroup) that is nearly out of memory, or None.
+
+    The result is used to decide whether to kill a process of size `resident_bytes`. A pool therefore counts
+    only if that would at least double its available memory.
+    """
     for pool in pools:
         if pool.available_bytes < min(pool.total_bytes * LOW_FRACTION, LOW_BYTES_MAX, resident_bytes):
             return pool
@@ -115,7 +118,8 @@ class DataLimit:
         self._original: tuple[int, int] | None = None  # while it is lowered
 
     def lower(self, size: int) -> None:
-        """Set the limit to `size`, or to the original limit if that is smaller."""
+        """Lower the process's soft RLIMIT_DATA to `size` bytes. The limit never exceeds its original
+        value."""
         if sys.platform == "linux":
             with suppress(OSError):
                 soft, hard = self._original or resource.prlimit(self._pid, resource.RLIMIT_DATA)

@@ -90,8 +90,8 @@ class NodeMemory:
         self._refresh()
 
     def start(self, shard: ShardMemory, loop: asyncio.AbstractEventLoop) -> None:
-        """Start recomputing this node's memory budget every REFRESH_S. `shard` reports the budget to the
-        shard's other members and collects their budgets."""
+        """Start recomputing this node's memory budget every REFRESH_S. The `shard` object exchanges budgets
+        with the shard's other nodes."""
         self._shard = shard
         shard.own_bytes = self._own.maxmemory
 
@@ -102,9 +102,11 @@ class NodeMemory:
         loop.call_later(REFRESH_S, refresh)
 
     def set_rlimit_room(self, size: int | None) -> None:
-        """Recompute the memory budget, given that a newly started engine may allocate `size` bytes under its
-        rlimits (None: no limit). These may differ from the node's rlimits if a wrapper script starts the
-        engine."""
+        """Record the engine's rlimit headroom, and recompute the memory budget.
+
+        `size` is the number of bytes that a new engine may allocate, or None if unlimited. The node's own
+        rlimits are not used, because a wrapper script may give the engine different limits.
+        """
         self._rlimit_room = size
         self._refresh()
 

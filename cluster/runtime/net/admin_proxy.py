@@ -94,11 +94,10 @@ class AdminPort:
     async def pass_on(
         self, outside: asyncio.Transport, received: Callable[[], bytes], names: frozenset[str]
     ) -> None:
-        """Proxy the client connection `outside` to the local gRPC server for administration, until either
-        side closes.
+        """Proxy the client connection `outside` to the local admin gRPC server, until either side closes.
 
-        Reading from `outside` must be paused. `received()` returns the bytes already read from it, and
-        `names` are the names in the client's certificate.
+        The caller must have paused reading from `outside`. `received()` returns the bytes already read from
+        that connection. `names` are the DNS names in the client's certificate.
         """
         loop = asyncio.get_running_loop()
         name = str(next(self._numbers))

@@ -53,16 +53,16 @@ class ClientConnection(asyncio.Protocol):
             self._session.receive(data)
 
     def write(self, data: bytes) -> None:
-        """Send `data` to the client. This is a placeholder: once connected, it is replaced by the asyncio
-        transport's `write`, which saves one call per reply."""
+        """Send `data` to the client. This method is an empty stub: `connection_made` replaces it with the
+        transport's `write` for speed."""
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._session is not None:
             self._clients.close_session(self._session)
 
     def eof_received(self) -> bool:
-        """Handle the end of input, and return whether to keep the connection open. A TLS connection cannot be
-        half-closed."""
+        """Handle EOF from the client, and return whether to keep the connection half-open for pending
+        replies. Always returns False with TLS."""
         encrypted = self._transport is None or self._transport.get_extra_info("ssl_object") is not None
         return self._session is not None and not encrypted and self._session.end_of_input()
 

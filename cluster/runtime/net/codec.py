@@ -79,7 +79,7 @@ _BODY_OF = {kind: body for body, kind in _FLAT.items()}
 
 
 class ProtocolError(AzimuthError):
-    """The error for input that no correct peer of this version sends."""
+    """The error for a malformed or invalid message from another node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +106,8 @@ class Frame:
 
 
 def encode_message(message: PeerMessage) -> bytes:
-    """Encode `message` as a protobuf `Message`. A number that protobuf cannot hold is a bug in the caller and
-    raises an exception."""
+    """Serialize a message for another node as protobuf. Raises an exception if a number does not fit its
+    field, which is a bug in the caller."""
     out = pb.Message()
     match message:
         case AppendEntries():
@@ -190,9 +190,11 @@ def encode_message(message: PeerMessage) -> bytes:
 
 
 def message_pieces(message: PeerMessage) -> list[bytes]:
-    """Encode `message` as a protobuf `Message`, and return byte strings that form the encoding when
-    concatenated. This avoids copying the payload of a single large log entry, which protobuf would copy three
-    times for each peer."""
+    """Serialize `message` as protobuf, and return the result as a list of byte chunks.
+
+    Chunks avoid copying the payload of a large log entry, which protobuf would copy three times for each
+    peer.
+    """
     if not isinstance(message, AppendEntries) or len(message.entries) != 1:
         return [encode_message(message)]
     (entry,) = message.entries
@@ -206,8 +208,8 @@ def message_pieces(message: PeerMessage) -> list[bytes]:
 
 
 def frame_pieces(session: int, sequence: int, messages: Iterable[Sequence[bytes]]) -> list[bytes]:
-    """Encode a batch of messages as a protobuf `Frame`, and return byte strings that form the encoding when
-    concatenated. Each message must already be encoded as a list of byte strings (`message_pieces`)."""
+    """Combine serialized messages into one protobuf `Frame`, and return it as a list of byte chunks. Each
+    item of `messages` is itself a list of byte chunks."""
     pieces = [pb.Frame(session=session, sequence=sequence).SerializeToString()]
     for message in messages:
         pieces += _field(pb.Frame.MESSAGES_FIELD_NUMBER, message)
@@ -296,8 +298,11 @@ def _field_names(body: Any) -> list[str]:
 
 
 def _checked(name: str, value: Any) -> Any:
-    """Validate and return the field `name` of a peer's message. Raises ProtocolError if a number is out of
-    range, or if the field `words` is not a command that changes Redis functions."""
+    """Validate the field `name` of a peer's message, and return its `value`.
+
+    Numbers must be in range. The field "words" holds a Redis command, which must be a FUNCTION write such as
+    FUNCTION LOAD. Raises ProtocolError otherwise.
+    """
     if name == "words":
         return _functions_command(value)
     return _number(value, name) if isinstance(value, int) else value
@@ -374,8 +379,8 @@ def _gossip(body: pb.Gossip) -> Gossip:
 
 
 def _functions_command(words: Iterable[bytes]) -> tuple[bytes, ...]:
-    """Return `words` if they are a command that changes Redis functions, such as FUNCTION LOAD. Raises
-    ProtocolError otherwise, because the engine runs a peer's command with full permissions."""
+    """Check that a peer's command `words` modifies Redis functions, as FUNCTION LOAD does, and return it.
+    Raises ProtocolError for any other command, because the engine would run it with full permissions."""
     command = tuple(words)
     if len(command) < 2 or b"|".join(command[:2]).decode("ascii", "replace").lower() not in CHANGING:
         raise ProtocolError("a command that does not change functions")
@@ -428,8 +433,8 @@ def _index(value: int) -> Index:
 
 
 def _name(value: str, what: str) -> str:
-    """Return `value` if it is short and printable, else raise ProtocolError. Names appear in logs and in the
-    file names of reports."""
+    """Validate a name in a peer's message, such as a node id, and return it. Raises ProtocolError unless it
+    is short and printable, because names appear in logs and file names."""
     if not value or len(value) > NAME_BYTES_MAX or not value.isprintable():
         raise ProtocolError(f"a {what} name of {len(value)} characters, or with unprintable ones")
     return value

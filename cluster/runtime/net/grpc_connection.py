@@ -32,8 +32,11 @@ class CallEnded(Exception):
 
 
 class Wire(asyncio.Protocol):
-    """A client or server connection that carries one streaming gRPC call. A server must await `called` to
-    learn whether the client wants this call or another service on the same port."""
+    """An asyncio connection that carries one streaming gRPC call, as client or server.
+
+    The server's port is shared with other gRPC services. A server must therefore first await `called`, which
+    checks the requested method.
+    """
 
     def __init__(self, stream: MessageStream, on_arrival: Callable[["Wire"], None] | None = None) -> None:
         self.ended = asyncio.Event()
@@ -73,9 +76,11 @@ class Wire(asyncio.Protocol):
             self._write()
 
     async def called(self) -> bool:
-        """Wait for the client's gRPC request, and return whether it is for the method that this connection
-        serves. If it is not, reading is paused, so that the caller can proxy the bytes from `received` to
-        another server. Raises CallEnded."""
+        """Wait for the client's gRPC request, and return whether it names the method served here.
+
+        For any other method, reading is paused so that the caller can proxy the connection to another server.
+        Raises CallEnded if the connection ends first.
+        """
         while not self._stream.is_open and not self._stream.is_foreign:
             await self._wait_for_input()
         return self._stream.is_open
@@ -96,8 +101,8 @@ class Wire(asyncio.Protocol):
         await self._changed.wait()
 
     def listen(self, on_message: Callable[[bytes], None], on_room: Callable[[], None]) -> None:
-        """Deliver all messages to `on_message`, including those already received. Call `on_room` whenever
-        sending may continue."""
+        """Start delivering messages to `on_message`, beginning with those already received. `on_room` is
+        called whenever backpressure ends and sending may continue."""
         self._on_message, self._on_room = on_message, on_room
         self._watch_silence()
         for message in self._first:
@@ -119,11 +124,11 @@ class Wire(asyncio.Protocol):
         self.transport.abort()
 
     def hand_off(self, reclaim: Callable[[], None]) -> tuple[int, object, StreamState] | None:
-        """Give this connection to the C core until `resume` is called. Return a duplicate of the socket's
-        descriptor, the TLS object and the HTTP/2 stream state.
+        """Transfer this connection to the C extension until `resume` is called.
 
-        `reclaim` is called when Python needs the connection back. Returns None if data is in flight, or if
-        the connection uses TLS and the C core does not support it.
+        Returns a duplicate of the socket's descriptor, the TLS object and the HTTP/2 stream state. Returns
+        None if data is in flight, or if TLS is in use and the extension lacks TLS support. The `reclaim`
+        callback is called when Python needs the connection back.
         """
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
         if self._resumes or not self.has_room or (tls is not None and not native.HAS_TLS):
@@ -140,8 +145,8 @@ class Wire(asyncio.Protocol):
         return self._handed_off, tls, state
 
     def resume(self, state: StreamState, unread: bytes, unsent: bytes) -> None:
-        """Take the connection back from the C core. `unread` is input that the core has not parsed, and
-        `unsent` is output that must be sent first."""
+        """Take the connection back from the C extension. `unread` is input that the extension has not parsed,
+        and `unsent` is output that must be sent first."""
         assert self._handed_off is not None
         os.close(self._handed_off)
         self._handed_off = self.reclaim = None
@@ -192,8 +197,9 @@ class Wire(asyncio.Protocol):
             self._on_room()
 
     def _is_wanted(self, data: bytes, received: list[bytes]) -> bool:
-        """Append `data` to `received`. Return True once the client's gRPC request has arrived and is for the
-        method that this connection serves."""
+        """Return whether the client has requested the gRPC method served here. Returns False while the
+        request is incomplete. Also appends `data` to `received`, in case the connection must be proxied to
+        another server."""
         received.append(data)
         if self._stream.is_foreign:  # the admin port takes over the connection
             self.transport.pause_reading()
@@ -226,10 +232,11 @@ class Wire(asyncio.Protocol):
                 self.transport.abort()
 
     def _hang_up(self, *, linger: bool = False) -> None:
-        """Close the connection once the output is flushed, and abort it if it is still open after CLOSE_S.
+        """Close the connection after flushing its output. The connection is aborted if it is still open after
+        CLOSE_S.
 
-        With `linger`, let the peer close the connection instead, so that the peer can read the gRPC status
-        first. A grpcio peer discards unread input when a connection closes.
+        With `linger`, the peer is left to close the connection. This lets the peer read the gRPC status
+        first, because grpcio discards unread input when a connection closes.
         """
         if not self.ended.is_set():
             self._write()

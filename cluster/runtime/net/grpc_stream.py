@@ -58,7 +58,7 @@ OK, UNKNOWN, RESOURCE_EXHAUSTED, FAILED_PRECONDITION, INTERNAL, UNAVAILABLE = 0,
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """The outcome of a call: a gRPC status code, and a message from either side."""
+    """The outcome of a gRPC call: a status code and a detail message."""
 
     code: int
     details: str = ""
@@ -72,12 +72,15 @@ class StreamState(NamedTuple):
 
 
 class MessageStream:
-    """The HTTP/2 protocol state of one streaming gRPC call, without I/O. Pass bytes from the socket to
-    `receive`. After calling any method, write the bytes from `take` to the socket."""
+    """A sans-I/O HTTP/2 state machine for one streaming gRPC call.
+
+    The caller must pass incoming bytes to `receive()`. After every method call, it must write the result of
+    `take()` to the socket.
+    """
 
     def __init__(self, path: str, message_bytes_max: int, *, authority: str = "", scheme: str = "http"):
-        """Start a call to `path` at `authority`. Without `authority`, act as the server and wait for a call
-        to `path`."""
+        """Set up one side of a gRPC call to the method `path`. With `authority` (the server's address), this
+        is the client side. Otherwise it is the server side."""
         self._path = path
         self._message_bytes_max = message_bytes_max
         self._is_caller = bool(authority)
@@ -121,7 +124,7 @@ class MessageStream:
 
     @property
     def is_open(self) -> bool:
-        """Whether the gRPC request has been sent or received. The server need not have responded yet."""
+        """Whether the gRPC call has started, which means that its request headers were sent or received."""
         return self._call != 0
 
     @property
@@ -167,9 +170,11 @@ class MessageStream:
                 waiting.popleft()
 
     def hand_off(self) -> "StreamState | None":
-        """Return the stream id and flow-control state that the C core needs to take over this stream until
-        `resume`. The C core uses one HTTP/2 frame per message. Returns None if data is in flight or the
-        stream is not fully established."""
+        """Return the stream id and flow-control state, so that the C extension can take over this stream.
+
+        Returns None if data is in flight or the stream is not fully established. The extension uses one
+        HTTP/2 frame per message, until `resume` is called.
+        """
         is_quiescent = not (self._waiting or self._kept or self._body or self._data_left or self._out)
         if (
             not is_quiescent
@@ -223,8 +228,11 @@ class MessageStream:
     # ── input ───────────────────────────────────────────────────────────────────────────────────────────────
 
     def receive(self, data: bytes) -> list[bytes]:
-        """Process bytes from the socket and return the gRPC messages that are now complete. Afterwards the
-        caller must check `is_foreign` (the request is for another service), and then `ended`."""
+        """Process bytes from the socket and return the completed gRPC messages.
+
+        Afterwards the caller must check two attributes, in this order. `is_foreign` is set if the client
+        requested another gRPC service. `ended` is set if the call is over.
+        """
         messages: list[bytes] = []
         try:
             self._parse_frames(self._kept + data if self._kept else data, messages)
@@ -377,6 +385,6 @@ class MessageStream:
             self.ended = status
 
     def _broken(self, reason: str) -> ProtocolError:
-        """Queue a GOAWAY and return a ProtocolError to raise, as h2 does for the errors that it detects."""
+        """Queue an HTTP/2 GOAWAY frame, and return a ProtocolError with `reason` for the caller to raise."""
         self._h2.close_connection(ErrorCodes.PROTOCOL_ERROR)
         return ProtocolError(reason)

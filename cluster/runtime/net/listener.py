@@ -61,12 +61,13 @@ class Listener:
     ) -> None:
         """Start accepting connections on the socket `listening`.
 
-        * `crowded(host, arriving, arriving_from_host)` returns a reason to refuse a connection, or "". The
-          numbers count the TLS handshakes in progress, in total and from `host`. Without TLS it is not
-          called, and the client's session sends the refusal instead.
+        * `crowded(host, arriving, arriving_from_host)` enforces connection limits, and is called only with
+          TLS. It returns a reason to refuse, or "". The numbers count the TLS handshakes in progress, in
+          total and from `host`.
         * `context()` returns the TLS context for the next connection.
-        * `adopt(connection, address, tls)`, if given, takes the connection instead of asyncio.
-        * `admits(host)` returns whether the host may connect. If not, the connection is closed unread.
+        * `adopt(connection, address, tls)`, if given, receives each accepted socket, which then bypasses
+          asyncio.
+        * `admits(host)` checks the allowlist. Connections from other hosts are closed immediately.
         """
         listening.setblocking(False)
         self._listening = listening
@@ -89,8 +90,8 @@ class Listener:
             task.cancel()
 
     async def close_gently(self) -> None:
-        """Accept the connections in the kernel's backlog, then stop listening. Those clients may already have
-        sent a command, whose outcome would be in doubt if the connection were reset."""
+        """Accept the connections in the kernel's backlog, then stop listening. Resetting those connections
+        would leave their clients unsure whether a command had run."""
         self._unwatch()
         waiting = self._accepted(BACKLOG)
         self._listening.close()

@@ -24,8 +24,7 @@ from azimuth.cluster.runtime.security.tls_layer import Tls
 
 
 class ThreadedNativePath(NativePath):
-    """The interface to the C core when the core does the I/O on client sockets in its own thread. `connect()`
-    opens a connection to the engine, or raises OSError if there is no engine."""
+    """The interface to the C extension when the extension serves client sockets in its own thread."""
 
     has_thread = True
     core: ThreadCore
@@ -37,7 +36,8 @@ class ThreadedNativePath(NativePath):
         connect: Callable[[], socket.socket],
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        """Start the C core's thread for client I/O. Raises OSError if it cannot be started."""
+        """Start the C extension's thread for client I/O. Raises OSError if it cannot be started. `connect()`
+        must open a connection to the engine, or raise OSError if no engine is running."""
         super().__init__(core, host)
         self._connect_engine = connect
         self._clients: dict[int, ThreadClient] = {}
@@ -53,7 +53,7 @@ class ThreadedNativePath(NativePath):
         return True
 
     def _write_output(self) -> None:
-        """Do nothing, because the C core's thread writes to the sockets itself."""
+        """Do nothing, because the C extension's thread writes to the sockets itself."""
 
     def _session_of(self, client: int) -> object:
         return self._clients[client].session if client in self._clients else None
@@ -79,8 +79,9 @@ class ThreadedNativePath(NativePath):
         close_session: Callable[[Session], None],
         tls: Tls | None = None,
     ) -> None:
-        """Give a new client's socket to the C core, and create the client's session with `open_session`.
-        `close_session` is called when the connection ends. With `tls`, the handshake must be complete."""
+        """Give a new client's socket to the C extension, and create the client's session with `open_session`.
+        `close_session` is called when the connection ends. If `tls` is given, its handshake must be
+        complete."""
         try:
             first = b"" if tls is None else tls.decrypt(b"")
             if first is None:
@@ -99,8 +100,7 @@ class ThreadedNativePath(NativePath):
 
 
 class ThreadClient:
-    """The transport through which a Python session talks to a client whose socket is owned by the C core's
-    thread."""
+    """The Python transport for a client connection whose socket is managed by the C extension's thread."""
 
     def __init__(
         self, native_path: ThreadedNativePath, number: int, close_session: Callable[[Session], None]
@@ -117,8 +117,8 @@ class ThreadClient:
         self._gone = False
 
     def begin(self, open_session: Callable[[Transport], Session], first: bytes, descriptor: int) -> None:
-        """Open the session and pass it `first`, the bytes received so far. The C core keeps `descriptor` open
-        until the session is closed."""
+        """Create the client's session with `open_session`, and pass it the bytes already received (`first`).
+        `descriptor` is the client's socket, which the C extension keeps open until the session ends."""
         try:
             self.session = open_session(self)
             self.session.native_id = self._number
@@ -168,8 +168,8 @@ class ThreadClient:
         self._core.receive(self._number, unread)
 
     def _continue_reading(self) -> None:
-        """Let the C core resume reading from this client, unless the session has paused reading. If the
-        session no longer needs Python, let the C core handle the client's commands again too."""
+        """Let the C extension resume reading from this client, unless the session has paused reading. Also
+        returns the client to the C fast path if possible."""
         if not self._waits or not self._reads or self._gone or self.session is None:
             return
         if self._may_go_back(self.session):

@@ -148,11 +148,11 @@ class Link:
         return frame_pieces(self.session, self._sequence_out, messages)
 
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
-        """Give this peer connection to the C core until `resume` is called, and return the state that the
-        core needs. Returns None if messages are queued or in flight.
+        """Transfer this peer connection to the C extension until `resume` is called.
 
-        Meanwhile, outgoing messages are passed to `say`, and `reclaim` is called when Python needs the
-        connection back. Implements `Link` of cluster/node/native_handoff.py.
+        Returns the socket and its protocol state, or None if messages are queued or in flight. `say(data)`
+        must send a message through the extension. The `reclaim` callback is called when Python needs the
+        connection back.
         """
         handed_off = None if self.queued else self.wire.hand_off(reclaim)
         if handed_off is None:
@@ -169,8 +169,8 @@ class Link:
         self.wire.resume(StreamState(handed_off.call, *handed_off[6:]), unread, unsent)
 
     def accepts(self, frame: Frame) -> bool:
-        """Advance the expected sequence number, and return whether `frame` has that number and this
-        connection's session id. If not, the caller must close the stream."""
+        """Return whether `frame` has this connection's session id and the next sequence number. Also advances
+        the expected sequence number. If the result is False, the caller must close the stream."""
         self._sequence_in += 1
         return frame.session == self.session and frame.sequence == self._sequence_in and frame.hello is None
 
@@ -194,10 +194,10 @@ async def _connect(wire: Wire, host: str, port: int, tls: Tls | None) -> None:
 
 
 class PeerTransport:
-    """The streams between one node and all its peers, and the port that accepts them.
+    """The network transport between one node and all other nodes: a listener, and one gRPC stream per peer.
 
-    `on_messages(peer, messages)` is called on the loop, in the order in which the peer sent the messages. An
-    exception from it is a bug and goes to the loop's exception handler.
+    `on_messages(peer, messages)` receives incoming messages on the event loop, in the order sent. Its
+    exceptions are bugs and go to the loop's exception handler.
     """
 
     def __init__(
@@ -254,8 +254,8 @@ class PeerTransport:
         }
 
     def bind(self) -> None:
-        """Bind the peer port without answering callers yet, and set `port` to the actual port. Raises
-        ConfigError if the address is unavailable."""
+        """Bind the port for node-to-node traffic, without accepting connections yet. Also stores the bound
+        port number in `self.port`. Raises ConfigError if the address is unavailable."""
         try:
             self._bound = bind(*self._listen)
             listen(self._bound)
@@ -264,11 +264,11 @@ class PeerTransport:
         self.port = self._bound.getsockname()[1]
 
     async def start(self, administration: AdminPort | None = None) -> None:
-        """Start accepting connections from peers and connecting to them. Binds the port first if necessary.
-        Raises ConfigError.
+        """Start accepting connections from peers, and start connecting to them. Binds the port first if
+        necessary. Raises ConfigError.
 
-        `administration`, if given, is the server for administrative calls on the same port. The transport
-        starts and closes it.
+        `administration` is an optional admin gRPC server that shares the port. This transport starts and
+        closes that server.
         """
         if self._bound is None:
             self.bind()
@@ -450,8 +450,8 @@ class PeerTransport:
             self._report_bug(error)
 
     async def _receive(self, wire: Wire) -> None:
-        """Serve an incoming connection until it ends. A peer's message stream is handled here, and any other
-        gRPC request is proxied to the server for administration."""
+        """Serve an incoming connection until it ends. A peer's message stream is handled here. Any other gRPC
+        request is proxied to the admin server."""
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 is_for_us = await wire.called()
@@ -501,9 +501,12 @@ class PeerTransport:
         return encode_hello(hello)
 
     def _check_hello(self, frame: Frame, peer: NodeId, session: int) -> None:
-        """Validate a peer's handshake message. Raises ProtocolError if `frame` is not a handshake. Raises
-        _Refused if the protocol version, cluster, node ids or session are not the expected ones, or if the
-        peer's log stems from another bootstrap of the shard."""
+        """Validate a peer's handshake message.
+
+        Raises ProtocolError if `frame` is not a handshake. Raises _Refused if the protocol version, cluster
+        id, node ids or session id are wrong. Also raises _Refused if the two nodes' Raft logs come from
+        separate bootstraps of the shard.
+        """
         hello = frame.hello
         if hello is None or frame.messages or frame.sequence != 0:
             raise ProtocolError("the first frame is not a hello")
@@ -521,8 +524,8 @@ class PeerTransport:
             raise _Refused(reason)
 
     async def _run(self, peer: NodeId, session: int, wire: Wire) -> None:
-        """Run an established stream until either side ends it. The stream replaces any older link to
-        `peer`."""
+        """Receive messages from a connected `peer` until the stream ends. Any older connection to `peer` is
+        closed first."""
         link = Link(peer, session, wire, self._on_frame_sent)
         older = self._links.get(peer)
         if older is not None:
@@ -573,7 +576,7 @@ class PeerTransport:
         self.counters["bytes_received"] += received
 
     def deliver(self, peer: NodeId, data: bytes) -> None:
-        """Decode a message that the C core received from `peer`, and pass it to the `on_messages`
+        """Decode a message that the C extension received from `peer`, and pass it to the `on_messages`
         callback."""
         try:
             self._on_messages(peer, [decode_message(data)])

@@ -43,7 +43,8 @@ def without_network(networks: Sequence[str], denied: str) -> tuple[str, ...]:
 
 
 class Admitted:
-    """The set of hosts that an allowlist admits. With `allow` None, it contains all hosts."""
+    """The set of hosts that may connect under the network allowlist `allow`. If `allow` is None, every host
+    may connect."""
 
     def __init__(self, allow: Sequence[str] | None) -> None:
         self._networks = None if allow is None else [ipaddress.ip_network(network) for network in allow]

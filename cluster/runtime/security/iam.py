@@ -20,7 +20,7 @@ _SIGNATURE: Final = "X-Amz-Signature"
 
 
 class IamKey(NamedTuple):
-    """An access key with which clients sign tokens."""
+    """An AWS-style access key with which clients sign IAM authentication tokens."""
 
     secret: str
     region: str

@@ -41,7 +41,7 @@ def load(directory: Path) -> dict[str, IamKey]:
 
 
 def save(directory: Path, keys: Mapping[str, IamKey]) -> None:
-    """Write the key file atomically. Raises ConfigError if it cannot be written."""
+    """Write the file of IAM access keys atomically. Raises ConfigError if it cannot be written."""
     path = directory / NAME
     text = json.dumps({name: key._asdict() for name, key in keys.items()}, indent=2)
     try:
@@ -70,8 +70,8 @@ def changing(directory: Path) -> Iterator[dict[str, IamKey]]:
 
 
 def make(region: str, users: tuple[str, ...]) -> tuple[str, IamKey]:
-    """Generate a key and its id, in the format that AWS tools expect. Raises ConfigError if `region` is
-    invalid."""
+    """Generate an IAM access key in AWS format, and return its id and the key. Raises ConfigError if `region`
+    is invalid."""
     if not re.fullmatch(r"[a-z0-9-]{1,63}", region):
         raise ConfigError(f"{region[:80]!r} is not a region; use a name like us-east-1")
     name = "AZIA" + "".join(secrets.choice(_LETTERS) for _ in range(16))
@@ -87,15 +87,16 @@ class KeyFile:
         self._keys: dict[str, IamKey] = {}
 
     def keys(self) -> dict[str, IamKey]:
-        """Return the IAM access keys, or {} if their file cannot be read. This lets a node keep running, and
-        reject all tokens, while the file is being copied to its host."""
+        """Return the IAM access keys, or {} if their file cannot be read. A partly copied file therefore
+        makes token logins fail, but does not crash the node."""
         try:
             return self.read()
         except (ConfigError, OSError):
             return {}
 
     def read(self) -> dict[str, IamKey]:
-        """Return the keys, reloading the file if it has changed. Raises ConfigError if it cannot be read."""
+        """Return the IAM access keys, reloading their file if it has changed. Raises ConfigError if it cannot
+        be read."""
         try:
             found = os.stat(self._directory / NAME)
         except FileNotFoundError:

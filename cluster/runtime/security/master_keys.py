@@ -56,18 +56,19 @@ class KeyProvider(Protocol):
         ...
 
     def current_master_key(self) -> str:
-        """Return the name of the master key that currently encrypts keys, or "" if the provider does not name
-        its master keys. Raises KeyUnavailable."""
+        """Return the name of the current master key, or "" if this provider's keys have no names. Raises
+        KeyUnavailable."""
         ...
 
     def master_key_of(self, wrapped: str) -> str:
-        """Return the name of the master key that is needed to decrypt the key `wrapped`, or "" if the
-        provider does not name its master keys. Raises KeyUnavailable."""
+        """Return the name of the master key that encrypted the key `wrapped`. Returns "" if this provider's
+        keys have no names. Raises KeyUnavailable."""
         ...
 
 
 def checked_provider(text: str) -> str:
-    """Return `text` if it names a key provider. Raises ConfigError otherwise."""
+    """Validate and return a key provider setting: `file:PATH`, `kms:KEY` or `command:PROGRAM`. Raises
+    ConfigError if it is invalid."""
     kind, colon, rest = text.partition(":")
     if kind not in KINDS or not colon or not rest.strip():
         raise ConfigError(f"{text!r} is not a key provider: it must be file:PATH, kms:KEY or command:PROGRAM")
@@ -100,11 +101,10 @@ def wrap_verified(provider: str, key: bytes) -> str:
 
 
 def why_outdated(provider: str, wrapped: str) -> str:
-    """Return a message if the key `wrapped` was encrypted with a master key other than the provider's current
-    one, else "". Raises KeyUnavailable.
+    """Return a warning if the key `wrapped` was encrypted with an old master key, else "". Raises
+    KeyUnavailable.
 
-    Successful decryption does not prove that the master key is current: a KMS decrypts with any of its keys,
-    a KMS alias may have been moved, and a key file keeps older keys.
+    A test decryption cannot detect this, because KMS and key files also decrypt with old master keys.
     """
     found = provider_of(provider)
     needed = found.master_key_of(wrapped)
@@ -112,7 +112,8 @@ def why_outdated(provider: str, wrapped: str) -> str:
 
 
 def default_path(cluster_id: str) -> Path:
-    """Return the default path of a new cluster's key file, which is outside every data directory."""
+    """Return the default path of a new cluster's master key file. The path is outside all data
+    directories."""
     home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
     return Path(expanded(home)).absolute() / "azimuth" / f"{cluster_id}.keys"
 
@@ -252,7 +253,7 @@ class KmsProvider:
         return self._ask("decrypt", CiphertextBlob=blob, EncryptionContext=_KMS_CONTEXT)
 
     def renew(self) -> None:
-        """Do nothing: KMS rotates keys itself, and `wrap` always uses the newest."""
+        """Do nothing, because KMS rotates master keys itself."""
 
     def _ask(self, action: str, **words: Any) -> Any:
         try:

@@ -32,9 +32,11 @@ POLL_S: Final = 60.0
 
 class NodeKeys:
     def __init__(self, data: Path, key: bytes, wrapped: str, provider: str, opened_by: str = "") -> None:
-        """Hold the key that encrypts a node's files, both in plaintext (`key`) and encrypted by the key
-        provider `provider` (`wrapped`). `opened_by` names the provider that decrypted it, if that was a
-        different one."""
+        """Store the encryption key for a node's files.
+
+        `key` is the plaintext key. `wrapped` is the same key, encrypted by the key provider `provider`.
+        `opened_by` is set only if a different provider decrypted it.
+        """
         self.files = FileKeys(key, os.urandom)
         self.provider = provider  # the provider that wrapped the key
         self.lost = ""  # why the provider could not unwrap the key at the last check, or ""
@@ -60,8 +62,8 @@ class NodeKeys:
         return ""
 
     async def watch(self, log: Log, every_s: float = POLL_S) -> None:
-        """Check periodically that the key provider can still decrypt the node's key, and log when that
-        changes. The node keeps running either way. Runs until cancelled."""
+        """Check periodically that the key provider can still decrypt the node's encryption key, until
+        cancelled. Failures and recoveries are logged, but do not stop the node."""
         while True:
             await asyncio.sleep(every_s)
             before, self.lost = self.lost, await asyncio.to_thread(self._why_locked)
@@ -71,8 +73,8 @@ class NodeKeys:
                 log.info("key_provider_back", provider=self.provider)
 
     def trouble(self) -> str:
-        """Return a message if the node's key cannot be decrypted or still needs an older master key, else "".
-        This call blocks."""
+        """Return a warning about the node's encryption key, or "" if there is no problem. The key may be
+        impossible to decrypt, or be encrypted with an old master key. This call blocks."""
         try:
             return self._why_locked() or why_outdated(self._opened_by, self._wrapped)
         except KeyUnavailable as error:
@@ -87,8 +89,8 @@ class NodeKeys:
             return ""
 
     def _why_locked(self) -> str:
-        """Return why the key provider cannot decrypt the node's key, which would prevent a restart. Returns
-        "" if it can. This call blocks."""
+        """Try to decrypt the node's encryption key with its key provider. Returns "" on success, else an
+        error message. A node cannot restart while this fails. This call blocks."""
         try:
             same = provider_of(self._opened_by).unwrap(self._wrapped) == self._key
         except KeyUnavailable as error:
@@ -113,10 +115,10 @@ def read_wrapped(data: Path) -> tuple[str, str] | None:
 
 
 def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
-    """Load the node's key, or create it if the node has none yet. Returns None if encryption is off.
+    """Load the node's encryption key, or create it if there is none. Returns None if encryption is off.
 
-    `provider` is the value in cluster.toml, or "" for no encryption. `needed` means that encrypted data
-    exists, so the key file must exist too. Raises ConfigError or OSError.
+    `provider` is the key provider from cluster.toml, or "" for no encryption. If `needed` is True, encrypted
+    data exists and a missing key file is an error. Raises ConfigError or OSError.
     """
     found = read_wrapped(data)
     if found is None:
@@ -135,9 +137,11 @@ def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
 
 
 def _unwrapped(wrapped: str, provider: str, wrapped_by: str) -> tuple[bytes, str]:
-    """Decrypt the key `wrapped`, and return it with the name of the provider that succeeded. Try the
-    cluster's configured `provider` first. Fall back to `wrapped_by`, which encrypted the key, because a key
-    rotation may have been interrupted."""
+    """Decrypt the key `wrapped`, and return the plaintext key and the name of the key provider used.
+
+    The configured `provider` is tried first. The fallback is `wrapped_by`, the provider that encrypted the
+    key. The two can differ after an interrupted key rotation.
+    """
     try:
         return provider_of(provider).unwrap(wrapped), provider
     except KeyUnavailable:

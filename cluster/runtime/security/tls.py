@@ -34,8 +34,8 @@ AUTHORITY: Final = "ca"
 
 
 def caller(config: ClusterConfig, beside: Path, name: str = ADMIN) -> "Identity | None":
-    """Return the TLS certificate files that `name` (a node or the administrator) uses to connect to this
-    cluster's nodes, or None if the cluster has no TLS. `beside` is the directory of cluster.toml."""
+    """Return the TLS certificate files for `name`, or None if the cluster has no TLS. `name` is a node id or
+    "admin". `beside` is the directory of cluster.toml."""
     return Identity(config.tls_in(beside), config.topology.cluster_id, name) if config.tls else None
 
 
@@ -144,8 +144,8 @@ class Identity:
         return [("grpc.ssl_target_name_override", identity(self.cluster_id, name))]
 
     def is_one_of(self, presented: Collection[str], names: Iterable[str]) -> bool:
-        """Return whether a certificate with the DNS names `presented` belongs to one of `names` in this
-        cluster."""
+        """Return whether a certificate belongs to one of the nodes or administrators in `names`. `presented`
+        holds the certificate's DNS names, which must also match this cluster's id."""
         return any(identity(self.cluster_id, name) in presented for name in names)
 
 

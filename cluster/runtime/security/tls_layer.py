@@ -17,8 +17,8 @@ READ_BYTES = 256 << 10
 
 
 class Tls:
-    """The TLS state of one connection. `server_name` names the node being called, or is None on the server
-    side."""
+    """The TLS state of one connection. `server_name` is the server's expected host name on the client side,
+    and None on the server side."""
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -69,8 +69,8 @@ class Tls:
         return b"".join(parts)
 
     def encrypt(self, data: bytes) -> bytes:
-        """Encrypt `data` and return all bytes that must be written to the socket. These include TLS control
-        records, and any output that the C core left unsent when it returned the connection."""
+        """Encrypt `data` and return the bytes to write to the socket. The result also includes earlier
+        pending output, such as TLS control records or bytes that the C extension did not send."""
         if data:
             self.object.write(data)
         return self._outgoing.read()

@@ -75,11 +75,13 @@ def open_data(
     log: Log,
     key_provider: str = "",
 ) -> OpenedData:
-    """Open the WAL and the snapshots. `voters` counts the shard's voters, including this node. `key_provider`
-    is the value in cluster.toml.
+    """Open the WAL and the snapshots in a node's data directory.
 
-    Raises ConfigError, WalFailed, or WalCorrupt if the WAL is corrupt and the shard has too few voters to
-    recover it. Everything is closed again after an error.
+    `voters` is the number of Raft voters in the shard, including this node. `key_provider` is the encryption
+    setting from cluster.toml.
+
+    Raises WalCorrupt if the WAL is corrupt and the shard has too few voters to recover it. May also raise
+    ConfigError or WalFailed. Nothing stays open after an error.
     """
     make_directory(data)
     try:
@@ -137,8 +139,8 @@ class _Opening:
         return OpenedData(wal, self._directory, found, recovering, self._node_keys)
 
     def _encrypted(self, directory: RealDirectory) -> Directory:
-        """Return a view of the snapshot `directory` that encrypts and decrypts its files, after encrypting
-        any files that are still unencrypted. Returns `directory` itself if encryption is off."""
+        """Return a wrapper that transparently encrypts the files in the snapshot `directory`. Existing
+        unencrypted files are encrypted first. Returns `directory` itself if encryption is off."""
         if self._keys is None:
             return directory
         encrypted = EncryptedDirectory(directory, self._keys)
@@ -147,8 +149,11 @@ class _Opening:
         return encrypted
 
     def _note_missing_log(self) -> None:
-        """Create the `recovering` marker file if the node has no WAL, because the node may have lost votes
-        and acknowledged entries. Call this before a new WAL is created."""
+        """Mark the node as recovering if it has no WAL.
+
+        A missing WAL may mean that the node has lost its Raft votes and acknowledged entries. The mark is a
+        file, which must be created before the new WAL.
+        """
         data = self._data
         if is_marked(data, RECOVERING_NAME) or has_log(data):
             return
@@ -255,8 +260,8 @@ def _log_version(directory: Path) -> int:
 
 
 def finish_encryption(data: Path) -> None:
-    """Clean up after the WAL has been copied into an encrypted WAL. A complete copy replaces the unencrypted
-    WAL. A copy that was interrupted by a crash is removed."""
+    """Finish or roll back the conversion of an unencrypted WAL to an encrypted WAL. A complete encrypted copy
+    replaces the original. An incomplete copy is deleted."""
     new, unencrypted = data / NEW_WAL_NAME, data / UNENCRYPTED_WAL_NAME
     if unencrypted.exists():
         if not (data / WAL_NAME).exists():

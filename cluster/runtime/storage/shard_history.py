@@ -31,8 +31,11 @@ FOUNDERS_NAME = "founders.json"
 
 
 class HistoryFiles:
-    """The files that record, outside the Raft log, that a shard has been bootstrapped and by which members.
-    They keep a node from mistaking a lost disk for a first start. Implements `HistoryStore`."""
+    """The marker files that record that a shard has been bootstrapped, and by which nodes.
+
+    They are stored outside the Raft log, so that a node does not mistake a lost disk for a first start.
+    Implements `HistoryStore`.
+    """
 
     def __init__(
         self,
@@ -80,9 +83,11 @@ class HistoryFiles:
                 self._log.warning("marker_not_written", path=str(self._founders_path), reason=error.strerror)
 
     def check_member(self, member: NodeId, founder_id: int) -> str:
-        """Return a reason to refuse `member` if its log stems from another bootstrap of the shard than this
-        node's log, else "". `founder_id` is the random number that the member chose at its bootstrap, or 0 if
-        it has none."""
+        """Detect whether `member` and this node come from separate bootstraps of the shard.
+
+        If so, their Raft logs are unrelated, and the result is an error message. Otherwise the result is "".
+        `founder_id` is the random number that `member` chose during its bootstrap, or 0 if it has none.
+        """
         if founder_id in (0, self._founders.get(member, founder_id)):
             self._refused.discard(member)
             return ""
@@ -90,8 +95,11 @@ class HistoryFiles:
         return f"the log of {member} is from another first start of the shard"
 
     def problems(self, members: Collection[NodeId]) -> list[str]:
-        """Return a message for `azimuth status` that names the `members` refused at their last connection,
-        because their logs stem from another bootstrap of the shard. Returns [] if there are none."""
+        """Return a warning for `azimuth status` that lists the `members` whose connections this node refuses,
+        or [].
+
+        A member is refused if its Raft log comes from a separate bootstrap of the shard.
+        """
         refused = ", ".join(sorted(self._refused.intersection(members)))
         if not refused:
             return []
@@ -103,9 +111,11 @@ class HistoryFiles:
         self._run_blocking(lambda: self._write(secrets.randbits(52) + 1 if as_founder else 0))
 
     def counters(self) -> dict[str, int]:
-        """Return the status counter `founder_id`: the random number that this node chose when it helped
-        bootstrap the shard, or 0 if it got its log from other nodes. Returns {} until the number is on
-        disk."""
+        """Return this node's bootstrap id as the status counter `founder_id`.
+
+        The id is a random number that the node chose when the shard was bootstrapped, or 0 if the node joined
+        later. Returns {} until the id is on disk.
+        """
         return {} if self._founder_id is None else {"founder_id": self._founder_id}
 
     def _write(self, founder_id: int) -> None:

@@ -18,12 +18,12 @@ _Work = tuple[Callable[[Directory], Any], Callable[[Any], None]]
 
 
 class SnapshotWorker:
-    """A thread that runs operations on the snapshot directory in order, and closes the directory when it
-    stops. Implements `SnapshotFiles`.
+    """A worker thread that runs file operations on the snapshot directory in order. Implements
+    `SnapshotFiles`.
 
-    `call_soon_threadsafe` must deliver results to the event loop's thread. An OSError or SnapshotInvalid is
-    delivered as the operation's result. Any other exception is a bug and is raised on the loop. With `keys`,
-    the files are encrypted.
+    Results reach the event loop through `call_soon_threadsafe`. An OSError or SnapshotInvalid is delivered as
+    the operation's result. Any other exception is a bug and is raised on the loop. If `keys` is given, the
+    files are encrypted. The directory is closed when the thread stops.
     """
 
     def __init__(

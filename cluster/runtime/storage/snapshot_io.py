@@ -28,9 +28,11 @@ PROGRESS_S = 0.1
 
 
 class ProcessSnapshots:
-    """The I/O that a node needs for snapshots: the clock, free disk space, WAL compaction, and a second
-    engine that takes the snapshots. It also serves operators' requests for a snapshot. Implements
-    `SnapshotShell`."""
+    """The I/O layer for a node's snapshots. Implements `SnapshotShell`.
+
+    It reads the clock and the free disk space, compacts the WAL, and creates the second Valkey process that
+    writes snapshots. It also takes snapshots on an operator's request.
+    """
 
     def __init__(
         self,
@@ -61,8 +63,8 @@ class ProcessSnapshots:
         self._asked: set[asyncio.Future[Snapshot]] = set()  # requests that wait for a snapshot
 
     def follow(self, node: Node) -> None:
-        """Set the node whose snapshots this object serves. This is separate from construction, because the
-        node is created later."""
+        """Attach this snapshot I/O layer to `node`. The constructor cannot do so, because the node is created
+        later."""
         self._node, self._snapshots = node, node.snapshots
 
     # -- SnapshotShell ---------------------------------------------------------------------------------
@@ -97,8 +99,8 @@ class ProcessSnapshots:
         self._wal.compact(up_to)
 
     def on_snapshot_installed(self) -> None:
-        """Handle the installation of a snapshot, which replaces the node's snapshot manager. Keep the old
-        manager's counts of taken and failed snapshots, and fail the pending requests for a snapshot."""
+        """Switch to the node's new snapshot manager after a snapshot has been installed. Pending snapshot
+        requests fail. The counters of taken and failed snapshots are carried over."""
         if self._node is None:
             return
         if self._snapshots is not None:

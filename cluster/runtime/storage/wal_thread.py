@@ -169,8 +169,8 @@ class Wal:
 
     @property
     def snapshot(self) -> SnapshotMark | None:
-        """The index and term of the newest snapshot that the log has recorded as durable on this node, or
-        None."""
+        """The last Raft index and term of the newest snapshot recorded in the WAL, or None if there is
+        none."""
         return self._durable.snapshot
 
     @property
@@ -215,20 +215,22 @@ class Wal:
             self._enqueue(_Append(hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Record in the log that a verified snapshot is on this node's disk, and call `on_durable` once that
-        record is durable. `mark` holds the index and term of the snapshot's last entry.
+        """Record in the WAL that a verified snapshot is on disk. Calls `on_durable` once the record is
+        synced.
 
-        If the log neither contains that entry nor starts right after it, all entries are dropped and the log
-        restarts after the snapshot. Recording an older snapshot than the newest recorded one changes nothing,
-        but `on_durable` is still called.
+        `mark` holds the index and term of the snapshot's last entry. The log keeps its entries only if it
+        contains that entry or starts right after it. Otherwise the log is emptied and restarts after the
+        snapshot.
+
+        A snapshot older than the last recorded one is ignored, but `on_durable` is still called.
         """
         self._end_handoff()
         if not (self._closed or self._failed):
             self._enqueue(_Mark(mark, on_durable))
 
     def compact(self, up_to: Index) -> None:
-        """Discard the entries up to index `up_to`, which the newest recorded snapshot must cover. Segments
-        that hold no later entries are removed in the background."""
+        """Discard the log entries up to index `up_to`. The caller must already have recorded a snapshot that
+        covers them. Obsolete segment files are deleted in the background."""
         self._end_handoff()
         if not (self._closed or self._failed):
             self._durable.compact(up_to)
@@ -262,11 +264,13 @@ class Wal:
     # Handoff to the C core (cluster/node/native_handoff.py)
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
-        """Let the C core write the log from now on, and return the file and position at which it must
-        continue. Returns None if that is not possible now, for example because the writer thread is busy.
+        """Let the C extension take over writing the WAL. Returns the file and position for the next write.
 
-        The caller must pass the records that the C core writes to `adopt`. It must call `resume` when the C
-        core stops writing, or when this log calls `reclaim` to ask for control back.
+        Returns None if that is not possible now, for example because the writer thread is busy. The `reclaim`
+        callback is called when Python needs to write again.
+
+        The caller must report every record that the extension writes by calling `adopt`. It must call
+        `resume` when the extension stops writing or `reclaim` is called.
         """
         if self._closed or self._failed or self.reclaim or self._idle_after != self._enqueued:
             return None
@@ -278,9 +282,11 @@ class Wal:
         return place._replace(descriptor=self._writer.file.fileno())
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
-        """Update the log's in-memory state with `records`, which the C core has already appended and synced,
-        and return the entries in them. `batches` (the number of syncs) and `write_us` (their duration) are
-        added to the statistics."""
+        """Add `records` that the C extension has written and synced to the WAL's in-memory state. Returns the
+        Raft entries in those records.
+
+        `batches` (the number of syncs) and `write_us` (their duration) are added to the statistics.
+        """
         written = self._writer.adopt(records)
         self._durable.on_written(written)
         counted = {"appends": batches, "batches": batches, "syncs": batches, "write_us": write_us}
@@ -289,12 +295,14 @@ class Wal:
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """Make the Python writer thread write the log again, in place of the C core.
+        """Take over writing the WAL from the C extension, using the Python writer thread.
 
-        The thread first calls `let_go()`, which must wait for the C core's writes in flight and return the
-        file position up to which the segment has been zeroed. An OSError from `let_go` counts as a failed
-        write. The C core may have written up to `unfinished` bytes after the last record passed to `adopt`;
-        these are zeroed.
+        That thread first calls `let_go()`, which must wait for the extension's pending writes. `let_go`
+        returns the file position at which the segment's zero-filled space ends. An OSError from it counts as
+        a failed write.
+
+        `unfinished` is the maximum number of bytes that the extension wrote without reporting them through
+        `adopt`. Those bytes are overwritten with zeros.
         """
         self.reclaim = None
         self._enqueue(_Resume(let_go, unfinished))
@@ -323,8 +331,8 @@ class Wal:
         return item
 
     def _write_group(self) -> bool:
-        """Make the next group of queued items durable. Returns False once `close` has been called and
-        everything before it is written."""
+        """Write the next batch of queued appends with a single sync (group commit). Returns False when the
+        log is closed and the writer thread should exit."""
         if self._queue.empty() and self._writer.idle():
             return True
         self._idle_after = self._dequeued

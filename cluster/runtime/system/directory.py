@@ -53,8 +53,8 @@ class RealFile:
         return os.fstat(self._descriptor).st_size
 
     def data_end(self) -> int:
-        """Return the position after the last data in the file. Reserved blocks that were never written count
-        as holes, so a new segment need not be read in full."""
+        """Return the offset at which the file's written data ends, ignoring preallocated space. This avoids
+        reading a nearly empty WAL segment in full."""
         size = self.size()
         try:
             end = 0
@@ -227,7 +227,7 @@ def expanded(path: str | os.PathLike[str]) -> str:
 
 
 def make_directories(path: Path) -> None:
-    """Create `path` and its missing parents, and make each new name durable."""
+    """Create the directory `path` and its missing parents, and fsync the parent of each new directory."""
     for directory in reversed([path, *path.parents]):
         if directory.is_dir():
             continue  # systems differ in the error that mkdir returns here

@@ -37,8 +37,8 @@ def unmark(data: Path, name: str) -> None:
 
 
 def shared_marker(config_directory: Path, cluster_id: str, subject: str, kind: str) -> Path:
-    """Return the path of a marker file in `markers/` beside cluster.toml. The file records the fact `kind`,
-    such as "formed", about the shard or node with the id `subject`."""
+    """Return the path of a marker file in the `markers/` directory beside cluster.toml. `subject` is a shard
+    id or node id. `kind` names the recorded fact, such as "formed" for a bootstrapped shard."""
     return config_directory / MARKERS_NAME / quote(f"{cluster_id}.{subject}.{kind}", safe="")
 
 

@@ -48,11 +48,10 @@ def process_age_us() -> int:
 
 
 def raise_descriptors(sessions_max: int, beside: int) -> int:
-    """Raise the limit on open files enough for `sessions_max` clients, as far as the system allows. Return
-    how many clients fit, at most `sessions_max`.
+    """Raise the open-file limit for up to `sessions_max` clients, and return how many clients fit.
 
-    `beside` descriptors are reserved for other uses, because a node exits if its WAL cannot open the next
-    segment.
+    `beside` is the number of descriptors to reserve for other uses. The reserve matters because a node exits
+    if its WAL cannot open the next segment.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = beside + DESCRIPTORS_A_SESSION * sessions_max
@@ -80,8 +79,8 @@ def keep_memory() -> None:
 
 
 class Stderr(io.TextIOBase):
-    """A standard error stream that ignores write errors. A node that exits because its disk is full must
-    still exit with the right code, even if stderr is on that disk."""
+    """A standard error stream that ignores write errors, so that a full disk cannot change the node's exit
+    code."""
 
     def write(self, text: str) -> int:
         with suppress(OSError):

@@ -35,8 +35,8 @@ FLUSH_POLL_S = 0.001
 
 
 class Owner(Protocol):
-    """The object that is notified of events on the two replication connections between a node and its engine:
-    into the engine (feed), and from the engine (tap)."""
+    """The callback interface for events on the replication connections between a node and its engine. `Feed`
+    is the connection into the engine, and `Tap` is the connection from the engine."""
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop: ...
@@ -72,8 +72,8 @@ def _hang_up(transport: asyncio.WriteTransport) -> None:
 
 
 class LaneLink(asyncio.Protocol):
-    """A lane: a connection to the engine for clients' commands. This is the node's hot path, so it neither
-    parses nor copies."""
+    """A connection that carries client commands to the engine. It passes bytes through without parsing or
+    copying, because it is on the hot path."""
 
     def __init__(
         self,
@@ -180,11 +180,11 @@ class Admin(asyncio.Protocol):
 
 
 class Feed(asyncio.Protocol):
-    """The replication connection into the engine. The engine connects as a replica; the node answers the
-    handshake as a primary and then sends the commands to replicate.
+    """The connection on which the node replicates commands into its engine. The node acts as a Redis primary,
+    and the engine connects as a replica.
 
-    A snapshot is written directly to the socket (rdb_transfer.py), as fast as the engine reads it. Meanwhile,
-    from `hold` to `release`, other writes are buffered and the connection reports backpressure.
+    During a full sync, the snapshot is written directly to the socket (rdb_transfer.py). Meanwhile, other
+    writes are buffered and the connection reports backpressure.
     """
 
     def __init__(self, incarnation: Owner) -> None:
@@ -277,13 +277,17 @@ class Feed(asyncio.Protocol):
             self._transport.write(data)
 
     def hold(self) -> None:
-        """Buffer all writes until `release`, so that a snapshot can be sent first."""
+        """Start buffering the replication stream to the engine, so that a snapshot can be sent first.
+        `release` ends the buffering."""
         self._behind = []
 
     async def hand_off(self, head: bytes) -> int | None:
-        """Send the bytes `head`, wait until they are flushed, and return a duplicate of the socket's
-        descriptor, to which the caller writes a snapshot. The caller must close the descriptor. Returns None
-        if the connection is lost."""
+        """Return a duplicate of the socket's descriptor, so that the caller can write a snapshot directly to
+        the engine.
+
+        The header bytes `head` are sent and flushed first. The caller must close the descriptor. Returns None
+        if the connection is lost.
+        """
         if self._transport is not None:
             self._transport.write(head)
         while self._transport is not None:
@@ -312,8 +316,8 @@ class Feed(asyncio.Protocol):
 
 
 class Tap(asyncio.Protocol):
-    """The replication connection from the engine, on which the node acts as a replica and receives the
-    engine's writes. `offset` is the replication offset up to which they have been passed to the node."""
+    """The connection on which the node receives the engine's writes, by acting as a Redis replica. `offset`
+    is the replication offset received so far."""
 
     def __init__(self, incarnation: Owner, replication_id: str, offset: Offset) -> None:
         self._incarnation = incarnation
@@ -344,8 +348,8 @@ class Tap(asyncio.Protocol):
         self._incarnation.events.on_effects(data)
 
     def _take_head(self, data: bytes) -> bytes:
-        """Process the engine's replies to REPLCONF and PSYNC, and return the bytes of the replication stream
-        that follow them in `data`.
+        """Process the engine's replies in the replication handshake, and return any replication data that
+        follows them.
 
         PSYNC is sent only after the reply to REPLCONF, because the engine refuses PSYNC on a connection with
         unsent output. Blank lines may precede a reply.
@@ -373,9 +377,8 @@ class Tap(asyncio.Protocol):
             self._incarnation.on_tap_lost(self)
 
     def hand_off(self) -> int | None:
-        """Stop reading the engine's replication stream, and return a duplicate of the socket's descriptor, so
-        that the C core can read the stream instead. Returns None if the connection is not open. Implements
-        `Tap` of cluster/node/native_handoff.py."""
+        """Let the C extension take over reading the engine's replication stream. Returns a duplicate of the
+        socket's descriptor, or None if the connection is not open."""
         if not self.open or self._closed or self._transport is None:
             return None
         transport = cast(asyncio.Transport, self._transport)

@@ -184,8 +184,8 @@ class ValkeyEngine(EngineState):
             await self._last_instance.process.ended
 
     def _on_instance_ended(self, incarnation: EngineInstance, reason: str) -> None:
-        """Record that the engine process has died for `reason`, and notify the node through `on_died`. A
-        process that was stopped on purpose with `kill` is ignored."""
+        """Record that the engine process has died for `reason`, and call the node's `on_died` handler. Does
+        nothing if the process was stopped on purpose with `kill`."""
         if self._incarnation is incarnation:
             self._incarnation = None
             self.trouble = self.last_death = reason

@@ -13,7 +13,7 @@ class FeedPause:
     Data is buffered until `feed_up_to` releases part of it, or `end` releases all of it."""
 
     def __init__(self, offset: Offset, write: Callable[[bytes], None]) -> None:
-        """Start the pause at `offset`, the replication offset up to which the engine has been sent data.
+        """Start a pause in replication into the engine. `offset` is the replication offset sent so far.
         `write(data)` sends data to the engine."""
         self.is_active = True
         self._written = self._limit = offset
@@ -27,8 +27,8 @@ class FeedPause:
             self.end()
 
     def feed_up_to(self, offset: Offset) -> None:
-        """Let the replication stream through to the engine up to `offset`. This applies both to buffered data
-        and to data that arrives later."""
+        """Let paused replication into the engine advance to `offset`. Buffered data is sent now, and missing
+        data is sent when it arrives."""
         self._limit = max(self._limit, offset)
         self._write_up_to_limit()
 

@@ -131,7 +131,8 @@ class EngineInstance:
         self.process.start(argv, engine.guard, engine.nice, self._on_exit)
 
     async def _connect_admin(self) -> None:
-        """Open the admin connection, retrying until the socket appears about 10 ms after the start."""
+        """Connect to the new engine's unix socket for control commands. Retries until the socket exists,
+        which takes about 10 ms."""
         admin = Admin(self._on_admin_lost)
         while True:
             try:
@@ -142,9 +143,11 @@ class EngineInstance:
         self._admin = admin
 
     async def _introduce(self) -> None:
-        """Set up a newly started engine. Check its version, and set its parameters and its replication
-        password. Then notify this node that the engine has booted, and make the engine a replica of this
-        node."""
+        """Configure a newly started engine, and make it a replica of this node.
+
+        First checks the engine's version, sets its parameters and replication password, and calls the node's
+        `on_booted` handler.
+        """
         info = parse_info(await self._ask("INFO", "server"))
         version = version_in_info(info)
         command_table = await self._ask("COMMAND")
@@ -183,8 +186,11 @@ class EngineInstance:
     # -- memory
 
     def _manage_memory(self) -> None:
-        """Apply the node's memory limits to the engine. If the engine has a low priority, as a snapshot
-        engine does, also start the periodic check that kills it when memory runs short."""
+        """Apply the node's memory limits to the engine.
+
+        For a low-priority engine, such as the one that writes snapshots, also starts a watchdog. The watchdog
+        kills that engine when memory runs short.
+        """
         engine, pid = self.engine, self.process.pid
         assert self._admin is not None and pid is not None
         if engine.memory is not None:
@@ -196,8 +202,8 @@ class EngineInstance:
             self._later(PRESSURE_CHECK_S, self._end_under_pressure)
 
     def _end_under_pressure(self) -> None:
-        """Kill this engine if the host or cgroup is nearly out of memory, so that the kernel does not kill
-        another process or the whole container. Otherwise schedule the next check."""
+        """Kill this engine if the host or cgroup is nearly out of memory; otherwise schedule the next check.
+        This keeps the OOM killer from killing another process or the whole container."""
         if shortage := self.process.memory_pressure():
             self.fail(shortage)
         else:
@@ -206,9 +212,9 @@ class EngineInstance:
     # -- the admin connection
 
     def _ask(self, *words: bytes | str | int) -> Awaitable[object]:
-        """Send a command to the engine and return a future for its reply. The future raises EngineError for
-        an error reply. Use this only while the engine boots, because the wait is limited only by the boot
-        timeout."""
+        """Send a command to the booting engine and return a future for its reply. The future raises
+        EngineError for an error reply. Use this only during the boot, because it has no timeout of its
+        own."""
         assert self._admin is not None
         future: asyncio.Future[object] = self.loop.create_future()
 
@@ -224,8 +230,8 @@ class EngineInstance:
         return future
 
     def send_setting(self, name: str) -> None:
-        """Send the current value of setting `name` to the engine, retrying while it is busy. An engine that
-        is not connected yet gets all settings when it boots."""
+        """Send the current value of setting `name` with CONFIG SET, retrying while the engine is busy. Does
+        nothing before the engine is connected, because booting sends all settings."""
 
         def on_reply(reply: object) -> None:
             if isinstance(reply, hiredis.ReplyError) and is_busy_error(reply):
@@ -253,8 +259,11 @@ class EngineInstance:
         self._call(lambda reply: None, *words)
 
     def _call(self, on_reply: Callable[[object], None], *words: bytes | str | int) -> None:
-        """Send a command and pass its reply to `on_reply`, unless this instance has ended. An error reply
-        kills the engine, except BUSY in reply to ROLE."""
+        """Send a command to the engine and pass its reply to `on_reply`.
+
+        An error reply kills the engine instead. The only exception is a BUSY reply to ROLE. Replies are
+        dropped after the engine has been stopped.
+        """
 
         def checked(reply: object) -> None:
             if self.state is State.OVER:
@@ -268,9 +277,11 @@ class EngineInstance:
             self._admin.call(checked, *words)
 
     def _tick(self) -> None:
-        """Ping the engine, kill it if it has been silent too long, and do periodic tasks such as rotating its
-        log. Silence is measured in calls of this method instead of seconds, so that a pause of the node
-        itself is not mistaken for a hung engine."""
+        """Run the engine's periodic health check and maintenance, such as log rotation.
+
+        The check pings the engine and kills it if it has not answered for too long. The timeout is counted in
+        ticks rather than clock time, so that a pause of this process does not look like a hung engine.
+        """
         self._later(self.engine.ping_interval_s, self._tick)
         if self._tap is not None:
             self._tap.acknowledge()
@@ -291,10 +302,10 @@ class EngineInstance:
             self._memory.check_full()
 
     def _on_pong(self, reply: object) -> None:
-        """Handle the engine's reply to PING, and record whether it is BUSY with a script.
+        """Handle the engine's reply to PING, and record whether a script is blocking the engine (BUSY).
 
-        Kill the engine once it has been BUSY for `busy_timeout_s`, because a script that has written cannot
-        be stopped and might never end. Any reply, even LOADING or BUSY, shows that the engine does not hang.
+        Kills the engine once it has been BUSY for `busy_timeout_s`, because SCRIPT KILL cannot stop a script
+        that has written data.
         """
         self.engine.busy_reply = b"-%s\r\n" % str(reply).encode() if is_busy_error(reply) else b""
         self._busy_ticks = self._busy_ticks + 1 if self.engine.busy_reply else 0
@@ -302,12 +313,14 @@ class EngineInstance:
             self.fail(f"a script has kept the engine busy for {self.engine.busy_timeout_s:g} s")
 
     def _is_silence_expected(self) -> bool:
-        """Return whether an engine that does not reply is using CPU or waiting for snapshot data, and so is
-        not hung.
+        """Return whether an unresponsive engine is still working rather than hung.
 
-        A digest, a dump or a load may take any time, because its duration grows with the data set. Other work
-        may take up to `busy_timeout_s`. On a replica that limit counts CPU time, because the engine may have
-        a low priority, and a restarted engine would have to apply the same commands again.
+        The engine counts as working while it uses CPU or waits for snapshot data. Computing a digest, saving
+        and loading have no time limit, because they take longer with more data. Other work is limited to
+        `busy_timeout_s`.
+
+        On a replica, that limit counts CPU time. A replica may have a low priority, and after a restart it
+        would have to apply the same commands again.
         """
         if self._feed is not None and self._feed.is_starved:
             return True
@@ -323,18 +336,18 @@ class EngineInstance:
             self._fail_later("closed the admin connection")
 
     def _fail_later(self, reason: str) -> None:
-        """Kill the engine and report `reason` after EXIT_GRACE_S, unless it has exited by then. Usually the
-        process is already exiting, and its exit code explains the failure better."""
+        """Kill the engine after a grace period (EXIT_GRACE_S), and report `reason` as the cause. The delay
+        lets a crashing engine exit first, because its exit code explains the failure better."""
         self._later(EXIT_GRACE_S, lambda: self.fail(reason))
 
     # -- replica: the feed
 
     def on_psync(self, feed: Feed, replication_id: bytes, position: bytes) -> None:
-        """Handle the engine's PSYNC request, and report its offset to the node. The offset is reported as
-        None unless the request names the shard's replication id, or the id from this engine's last promotion.
+        """Handle the engine's PSYNC request by reporting the engine's replication offset to the node.
 
-        The check waits for a PING round trip, so that any pending reply that contains the promotion's id is
-        processed first.
+        If `replication_id` is unknown, None is reported instead. The known ids are the shard's id and the id
+        that the engine generated at its last promotion. The latter may still be in transit, so the check
+        first waits for a PING round trip.
         """
         if self.state is not State.REPLICA:
             feed.close()
@@ -398,11 +411,10 @@ class EngineInstance:
             self.fail(f"snapshot {snapshot.name}: {error}")
 
     def _on_load_aborted(self) -> bool:
-        """Count a failed attempt of the engine to load a snapshot. Kill the engine after LOADS_MAX failures
-        in a row, and return whether it was killed.
+        """Count a failed snapshot load, and return whether the engine was killed as a result.
 
-        A load has failed if the engine asks for a full sync again after it was sent a snapshot. A single
-        failure may be a broken connection, but repeated failures mean that the engine rejects the snapshot.
+        The engine is killed after LOADS_MAX failures in a row. A single failure may be a broken connection,
+        but repeated failures mean that the engine rejects the snapshot.
         """
         self._loads_failed += 1
         name, self._loading = self._loading, None
@@ -413,8 +425,8 @@ class EngineInstance:
         return True
 
     def _on_answer_accepted(self) -> None:
-        """Record that the engine has accepted the node's reply to its last PSYNC and has loaded any snapshot
-        sent with it. A promotion then no longer has to wait for that."""
+        """Record that the engine has completed its full or partial resync with this node, so that it can be
+        promoted without waiting."""
         self._answer_pending = False
         self._loading, self._loads_failed = None, 0
 
@@ -438,8 +450,8 @@ class EngineInstance:
         return self._feed is not None and self._feed.full_up
 
     def ask_offset(self) -> None:
-        """Request the engine's replication offset, which is delivered later to the `on_offset` event. Further
-        calls while a request is pending have no effect."""
+        """Request the engine's replication offset asynchronously. The result is passed to the node's
+        `on_offset` handler. Does nothing if a request is already pending."""
         if not self._offset_awaited:
             self._offset_awaited = True
             self._when_offset_known(self._report_offset)
@@ -449,8 +461,7 @@ class EngineInstance:
         self.events.on_offset(offset)
 
     def _when_offset_known(self, act: Callable[[Offset], None]) -> None:
-        """Poll ROLE until the engine has a valid offset, as a primary or a connected replica, and pass that
-        offset to `act`."""
+        """Poll the engine with ROLE until it reports a valid replication offset, then call `act(offset)`."""
 
         def on_role(role: object) -> None:
             offset = self._offset_in_role(role)
@@ -477,8 +488,8 @@ class EngineInstance:
     # -- primary: the tap
 
     def promote(self) -> None:
-        """Promote the engine to primary with REPLICAOF NO ONE. If the engine may still be processing the
-        node's reply to its last PSYNC, such as a snapshot, wait for that first."""
+        """Promote the engine to primary with REPLICAOF NO ONE. If the engine is still resyncing from this
+        node, the promotion is delayed until the resync is complete."""
         if self.state is State.OVER:
             return  # on_died is already scheduled
         assert self.state is State.REPLICA, f"promote in state {self.state.value}"
@@ -506,11 +517,10 @@ class EngineInstance:
         self._call(on_info, "INFO", "replication")
 
     def _on_promotion(self, promotion: int, info: dict[str, str]) -> None:
-        """Connect to the newly promoted engine as a replica, to receive its writes from the exact offset of
-        the promotion.
+        """Connect to the newly promoted engine as a replica, to receive all its writes since the promotion.
 
-        `info` holds the fields of INFO replication, where `second_repl_offset` is that offset plus one.
-        `promotion` numbers the attempt, so that a late reply to an earlier attempt is ignored.
+        `info` holds the fields of INFO replication. Its `second_repl_offset` is the offset of the promotion
+        plus one. `promotion` numbers the attempt, so that a late reply to an earlier attempt is ignored.
         """
         before, self._own_id = self._own_id, info["master_replid"]
         if self.state is not State.PROMOTING or promotion != self._promotions:
@@ -537,9 +547,11 @@ class EngineInstance:
         self.events.on_promoted(tap.offset)
 
     def on_tap_lost(self, tap: Tap) -> None:
-        """Reconnect after the replication connection from the engine (tap) has broken, and continue at the
-        last received offset. The engine refuses if its replication backlog no longer holds the missed
-        data."""
+        """Reopen the broken connection (`tap`) on which the node receives the engine's replication stream.
+
+        The stream continues at the last received offset. The engine refuses if its replication backlog no
+        longer holds the missed data.
+        """
         if self._tap is not tap or self.state is State.OVER:
             return
         if not tap.open or self._own_id is None:
@@ -611,8 +623,8 @@ class EngineInstance:
             )
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Compute a digest of the engine's data, and call `on_digest(offset, digest)` with the replication
-        offset that it belongs to.
+        """Compute a digest of the engine's data, and call `on_digest(offset, digest)`. `offset` is the
+        replication offset at which the digest was taken.
 
         DEBUG DIGEST is sent between two ROLE commands, and retried until both report the same offset. MULTI
         is not used, because Redis refuses every command in a transaction while its memory is full.
@@ -634,13 +646,14 @@ class EngineInstance:
             self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Compute a digest of the engine's data that does not depend on the current time, and call
-        `on_digest(offset, digest)`. The engine must not be sent replicated commands afterwards.
+        """Compute a digest of the engine's data with expiry disabled, and call `on_digest(offset, digest)`.
+        The caller must not replicate further commands to the engine.
 
-        A replica's digest omits hash fields as soon as they expire, so it changes even without writes. To
-        avoid that, the engine is put in Valkey's import mode, where nothing expires and the importing client
-        sees everything. Engines without that mode either have no expiring fields or always count them. Sorted
-        set scores of -0 that a load would turn into 0 are changed to 0 first (negative_zero.py).
+        A normal digest omits expired hash fields, so it depends on the clock. Valkey's import mode is
+        therefore turned on, which makes expired data visible. Engines without that mode do not have this
+        problem.
+
+        Also changes sorted set scores of -0 to 0 wherever reloading the data would do so (negative_zero.py).
         """
 
         def on_mode(reply: object) -> None:
@@ -657,8 +670,8 @@ class EngineInstance:
         self._when_offset_known(ask_mode)
 
     def _detach(self) -> None:
-        """Stop replication into the engine, and make it a primary in which nothing expires. Valkey's
-        `import-mode` must already be on."""
+        """Promote the engine to a primary that never expires keys, so that its data stays fixed for a digest.
+        The caller must already have turned on Valkey's `import-mode`."""
 
         def on_primaries(reply: object) -> None:
             found = re.search(rb" db=(\d+) ", reply) if isinstance(reply, bytes) else None
@@ -679,9 +692,8 @@ class EngineInstance:
         """Write the engine's data set to the RDB file `snapshot`. Call `on_dumped` with "" on success, or
         with an error message.
 
-        SAVE is used instead of BGSAVE, because no client waits for this engine and a fork would double its
-        memory. With encryption, the node instead receives the RDB over a replication connection and encrypts
-        it.
+        SAVE is used instead of BGSAVE, because this engine serves no clients and a fork would double its
+        memory. If encryption is on, the node requests a full sync instead and encrypts the RDB as it arrives.
         """
         keys, needs_new_version = self.engine.keys, True
 
@@ -712,11 +724,12 @@ class EngineInstance:
         self._when_offset_known(save)
 
     def _set_stream_database(self) -> None:
-        """Make the next RDB file record which database the node's replication stream had selected.
+        """Make the next RDB file store the correct database number for resuming replication
+        (`repl-stream-db`).
 
-        An RDB stores the selected database of a replication stream. This engine has been made a primary, so
-        it would store the database of its own outgoing stream. Publishing a message in the right database
-        selects that database in the outgoing stream.
+        The correct number is the database last selected in the incoming replication stream. This engine has
+        been promoted, so it would store the database of its outgoing stream instead. A dummy PUBLISH switches
+        the outgoing stream to the correct database.
         """
         self._send("SELECT", self._stream_database)
         self._send("PUBLISH", "", "")
@@ -808,6 +821,5 @@ class EngineInstance:
 
 
 def is_busy_error(reply: object) -> bool:
-    """Return whether `reply` is a BUSY error, which means that a script is running and not that the engine
-    failed."""
+    """Return whether `reply` is a BUSY error, which the engine sends while a long script is running."""
     return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("BUSY ")

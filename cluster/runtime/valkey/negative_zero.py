@@ -44,9 +44,8 @@ end
 
 
 def normalize_as_on_load() -> tuple[str | int, ...]:
-    """Return an EVAL command that changes sorted set scores of -0 to 0 wherever saving and reloading the data
-    would do so. That affects the sets that are small enough for the listpack encoding under default
-    parameters."""
+    """Return an EVAL command that changes scores of -0 to 0 in small sorted sets, as reloading an RDB file
+    does. A set is small if it fits the listpack encoding under default parameters."""
     limits = (PARAMETERS[f"zset-max-listpack-{name}"].default for name in ("entries", "value"))
     return ("EVAL", _SCRIPT, 0, 0, DATABASES - 1, *limits)
 

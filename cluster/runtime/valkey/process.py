@@ -130,8 +130,8 @@ class EngineProcess:
         return load_error(self._log, self._log_begin)
 
     def sample_oom_kills(self) -> None:
-        """Sample the kernel's count of OOM kills, so that a later death of the engine can be attributed to
-        the OOM killer if the count has risen. Call this periodically, so that only recent kills count."""
+        """Record the kernel's count of OOM kills. If the engine dies later, a higher count points to the OOM
+        killer. The caller must call this periodically to keep the baseline recent."""
         self._oom_kills.append(oom_kills())
 
     def memory_failure(self) -> str:

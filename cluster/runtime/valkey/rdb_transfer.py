@@ -50,16 +50,15 @@ def open_data_file(path: Path, keys: FileKeys | None) -> DataFile:
 async def send_snapshot(
     feed: Feed, head: bytes, path: Path, crc32c: int | None, keys: FileKeys | None = None
 ) -> bool:
-    """Send the snapshot file `path` to the engine as a full sync, preceded by `head` and `$<length>`. The
-    caller must have called `feed.hold()` on the replication connection; the writes buffered since then are
-    sent after the file.
+    """Send the snapshot file `path` to the engine as a full sync. Returns False if the connection is lost.
 
-    Returns False if the connection is lost. Raises OSError or EngineError if the file is unreadable or
-    damaged.
+    `feed` is the replication connection into the engine, and `head` is the FULLRESYNC reply. The caller must
+    first call `feed.hold()` to buffer other writes. They are sent after the file.
 
-    If the file does not match `crc32c`, its last piece is not sent. Without `crc32c`, the engine verifies the
-    RDB's own checksum. That checksum does not cover extra bytes after the RDB, which the engine would execute
-    as replicated commands, so this function checks how the file ends.
+    Raises OSError or EngineError if the file is unreadable or damaged. If `crc32c` does not match, the end of
+    the file is withheld so that the engine cannot load it. If `crc32c` is None, the engine verifies the RDB's
+    own checksum. The file must end with an RDB trailer, because the engine would execute extra bytes as
+    commands.
     """
     file = open_data_file(path, keys)
     try:

@@ -28,9 +28,11 @@ def needs_new_version(keyspace: bytes) -> bool:
 
 
 def claim_common_version(path: Path) -> None:
-    """Relabel an RDB file of version 80 (Valkey 9) as version 11, so that older engines can load it, and
-    update its checksum. A file of another version is left unchanged. The file must hold no expiring hash
-    fields."""
+    """Change an RDB file's format version from 80 (Valkey 9) to 11, so that older engines can load it.
+
+    Also updates the checksum. Files of other versions are left unchanged. The caller must ensure that the
+    file has no expiring hash fields.
+    """
     with path.open("r+b", buffering=0) as file:
         old = os.pread(file.fileno(), len(COMMON_HEAD), 0)
         if old not in NEW_HEADS:
@@ -42,9 +44,10 @@ def claim_common_version(path: Path) -> None:
 
 
 def with_other_head(checksum: bytes, old: bytes, new: bytes, rest_bytes: int) -> bytes:
-    """Return the CRC-64 that an RDB file has after its header `old` is replaced with `new`. It is computed
-    from the previous `checksum` and the number of bytes after the header (`rest_bytes`), without reading
-    them."""
+    """Return an RDB file's new CRC-64 after its header changes from `old` to `new`, without reading the file.
+
+    `checksum` is the previous CRC-64. `rest_bytes` is the number of checksummed bytes after the header.
+    """
     value = int.from_bytes(checksum, "little")
     if value:  # CRCs without initial value are linear: that of the difference is the difference of the CRCs
         value ^= _multiply(crc64(old) ^ crc64(new), _power(_BYTE, rest_bytes))
