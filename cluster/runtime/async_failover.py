@@ -73,11 +73,11 @@ def takes_over(
 
 
 def may_come_up_empty(me: NodeId, shard: ShardSpec, survey: Survey) -> bool:
-    """Return whether node `me` can safely start as an empty primary.
+    """Return whether node `me` can restart as an empty primary without erasing its replicas' data.
 
-    The risk is that its replicas resynchronize and lose their data. Starting is safe if a replica with data
-    has already been promoted. It is also safe if all other nodes of the shard are dead or empty (replication
-    offset 0 or 1).
+    Replicas would lose their data by resynchronizing from an empty primary. The restart is safe if a replica
+    with data has already been promoted, because `me` will then replicate from it. The restart is also safe if
+    every other node of the shard is dead or empty. `survey` holds those nodes' status replies.
     """
     others = [node.id for node in shard.nodes if node.id != me and node.id not in survey.gone]
     answers = [survey.answers[node] for node in others if node in survey.answers]

@@ -157,10 +157,10 @@ class AsyncNode:
             await asyncio.sleep(RESTART_PAUSE_S)
 
     async def _wait_replaced(self) -> None:
-        """Wait for a replica to take over before this former primary restarts without data.
+        """Delay the restart of this primary, which has lost its data, until a replica has been promoted.
 
-        Otherwise the replicas would copy the empty data set. The wait also ends if no replica has data, or
-        after COME_UP_EMPTY_AFTER_S.
+        An earlier restart would make the replicas resynchronize from an empty primary and lose their data
+        too. The wait also ends if no replica has data, or after the timeout COME_UP_EMPTY_AFTER_S.
         """
         deadline = time.monotonic() + COME_UP_EMPTY_AFTER_S
         nodes = [node.id for node in self.shard.nodes if node.id != self.spec.id]
@@ -308,10 +308,10 @@ def serving_of(view: View | None) -> str:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """Stop the engine with SIGTERM, and send SIGKILL if it still runs after END_TIMEOUT_S.
+    """Ask the engine to exit, and send SIGKILL if `process` still runs after END_TIMEOUT_S.
 
-    Outside Linux, `process` is a watchdog around the engine (guard.py). Its stdin is then closed instead of
-    sending SIGTERM.
+    On Linux, the request is SIGTERM. On other systems, `process` is a watchdog (guard.py) that kills the
+    engine when this function closes the watchdog's stdin.
     """
     if process.stdin is not None:
         process.stdin.close()

@@ -68,13 +68,13 @@ def _resolve(node: NodeSpec) -> str:
 
 
 def load_links(path: Path, topology: Topology, me: NodeId) -> dict[NodeId, Addresses]:
-    """Return every node's addresses, overridden by the proxy addresses in the JSON file `path` (`--links`).
-    Raises ConfigError.
+    """Return every node's addresses for a cluster whose nodes connect through proxies (`--links`).
 
-    The format is {"nodes": {id: {"announce_host", "announce_port", "announce_bus_port", "bind_source",
-    "announce_client_host"}}}. Each key is optional, and every node gets the same file. A file without "nodes"
-    holds the keys of node `me` only. The other nodes are then reached at their configured addresses until
-    they announce different ones.
+    The JSON file `path` overrides the addresses in `topology`. Its format is {"nodes": {NODE_ID: SETTINGS}}.
+    A file that contains just SETTINGS applies only to this node, `me`. The optional keys of SETTINGS are
+    "announce_host", "announce_port", "announce_bus_port", "bind_source" and "announce_client_host".
+
+    Raises ConfigError if the file is unreadable or invalid.
     """
     keys = {"announce_host", "announce_port", "announce_bus_port", "bind_source", "announce_client_host"}
     addresses = direct_addresses(topology)
@@ -131,10 +131,10 @@ def is_primary_in(text: str) -> bool:
 
 
 def prepare(directory: Path, conf: str) -> bool:
-    """Prepare the engine's directory for a start, and return whether the engine would restart as an empty
-    primary.
+    """Create the engine's directory and remove stale files from it, before the engine starts.
 
-    Creates the directory and removes stale files. Writes `conf` to nodes.conf unless that file exists.
+    Also writes `conf` to nodes.conf if that file is missing. Returns True if an existing nodes.conf makes
+    this node a primary, which would then restart without its data.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for pattern in STALE_FILES:

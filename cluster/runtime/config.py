@@ -297,8 +297,11 @@ def unsafe_placement(topology: Topology, durability: Durability) -> list[str]:
 
 
 def check_survives_a_zone(config: ClusterConfig, path: Path) -> list[str]:
-    """Raise ConfigError if a shard would not survive the loss of an AZ. With `allow_unsafe_placement`, return
-    a message for each such shard instead. Call this wherever the configuration is used."""
+    """Check that every shard would survive the loss of any one availability zone (AZ).
+
+    Raises ConfigError if a shard would not. If `allow_unsafe_placement` is set, returns a warning for each
+    such shard instead of raising. Call this wherever the configuration is used.
+    """
     unsafe = unsafe_placement(config.topology, config.durability)
     if unsafe and not config.allow_unsafe_placement:
         raise ConfigError(f"{path}: {unsafe[0]} (allow_unsafe_placement = true in this file allows it)")

@@ -22,8 +22,8 @@ class CrashLoop:
     def update(self, serving: Serving, now_us: int) -> None:
         """Reset the engine's crash count if the engine has been stable for STABLE_US.
 
-        A crash, a boot or a reload of the data restarts that period. The caller must call this about once a
-        second.
+        Stable means that the engine has not crashed, and that its state `serving` has been neither booting
+        nor rebuilding. The caller must call this about once a second.
         """
         deaths = self._engine.deaths
         if deaths != self._deaths_seen or serving in (Serving.BOOTING, Serving.REBUILDING):

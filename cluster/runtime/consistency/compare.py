@@ -119,9 +119,11 @@ class Comparison:
     ) -> None:
         """Prepare to compare a shard's keys between its primary and its replicas (`members`).
 
-        `on_key(database, key, mismatch)` receives the result for each key. `on_demand` is True if an operator
-        requested the check. Such a check uses larger batches and also compares the expiry times of small keys
-        and their hash fields. Those extra reads increase the engine's `keyspace_hits`.
+        `on_key(database, key, mismatch)` receives the result for each key.
+
+        `on_demand` is True for a check that an operator requested, and False for the background check. An
+        on-demand check uses larger batches. It also compares the expiry times that key digests omit, which
+        increases the engine's `keyspace_hits` statistic.
         """
         self._members = members
         self._on_key = on_key
@@ -295,8 +297,9 @@ class Comparison:
     ) -> AsyncIterator[_Window]:
         """Yield the commands that read a set or hash in batches, for the consistency check.
 
-        The element names come from a scan on the primary. The commands look them up by name, because the scan
-        order differs between engines. The caller must compare lengths to detect extra elements on a replica.
+        Only the primary is scanned, because the scan order differs between engines. Each command then looks
+        up one batch of the primary's elements by name. These commands miss elements that exist only on a
+        replica, so the caller must also compare lengths.
         """
         cursor = None
         while cursor != b"0":
@@ -335,8 +338,11 @@ class Comparison:
     async def _pages(
         self, database: int, before: Command, last_id: bytes, after: Command, count: int
     ) -> AsyncIterator[Command]:
-        """Yield XRANGE or XPENDING commands that page through a stream up to `last_id`. Each command has the
-        form `*before START END *after count`."""
+        """Yield XRANGE or XPENDING commands that read a stream up to `last_id`, `count` entries at a time.
+
+        `before` is the part of the command before the id range, such as XRANGE and the key. `after` is the
+        part between the id range and the count.
+        """
         first = b"-"
         while True:
             words = (*before, first, last_id, *after, b"%d" % count)
@@ -375,10 +381,11 @@ def _as_dict(pairs: Sequence[Any]) -> dict[bytes, Any]:
 def _strings_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
     """Return whether a chunk of a string value differs between primary (`ours`) and replica (`theirs`).
 
-    Both arguments hold three replies: the string's first 16 bytes, its length, and the chunk. For a
-    HyperLogLog, the cached cardinality (bytes 8 to 15) is ignored, because PFCOUNT also updates it on
-    replicas. A sparse and a dense HyperLogLog count as equal, because the encoding depends on an engine
-    parameter.
+    Both arguments hold three replies: the string's first 16 bytes, its length, and the chunk.
+
+    Two harmless differences between HyperLogLogs are ignored. One is the cached cardinality, which a PFCOUNT
+    on a replica can change locally. The other is sparse versus dense encoding, which depends on each engine's
+    configuration.
     """
     if all(replies[0] is not None and replies[0].startswith(HYPERLOGLOG_MAGIC) for replies in (ours, theirs)):
         return bool(ours[0][:8] == theirs[0][:8] and ours[1:] != theirs[1:])

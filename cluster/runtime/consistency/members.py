@@ -128,11 +128,11 @@ class ShardMembers:
     ) -> None:
         """Open gRPC channels to `replicas` for one pass of the consistency check.
 
-        * `lock` keeps two passes from pausing replication on a replica at the same time.
-        * `mismatches()` returns the keys known to differ. This list is sent to the replicas with each read,
-          so that it survives a failover.
-        * `throttle(seconds)` limits the check's rate. It is awaited after each read and receives the read's
-          duration.
+        * `lock` prevents concurrent checks from pausing a replica's replication at the same time.
+        * `mismatches()` returns the keys known to differ. The replicas receive this list with each read, so
+          that a new primary still has it after a failover.
+        * `throttle(seconds)` is awaited after each read to slow the check down. `seconds` is the duration of
+          that read.
         """
         self.primary = node.node_id
         self.has_field_expiry = node.clients.table is not None and any(

@@ -58,8 +58,9 @@ class EngineMemory:
     def before_promotion(self) -> None:
         """Apply a primary's memory limits to an engine that is about to be promoted.
 
-        The promotion itself must not evict keys. With an eviction policy, an automatic `maxmemory` is
-        therefore disabled until the data set has been measured.
+        A primary with an eviction policy would evict keys at once if its data exceeded `maxmemory`. To
+        prevent that, `maxmemory = auto` is applied in two steps. The limit is first removed, and is then set
+        no lower than the measured size of the data.
         """
         if self._parameter("maxmemory") == AUTO and self._evicts():
             self._send("0", None)

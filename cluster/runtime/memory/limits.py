@@ -56,8 +56,8 @@ def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
 def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPool | None:
     """Return the first of `pools` (the host or a cgroup) that is nearly out of memory, or None.
 
-    The result is used to decide whether to kill a process of size `resident_bytes`. A pool therefore counts
-    only if that would at least double its available memory.
+    The caller is considering whether to kill a process that uses `resident_bytes`. Pools with at least
+    `resident_bytes` still available are ignored, because killing the process would help them little.
     """
     for pool in pools:
         if pool.available_bytes < min(pool.total_bytes * LOW_FRACTION, LOW_BYTES_MAX, resident_bytes):

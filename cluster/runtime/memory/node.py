@@ -102,10 +102,10 @@ class NodeMemory:
         loop.call_later(REFRESH_S, refresh)
 
     def set_rlimit_room(self, size: int | None) -> None:
-        """Record the engine's rlimit headroom, and recompute the memory budget.
+        """Record how many bytes a new engine may allocate under its rlimits, and recompute the memory budget.
 
-        `size` is the number of bytes that a new engine may allocate, or None if unlimited. The node's own
-        rlimits are not used, because a wrapper script may give the engine different limits.
+        `size` is None if there is no limit. The caller must measure it on the engine process, because a
+        wrapper script may give the engine other rlimits than this process has.
         """
         self._rlimit_room = size
         self._refresh()

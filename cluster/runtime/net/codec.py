@@ -192,8 +192,8 @@ def encode_message(message: PeerMessage) -> bytes:
 def message_pieces(message: PeerMessage) -> list[bytes]:
     """Serialize `message` as protobuf, and return the result as a list of byte chunks.
 
-    Chunks avoid copying the payload of a large log entry, which protobuf would copy three times for each
-    peer.
+    The payload of a large log entry becomes a chunk of its own and is not copied. The protobuf library would
+    copy it three times for each peer.
     """
     if not isinstance(message, AppendEntries) or len(message.entries) != 1:
         return [encode_message(message)]

@@ -34,8 +34,8 @@ class CallEnded(Exception):
 class Wire(asyncio.Protocol):
     """An asyncio connection that carries one streaming gRPC call, as client or server.
 
-    The server's port is shared with other gRPC services. A server must therefore first await `called`, which
-    checks the requested method.
+    On the server side, the client may want another gRPC service that shares the port. The server must first
+    await the `called()` method to find out whether the call is meant for it.
     """
 
     def __init__(self, stream: MessageStream, on_arrival: Callable[["Wire"], None] | None = None) -> None:
@@ -53,7 +53,7 @@ class Wire(asyncio.Protocol):
         self._is_full = False  # the write buffer is above its high-water mark
         self._quiet = 0  # intervals of QUIET_S without input
         self._watch: asyncio.TimerHandle | None = None
-        # Ends the handoff; set while the C core has the socket
+        # Ends the handoff; set while the C extension has the socket
         self.reclaim: Callable[[], None] | None = None
         self._handed_off: int | None = None
         self._resumes = False  # the handoff has ended, but its unread bytes are not processed yet
@@ -232,11 +232,10 @@ class Wire(asyncio.Protocol):
                 self.transport.abort()
 
     def _hang_up(self, *, linger: bool = False) -> None:
-        """Close the connection after flushing its output. The connection is aborted if it is still open after
-        CLOSE_S.
+        """Flush the output and close the connection. Abort the connection if it is still open after CLOSE_S.
 
-        With `linger`, the peer is left to close the connection. This lets the peer read the gRPC status
-        first, because grpcio discards unread input when a connection closes.
+        If `linger` is True, wait for the peer to close the connection instead. Closing first could make a
+        grpcio peer discard the final gRPC status before reading it.
         """
         if not self.ended.is_set():
             self._write()

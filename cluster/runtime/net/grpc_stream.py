@@ -172,8 +172,8 @@ class MessageStream:
     def hand_off(self) -> "StreamState | None":
         """Return the stream id and flow-control state, so that the C extension can take over this stream.
 
-        Returns None if data is in flight or the stream is not fully established. The extension uses one
-        HTTP/2 frame per message, until `resume` is called.
+        Returns None if data is in flight or the stream is not fully established. The caller must call
+        `resume` when Python takes the stream back.
         """
         is_quiescent = not (self._waiting or self._kept or self._body or self._data_left or self._out)
         if (

@@ -61,13 +61,11 @@ class Listener:
     ) -> None:
         """Start accepting connections on the socket `listening`.
 
-        * `crowded(host, arriving, arriving_from_host)` enforces connection limits, and is called only with
-          TLS. It returns a reason to refuse, or "". The numbers count the TLS handshakes in progress, in
-          total and from `host`.
+        * `crowded(host, total, from_host)` returns a reason to refuse a new TLS connection, or "" to accept
+          it. `total` counts all TLS handshakes in progress, and `from_host` counts those from `host`.
         * `context()` returns the TLS context for the next connection.
-        * `adopt(connection, address, tls)`, if given, receives each accepted socket, which then bypasses
-          asyncio.
-        * `admits(host)` checks the allowlist. Connections from other hosts are closed immediately.
+        * `adopt(connection, address, tls)`, if given, takes over each accepted socket instead of asyncio.
+        * `admits(host)` returns whether `host` is on the allowlist. Other hosts are disconnected immediately.
         """
         listening.setblocking(False)
         self._listening = listening
@@ -90,8 +88,11 @@ class Listener:
             task.cancel()
 
     async def close_gently(self) -> None:
-        """Accept the connections in the kernel's backlog, then stop listening. Resetting those connections
-        would leave their clients unsure whether a command had run."""
+        """Accept the connections in the kernel's backlog, then stop listening.
+
+        Closing the listening socket right away would reset those connections. A client that had already sent
+        a command would then not know whether it had run.
+        """
         self._unwatch()
         waiting = self._accepted(BACKLOG)
         self._listening.close()

@@ -4,8 +4,9 @@ The thread answers simple commands itself. On any other command it hands the cli
 The session receives the bytes and sends its replies through the thread, which reclaims the client once
 nothing is in flight.
 
-The thread is unavailable without epoll, or if TLS uses an OpenSSL that the C core cannot find. Then asyncio
-owns the sockets (client_connection.py), and sessions pass simple commands to the core (`NativePath`).
+The thread is unavailable without epoll, or if TLS uses an OpenSSL that the C extension cannot find. Then
+asyncio owns the sockets (client_connection.py), and sessions pass simple commands to the extension
+(`NativePath`).
 """
 
 import asyncio

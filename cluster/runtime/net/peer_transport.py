@@ -150,9 +150,10 @@ class Link:
     def hand_off(self, reclaim: Callable[[], None], say: Callable[[bytes], None]) -> HandedOffLink | None:
         """Transfer this peer connection to the C extension until `resume` is called.
 
-        Returns the socket and its protocol state, or None if messages are queued or in flight. `say(data)`
-        must send a message through the extension. The `reclaim` callback is called when Python needs the
-        connection back.
+        Returns the socket and its protocol state, or None if messages are queued or in flight.
+
+        While the extension has the connection, Python sends its own messages through the callback
+        `say(data)`. Python calls `reclaim()` when it needs the connection back.
         """
         handed_off = None if self.queued else self.wire.hand_off(reclaim)
         if handed_off is None:

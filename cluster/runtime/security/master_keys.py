@@ -101,10 +101,10 @@ def wrap_verified(provider: str, key: bytes) -> str:
 
 
 def why_outdated(provider: str, wrapped: str) -> str:
-    """Return a warning if the key `wrapped` was encrypted with an old master key, else "". Raises
-    KeyUnavailable.
+    """Return a warning if the key `wrapped` was encrypted with an old master key, else "".
 
-    A test decryption cannot detect this, because KMS and key files also decrypt with old master keys.
+    Such a key can still be decrypted, so the function compares master key names instead of trying a
+    decryption. Raises KeyUnavailable if the key provider fails.
     """
     found = provider_of(provider)
     needed = found.master_key_of(wrapped)

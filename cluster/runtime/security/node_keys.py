@@ -73,8 +73,10 @@ class NodeKeys:
                 log.info("key_provider_back", provider=self.provider)
 
     def trouble(self) -> str:
-        """Return a warning about the node's encryption key, or "" if there is no problem. The key may be
-        impossible to decrypt, or be encrypted with an old master key. This call blocks."""
+        """Return a warning if the node's encryption key cannot be decrypted or depends on an old master key.
+
+        Returns "" otherwise. This call blocks.
+        """
         try:
             return self._why_locked() or why_outdated(self._opened_by, self._wrapped)
         except KeyUnavailable as error:
@@ -115,10 +117,12 @@ def read_wrapped(data: Path) -> tuple[str, str] | None:
 
 
 def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:
-    """Load the node's encryption key, or create it if there is none. Returns None if encryption is off.
+    """Load the node's encryption key from the directory `data`, or create the key on first use.
 
-    `provider` is the key provider from cluster.toml, or "" for no encryption. If `needed` is True, encrypted
-    data exists and a missing key file is an error. Raises ConfigError or OSError.
+    `provider` is the key provider from cluster.toml. If it is "", encryption is off and the result is None.
+
+    Pass `needed=True` if the directory already holds encrypted data. A missing key file then raises
+    ConfigError instead of being created. Other failures raise ConfigError or OSError.
     """
     found = read_wrapped(data)
     if found is None:

@@ -1,7 +1,7 @@
 """A TLS layer between a TCP transport and its protocol. Unlike asyncio's, it exposes the TLS state.
 
-All state is in an `ssl.SSLObject` that reads and writes memory buffers. The C core (cluster/native/c/tls.c)
-can therefore continue the TLS session on the same socket, and hand it back.
+All state is in an `ssl.SSLObject` that reads and writes memory buffers. The C extension
+(cluster/native/c/tls.c) can therefore continue the TLS session on the same socket, and hand it back.
 """
 
 import asyncio

@@ -149,10 +149,10 @@ class _Opening:
         return encrypted
 
     def _note_missing_log(self) -> None:
-        """Mark the node as recovering if it has no WAL.
+        """Create the "recovering" marker file if the node has no WAL.
 
-        A missing WAL may mean that the node has lost its Raft votes and acknowledged entries. The mark is a
-        file, which must be created before the new WAL.
+        The marker records that the node may have lost its Raft votes and acknowledged entries. The caller
+        must call this before creating a new WAL, because the loss cannot be detected afterwards.
         """
         data = self._data
         if is_marked(data, RECOVERING_NAME) or has_log(data):

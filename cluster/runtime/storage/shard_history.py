@@ -33,8 +33,8 @@ FOUNDERS_NAME = "founders.json"
 class HistoryFiles:
     """The marker files that record that a shard has been bootstrapped, and by which nodes.
 
-    They are stored outside the Raft log, so that a node does not mistake a lost disk for a first start.
-    Implements `HistoryStore`.
+    A node with an empty Raft log uses them to tell whether it has lost its log or is starting for the first
+    time. Implements `HistoryStore`.
     """
 
     def __init__(
@@ -83,10 +83,11 @@ class HistoryFiles:
                 self._log.warning("marker_not_written", path=str(self._founders_path), reason=error.strerror)
 
     def check_member(self, member: NodeId, founder_id: int) -> str:
-        """Detect whether `member` and this node come from separate bootstraps of the shard.
+        """Return an error message if the Raft log of `member` is unrelated to this node's log, else "".
 
-        If so, their Raft logs are unrelated, and the result is an error message. Otherwise the result is "".
-        `founder_id` is the random number that `member` chose during its bootstrap, or 0 if it has none.
+        The logs are unrelated if the shard was bootstrapped twice. A member chooses a new random `founder_id`
+        at each bootstrap, so this method compares the id with the one recorded earlier. An id of 0 means that
+        the member has none, and is always accepted.
         """
         if founder_id in (0, self._founders.get(member, founder_id)):
             self._refused.discard(member)

@@ -63,8 +63,7 @@ class ProcessSnapshots:
         self._asked: set[asyncio.Future[Snapshot]] = set()  # requests that wait for a snapshot
 
     def follow(self, node: Node) -> None:
-        """Attach this snapshot I/O layer to `node`. The constructor cannot do so, because the node is created
-        later."""
+        """Set the node whose snapshots this object handles. Call this once the node has been created."""
         self._node, self._snapshots = node, node.snapshots
 
     # -- SnapshotShell ---------------------------------------------------------------------------------
@@ -99,8 +98,11 @@ class ProcessSnapshots:
         self._wal.compact(up_to)
 
     def on_snapshot_installed(self) -> None:
-        """Switch to the node's new snapshot manager after a snapshot has been installed. Pending snapshot
-        requests fail. The counters of taken and failed snapshots are carried over."""
+        """Handle the installation of a snapshot, after which the node has a new snapshot manager.
+
+        Fails all pending requests to take a snapshot. Keeps the old manager's counts of taken and failed
+        snapshots for the statistics.
+        """
         if self._node is None:
             return
         if self._snapshots is not None:

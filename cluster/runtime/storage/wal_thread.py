@@ -215,14 +215,13 @@ class Wal:
             self._enqueue(_Append(hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Record in the WAL that a verified snapshot is on disk. Calls `on_durable` once the record is
-        synced.
+        """Record in the WAL that a verified snapshot is on disk, which may discard all log entries.
 
-        `mark` holds the index and term of the snapshot's last entry. The log keeps its entries only if it
-        contains that entry or starts right after it. Otherwise the log is emptied and restarts after the
-        snapshot.
+        `mark` holds the index and term of the snapshot's last entry. If the log contains that entry or starts
+        right after it, the log is kept. Otherwise it is emptied and continues after the snapshot.
 
-        A snapshot older than the last recorded one is ignored, but `on_durable` is still called.
+        Calls `on_durable` once the record is synced. A snapshot older than the last recorded one is ignored,
+        but `on_durable` is still called.
         """
         self._end_handoff()
         if not (self._closed or self._failed):
@@ -237,8 +236,11 @@ class Wal:
             self._enqueue(_Compact(up_to))
 
     def write_sync_marker(self) -> None:
-        """Queue a sync marker, which records on disk that everything so far was synced. Call this
-        periodically; it is cheap if nothing has been written since the last marker."""
+        """Queue a sync marker, a WAL record that proves that all earlier records reached the disk.
+
+        The marker lets recovery tell corruption from a torn write. Call this periodically; it is cheap if
+        nothing has been written since the last marker.
+        """
         if self._closed or self._writer.ends_with_sync_marker:
             return
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
@@ -261,16 +263,17 @@ class Wal:
         if close is not None:
             close()
 
-    # Handoff to the C core (cluster/node/native_handoff.py)
+    # Handoff to the C extension (cluster/node/native_handoff.py)
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
-        """Let the C extension take over writing the WAL. Returns the file and position for the next write.
+        """Let the C extension take over writing the WAL, and return the file and position for its first
+        write.
 
-        Returns None if that is not possible now, for example because the writer thread is busy. The `reclaim`
-        callback is called when Python needs to write again.
+        Returns None if the takeover is not possible now, for example because the writer thread is busy.
 
-        The caller must report every record that the extension writes by calling `adopt`. It must call
-        `resume` when the extension stops writing or `reclaim` is called.
+        After a takeover, the caller has two duties:
+        * Pass every record that the extension writes to `adopt`.
+        * Call `resume` when the extension stops writing. The WAL requests such a stop by calling `reclaim()`.
         """
         if self._closed or self._failed or self.reclaim or self._idle_after != self._enqueued:
             return None
@@ -295,14 +298,14 @@ class Wal:
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        """Take over writing the WAL from the C extension, using the Python writer thread.
+        """Switch WAL writing from the C extension back to the Python writer thread.
 
-        That thread first calls `let_go()`, which must wait for the extension's pending writes. `let_go`
-        returns the file position at which the segment's zero-filled space ends. An OSError from it counts as
-        a failed write.
+        The writer thread first calls `let_go()`, which must block until the extension's pending writes are
+        done. It must return the file offset up to which the segment is preallocated with zeros. If it raises
+        OSError, the WAL treats that as a failed write.
 
-        `unfinished` is the maximum number of bytes that the extension wrote without reporting them through
-        `adopt`. Those bytes are overwritten with zeros.
+        The extension may have left up to `unfinished` bytes after the last record that it reported. The
+        writer thread erases those bytes.
         """
         self.reclaim = None
         self._enqueue(_Resume(let_go, unfinished))

@@ -50,8 +50,8 @@ def process_age_us() -> int:
 def raise_descriptors(sessions_max: int, beside: int) -> int:
     """Raise the open-file limit for up to `sessions_max` clients, and return how many clients fit.
 
-    `beside` is the number of descriptors to reserve for other uses. The reserve matters because a node exits
-    if its WAL cannot open the next segment.
+    `beside` is the number of descriptors to reserve for other uses. Without this reserve, clients could use
+    up all descriptors. The WAL could then not open a new file, and the node would exit.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = beside + DESCRIPTORS_A_SESSION * sessions_max
@@ -67,10 +67,11 @@ def raise_descriptors(sessions_max: int, beside: int) -> int:
 
 
 def keep_memory() -> None:
-    """Make glibc's allocator keep freed memory, up to MEMORY_KEPT_BYTES at the end of its heap.
+    """Make glibc's allocator keep up to MEMORY_KEPT_BYTES of freed memory for reuse.
 
-    By default glibc maps and unmaps each large block, so every copy of a large value touches fresh pages. The
-    page faults cost the event loop six times as much as the copy itself. Does nothing without glibc.
+    By default, glibc returns large freed blocks to the kernel, so each new large allocation causes page
+    faults. When a large value is copied, those faults take six times as long as the copy itself. Does nothing
+    without glibc.
     """
     with suppress(OSError, AttributeError):
         libc = ctypes.CDLL(None)

@@ -204,10 +204,11 @@ def failed_allocation(log: Path, begin: int) -> int | None:
 
 
 def be_nice(pid: int, nice: int) -> None:
-    """Lower the CPU priority of process `pid`, which must be a session leader.
+    """Lower the CPU priority of process `pid` to `nice`. The process must be a session leader.
 
-    Linux schedules sessions as groups (autogroups, sched(7)), and `nice` counts only within a group, so the
-    group's priority is lowered too. Does nothing if the process has already exited.
+    Also lowers the priority of the session's scheduling group (autogroup, see sched(7)). Without that, Linux
+    would apply `nice` only relative to processes in the same session. Does nothing if the process has already
+    exited.
     """
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, pid, nice)

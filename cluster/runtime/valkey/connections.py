@@ -62,8 +62,9 @@ def command(*words: bytes | str | int) -> bytes:
 def _hang_up(transport: asyncio.WriteTransport) -> None:
     """Shut the socket down immediately, and abort the transport.
 
-    `abort` alone closes the socket only in a later iteration of the event loop. Until then, the engine could
-    still send data that would be lost, such as the element popped for a BLPOP.
+    `transport.abort()` alone would leave the socket open until a later iteration of the event loop. In that
+    time, the engine could pop an element for a blocked BLPOP. Nobody would read the reply, so the element
+    would be lost.
     """
     if not transport.is_closing() and (own := transport.get_extra_info("socket")) is not None:
         with suppress(OSError), socket.fromfd(own.fileno(), own.family, own.type) as connection:
@@ -348,11 +349,11 @@ class Tap(asyncio.Protocol):
         self._incarnation.events.on_effects(data)
 
     def _take_head(self, data: bytes) -> bytes:
-        """Process the engine's replies in the replication handshake, and return any replication data that
-        follows them.
+        """Process the engine's replies in the replication handshake, and return any replication data after
+        them.
 
-        PSYNC is sent only after the reply to REPLCONF, because the engine refuses PSYNC on a connection with
-        unsent output. Blank lines may precede a reply.
+        Also sends PSYNC once the engine has answered REPLCONF. The two commands cannot be pipelined, because
+        the engine refuses PSYNC while an earlier reply is pending.
         """
         line, ending, rest = (self._head + data).lstrip(b"\r\n").partition(b"\r\n")
         self._head = line if not ending else b""

@@ -145,8 +145,8 @@ class EngineInstance:
     async def _introduce(self) -> None:
         """Configure a newly started engine, and make it a replica of this node.
 
-        First checks the engine's version, sets its parameters and replication password, and calls the node's
-        `on_booted` handler.
+        The steps are, in order: check the engine's version, set its replication password and parameters, call
+        the node's `on_booted` handler, and send REPLICAOF.
         """
         info = parse_info(await self._ask("INFO", "server"))
         version = version_in_info(info)
@@ -259,10 +259,10 @@ class EngineInstance:
         self._call(lambda reply: None, *words)
 
     def _call(self, on_reply: Callable[[object], None], *words: bytes | str | int) -> None:
-        """Send a command to the engine and pass its reply to `on_reply`.
+        """Send a command to the engine, and kill the engine if the reply is an error.
 
-        An error reply kills the engine instead. The only exception is a BUSY reply to ROLE. Replies are
-        dropped after the engine has been stopped.
+        Other replies are passed to `on_reply`. A BUSY reply to ROLE does not count as an error. `on_reply` is
+        not called after the engine has been stopped.
         """
 
         def checked(reply: object) -> None:
@@ -315,12 +315,10 @@ class EngineInstance:
     def _is_silence_expected(self) -> bool:
         """Return whether an unresponsive engine is still working rather than hung.
 
-        The engine counts as working while it uses CPU or waits for snapshot data. Computing a digest, saving
-        and loading have no time limit, because they take longer with more data. Other work is limited to
-        `busy_timeout_s`.
+        The engine is working if it waits for snapshot data, or has used CPU since the last check.
 
-        On a replica, that limit counts CPU time. A replica may have a low priority, and after a restart it
-        would have to apply the same commands again.
+        Working for longer than `busy_timeout_s` counts as hung, except during a digest, a save or a load. A
+        replica is charged only its CPU time, so that it is not killed for being slow at a low priority.
         """
         if self._feed is not None and self._feed.is_starved:
             return True
@@ -345,9 +343,11 @@ class EngineInstance:
     def on_psync(self, feed: Feed, replication_id: bytes, position: bytes) -> None:
         """Handle the engine's PSYNC request by reporting the engine's replication offset to the node.
 
-        If `replication_id` is unknown, None is reported instead. The known ids are the shard's id and the id
-        that the engine generated at its last promotion. The latter may still be in transit, so the check
-        first waits for a PING round trip.
+        The offset is valid only if `replication_id` is the shard's id or the id from the engine's last
+        promotion. For any other id, the reported offset is None.
+
+        The report waits for a PING round trip, so that a pending INFO reply with the promotion's id is
+        processed first.
         """
         if self.state is not State.REPLICA:
             feed.close()
@@ -519,8 +519,9 @@ class EngineInstance:
     def _on_promotion(self, promotion: int, info: dict[str, str]) -> None:
         """Connect to the newly promoted engine as a replica, to receive all its writes since the promotion.
 
-        `info` holds the fields of INFO replication. Its `second_repl_offset` is the offset of the promotion
-        plus one. `promotion` numbers the attempt, so that a late reply to an earlier attempt is ignored.
+        `info` holds the engine's INFO replication fields, which give the offset to start from. `promotion` is
+        the sequence number of the promotion attempt. No connection is opened if a newer attempt has started
+        since.
         """
         before, self._own_id = self._own_id, info["master_replid"]
         if self.state is not State.PROMOTING or promotion != self._promotions:
@@ -623,11 +624,11 @@ class EngineInstance:
             )
 
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Compute a digest of the engine's data, and call `on_digest(offset, digest)`. `offset` is the
-        replication offset at which the digest was taken.
+        """Compute a digest of the engine's data, and call `on_digest(offset, digest)`.
 
-        DEBUG DIGEST is sent between two ROLE commands, and retried until both report the same offset. MULTI
-        is not used, because Redis refuses every command in a transaction while its memory is full.
+        `offset` is the replication offset at which the digest was taken. It is read before and after DEBUG
+        DIGEST, and the attempt is repeated until both readings agree. A MULTI transaction would be simpler,
+        but Redis rejects transactions while its memory is full.
         """
 
         def on_replies(replies: list[object]) -> None:
@@ -646,14 +647,14 @@ class EngineInstance:
             self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Compute a digest of the engine's data with expiry disabled, and call `on_digest(offset, digest)`.
-        The caller must not replicate further commands to the engine.
+        """Compute the final digest of an engine that will receive no more replicated commands.
 
-        A normal digest omits expired hash fields, so it depends on the clock. Valkey's import mode is
-        therefore turned on, which makes expired data visible. Engines without that mode do not have this
-        problem.
+        Calls `on_digest(offset, digest)` with the replication offset and the digest.
 
-        Also changes sorted set scores of -0 to 0 wherever reloading the data would do so (negative_zero.py).
+        This method modifies the engine to make the digest reproducible:
+        * It disables expiry with Valkey's import mode, if available. Otherwise Valkey's digest would depend
+          on which hash fields have expired by now.
+        * It changes sorted set scores of -0 to 0 wherever loading an RDB file would do so (negative_zero.py).
         """
 
         def on_mode(reply: object) -> None:
@@ -689,11 +690,13 @@ class EngineInstance:
     # -- snapshots
 
     def dump(self, snapshot: Path, on_dumped: Callable[[str], None]) -> None:
-        """Write the engine's data set to the RDB file `snapshot`. Call `on_dumped` with "" on success, or
-        with an error message.
+        """Write the engine's data set to the RDB file `snapshot`.
 
-        SAVE is used instead of BGSAVE, because this engine serves no clients and a fork would double its
-        memory. If encryption is on, the node requests a full sync instead and encrypts the RDB as it arrives.
+        Calls `on_dumped` with "" on success, or with an error message on failure.
+
+        Without encryption, the engine runs SAVE. Blocking is harmless because this engine serves no clients,
+        and BGSAVE could double its memory. With encryption, the node receives the RDB through a full sync and
+        encrypts it while writing.
         """
         keys, needs_new_version = self.engine.keys, True
 
@@ -724,12 +727,11 @@ class EngineInstance:
         self._when_offset_known(save)
 
     def _set_stream_database(self) -> None:
-        """Make the next RDB file store the correct database number for resuming replication
-        (`repl-stream-db`).
+        """Make the next RDB file record the database that the replication stream had last selected.
 
-        The correct number is the database last selected in the incoming replication stream. This engine has
-        been promoted, so it would store the database of its outgoing stream instead. A dummy PUBLISH switches
-        the outgoing stream to the correct database.
+        An engine that loads the file needs this number (`repl-stream-db`) to resume replication. This engine
+        has become a primary, so it records the database of the last command that it propagated itself. The
+        method therefore runs a dummy PUBLISH, which is propagated, in the wanted database.
         """
         self._send("SELECT", self._stream_database)
         self._send("PUBLISH", "", "")

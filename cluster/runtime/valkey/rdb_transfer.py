@@ -53,12 +53,13 @@ async def send_snapshot(
     """Send the snapshot file `path` to the engine as a full sync. Returns False if the connection is lost.
 
     `feed` is the replication connection into the engine, and `head` is the FULLRESYNC reply. The caller must
-    first call `feed.hold()` to buffer other writes. They are sent after the file.
+    first call `feed.hold()`, which delays other writes until the file has been sent.
 
-    Raises OSError or EngineError if the file is unreadable or damaged. If `crc32c` does not match, the end of
-    the file is withheld so that the engine cannot load it. If `crc32c` is None, the engine verifies the RDB's
-    own checksum. The file must end with an RDB trailer, because the engine would execute extra bytes as
-    commands.
+    `crc32c` is the file's expected checksum, or None to let the engine verify the RDB's own checksum. On a
+    mismatch, the transfer stops early so that the engine cannot load the file.
+
+    Raises OSError or EngineError if the file is unreadable or damaged. Extra bytes after the RDB data count
+    as damage, because the engine would execute them as commands.
     """
     file = open_data_file(path, keys)
     try:
