@@ -261,7 +261,8 @@ class Demo:
     def _wait_caught_up(self, nodes: Sequence[NodeId]) -> None:
         """Wait until the restarted `nodes` have caught up with their primaries. Raises DemoFailed on timeout.
 
-        Each shard's target is fixed at the first commit offset that its primary reports during this call.
+        Clients keep writing, so a node only has to reach the first commit offset that its primary reports
+        during this wait.
         """
         deadline = time.monotonic() + CATCH_UP_TIMEOUT_S * slowness()
         goals: dict[str, int] = {}

@@ -124,13 +124,16 @@ def opened(name: str) -> Iterator[Users]:
 
 
 def run_example(name: str, kill: str | None, on_progress: Callable[[str], None]) -> ExampleResult:
-    """Run the example application `name` on a temporary cluster while an AZ is killed and restarted.
+    """Test the example application `name` on a temporary cluster while an AZ is killed and restarted.
 
-    Afterwards, the application's invariants are checked. `on_progress` receives progress messages. Raises
+    The application's invariants are checked at the end. `on_progress` receives progress messages. Raises
     AzimuthError if the example cannot run.
 
-    `kill` names the AZ to kill, and None kills nothing. An empty string selects the AZ that serves the key in
-    the example's KEY constant.
+    `kill` selects the AZ to kill:
+
+    * An AZ's name: that AZ.
+    * "": the AZ whose primary serves the example's main key (its KEY constant).
+    * None: no AZ is killed.
     """
     if name not in names():
         raise ConfigError(f"no example {name!r}; there are {', '.join(names())}")

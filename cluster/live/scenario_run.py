@@ -142,9 +142,9 @@ class LiveScene:
     def caught_up(self) -> bool:
         """Return whether all running, unpaused nodes have caught up with their primaries.
 
-        Replicas always lag while clients write, so they are compared with the commit offsets from the
-        previous call of this method. The caller must therefore poll. Returns False if there was no recent
-        previous call.
+        The caller must poll this method. Each call saves the primaries' commit offsets, and the next call
+        checks that all nodes have reached them. Current offsets would not work, because replicas always lag
+        while clients write. Returns False on the first call, and if the saved offsets are too old.
         """
         answers = self._cluster.statuses()  # poll now: cached replies may predate the fault
         goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
@@ -234,9 +234,10 @@ class LiveScene:
         return self._cluster.transfer(primary)
 
     def _ending(self, undo: Undo) -> Undo:
-        """Wrap a fault's `undo` function so that it also records the fault's end time for the report.
+        """Wrap the `undo` function of the fault that was just injected, so that it also records the fault's
+        end time.
 
-        The fault is the most recently started scenario step at the time of wrapping.
+        The test report shows that time.
         """
         done = self._record.steps[-1]
 
@@ -247,10 +248,11 @@ class LiveScene:
         return end
 
     def _end_others(self, actions: Sequence[str], nodes: Sequence[NodeId] | None) -> None:
-        """Mark ongoing faults as ended in the report, after a step such as `heal` or `start` has undone them.
+        """Record the current time as the end of the faults that a step such as `heal` or `start` has just
+        undone.
 
-        A fault is marked if its action is in `actions` and all its nodes are in `nodes`. If `nodes` is None,
-        only the action matters.
+        `actions` lists the kinds of fault that were undone. If `nodes` is given, faults that also affect
+        other nodes are skipped.
         """
         for done in self._record.steps:
             named = nodes is None or set(done.nodes) <= set(nodes)
@@ -385,11 +387,11 @@ class LiveRun:
             scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
 
     def _poll_recovery(self, scene: LiveScene, steps: StepRunner, record: Record) -> None:
-        """Poll until the cluster has recovered from the scenario's faults, and then record the recovery time.
+        """Record the cluster's recovery time if it has recovered from the scenario's faults. Otherwise
+        schedule another check.
 
         The cluster has recovered when all faults have ended, every shard serves, and all nodes have caught
-        up. Each call checks once and schedules the next check if needed. Polling does not wait for the
-        clients to finish, because they may run long after the last fault.
+        up. Clients may still be running at that time.
         """
         over = record.last_fault_us()
         healed = over is not None and not steps.missing() and not record.fault_lasts()

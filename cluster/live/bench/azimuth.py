@@ -54,11 +54,10 @@ class OurCluster:
         wait_until(caught_up, "a node did not catch up")
 
     def side(self) -> Side:
-        """Return the load generator's connection settings for this cluster, and the pids whose CPU time to
-        measure.
+        """Describe this cluster for the load generator: how to connect to it, and which processes to measure.
 
-        The temporary Valkey processes that write snapshots are not measured, because they may exit at any
-        time.
+        CPU time is measured for the nodes and their Valkey servers. Temporary snapshot processes are not
+        listed, because they may exit at any time.
         """
         nodes = [ref.pid for ref in self.launcher.running().values()]
         answers = self.admin.statuses(self.launcher.node_ids())
@@ -108,8 +107,10 @@ class PausedCluster:
         self._ours.fill(load)
 
     def _wake(self) -> None:
-        """Resume the paused nodes. Then sleep briefly, because the nodes have missed each other's heartbeats
-        and will hold elections."""
+        """Resume the paused nodes, and sleep briefly so that the cluster can elect primaries again.
+
+        The nodes hold elections because they received no heartbeats while they were paused.
+        """
         if self._ours.launcher.resume(self._ours.launcher.node_ids()):
             time.sleep(WAKE_S)
 

@@ -122,7 +122,8 @@ def client(port: int) -> redis.Redis:
 
 @contextmanager
 def _valkeys(binary: Path, count: int, *options: str) -> Iterator[list[Server]]:
-    """Start `count` Valkey servers with `options`, and yield them once they answer PING."""
+    """Start `count` Valkey servers, and yield them once they answer PING. `options` are extra command-line
+    arguments."""
     ports = free_ports(2 * count)
     pairs = list(zip(ports[::2], ports[1::2], strict=True))
     commands = [

@@ -63,8 +63,8 @@ class Measure:
 def _rounds(sides: int, *, curve: bool = False) -> Callable[[BenchSettings], float]:
     """Return a function that estimates a benchmark's duration in seconds from the benchmark settings.
 
-    `sides` is the number of systems that the benchmark compares. Each gets 2 s of overhead per round. `curve`
-    is true if the benchmark may also measure latency at several connection counts.
+    `sides` is the number of systems that the benchmark compares. Set `curve` if the benchmark can also
+    measure latency at several connection counts, which takes extra time.
     """
 
     def seconds(settings: BenchSettings) -> float:

@@ -106,9 +106,9 @@ def _has_output(watch: "subprocess.Popen[bytes]", timeout_s: float = 0.5) -> boo
 
 
 def _copied_at(watch: "subprocess.Popen[bytes]") -> float:
-    """Wait until an `etcdctl watch` process sees the benchmark's value written to the watched key.
+    """Wait until the etcd benchmark has copied a key, and return the current monotonic time in seconds.
 
-    Returns the monotonic time of that moment, in seconds. Raises BenchError on timeout.
+    `watch` is an `etcdctl watch` process on the destination key. Raises BenchError on timeout.
     """
     output = b""
     while VALUE not in output:

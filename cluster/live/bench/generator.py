@@ -80,8 +80,8 @@ class Load:
 class Figures:
     """The measurements of one run of the load generator: throughput, latency and CPU use.
 
-    A SET and the WAIT or WAITAOF after it count as one operation. Latencies are in µs and cover a whole
-    pipelined batch.
+    Latencies are in µs. With pipelining, they are measured per batch of requests. If a SET is followed by
+    WAIT or WAITAOF, the pair counts as one operation.
     """
 
     ops: int
@@ -130,8 +130,10 @@ def make_batches(
 
 
 def is_good(reply: object) -> bool:
-    """Return whether `reply` indicates success. An error is a failure, and so is a WAIT or WAITAOF reply in
-    which a count is 0."""
+    """Return whether a server's `reply` to the load generator indicates success.
+
+    Error replies are failures. A WAIT or WAITAOF reply is a failure if it reports zero acknowledgements.
+    """
     if isinstance(reply, list):
         return len(reply) == 2 and reply[0] >= 1 and reply[1] >= 1
     if isinstance(reply, int):
@@ -164,10 +166,10 @@ class Connection:
         self._socket.sendall(batch)
 
     def receive(self) -> int:
-        """Read the available replies to the batch of requests that is in flight.
+        """Read the replies that have arrived for the current batch of pipelined requests.
 
-        Returns the batch's latency in ns if it is now fully answered, and 0 otherwise. Raises BenchError if a
-        reply indicates failure.
+        Returns the batch's latency in ns once all its replies have arrived. Returns 0 while replies are
+        missing. Raises BenchError if a reply indicates failure.
         """
         reader = self._reader
         reader.feed(self._socket.recv(RECEIVE_BYTES) or _closed())
@@ -305,11 +307,11 @@ def polled(connections: Sequence[Connection]) -> Callable[[], list[tuple[int, in
 def answer_until(
     end_ns: int, poll: Callable[[], list[tuple[int, int]]], connections: Sequence[Connection]
 ) -> "array[int]":
-    """Generate load until `end_ns`, and return the latency of every completed batch of requests, in ns.
+    """Send batches of requests until the time `end_ns`, and return the latency of each batch in ns.
 
-    Each connection sends its next batch as soon as the previous one is answered. `poll` returns (descriptor,
-    events) for the readable connections. If no batch has completed by `end_ns`, the load continues for up to
-    FIRST_REPLY_TIMEOUT_S until one does.
+    Each connection has one batch in flight at a time. `poll` returns (descriptor, events) for the readable
+    connections. If the server has not answered any batch by `end_ns`, this waits up to FIRST_REPLY_TIMEOUT_S
+    longer.
     """
     by_number = {connection.fileno(): connection for connection in connections}
     latencies = array("q")
@@ -360,10 +362,10 @@ def run_generator(load: Load) -> Figures:
 
 
 def start_process(load: Load) -> "subprocess.Popen[str]":
-    """Start a load generator process for `load`.
+    """Start a load generator process for `load`, in a new process session.
 
-    Linux shares CPU time equally among sessions. The process therefore runs in its own session, like the
-    servers under test.
+    Linux divides CPU time equally among sessions. A separate session gives the generator the same share as
+    each server under test.
     """
     argv = [sys.executable, "-P", "-m", "azimuth.cluster.live.bench.generator"]
     for name, value in asdict(load).items():

@@ -58,8 +58,8 @@ def sync_ms() -> float:
 def processor_s(pid: int) -> float:
     """Return the CPU seconds used so far by all threads of a process.
 
-    On Linux this reads the process's CPU clock, because psutil's resolution is 10 ms and an idle node uses
-    less than that per second.
+    On Linux this reads the process's CPU clock, because psutil's resolution of 10 ms is too coarse to measure
+    an idle node.
     """
     clock = ctypes.c_int()
     if sys.platform == "linux" and ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)) == 0:

@@ -67,8 +67,11 @@ def write(ours: OurCluster, count: int, seed: int) -> None:
 
 
 def _write_from(node: NodeSpec, first: int, count: int, seed: int) -> int:
-    """Write the keys `first` to `count - 1` to `node`, stopping at the first error. Return the number of the
-    first unacknowledged key."""
+    """Write the recovery benchmark's keys to `node`, and return the index of the first unacknowledged key.
+
+    The keys have the indexes in `range(first, count)`. Writing stops at the first error. If all writes
+    succeed, the result is `count`.
+    """
     reader, sent, acked = hiredis.Reader(), first, first
     try:
         with socket.create_connection((node.host, node.port), timeout=BACK_TIMEOUT_S) as connection:

@@ -16,9 +16,9 @@ BUSY_CORES = 0.95
 class Result:
     """One row of the benchmark's results table: a measured value and its goal.
 
-    `ours` is Azimuth's value, and `peer` is the value of a baseline system, if there is one. `reach` is the
-    goal for the ratio `ours / peer`, or for `ours` if there is no baseline. The goal is a minimum if
-    `at_least` is true, and otherwise a maximum.
+    `ours` is Azimuth's value. `peer` is the value of a baseline system such as Valkey, or None. `reach` is
+    the goal, and `at_least` says whether the goal is a minimum or a maximum. With a baseline, the goal
+    applies to `ours / peer`. Without one, it applies to `ours`.
     """
 
     id: str
@@ -62,11 +62,11 @@ def compared(
     id: str, work: str, unit: str, reach: float, at_least: bool, peer_name: str,
     pairs: Sequence[tuple[float, ...]], note: str = "",
 ) -> Result:  # fmt: skip
-    """Build a row of the results table that compares Azimuth's median with the median of the baseline system
-    `peer_name`.
+    """Build a row of the benchmark's results table that compares Azimuth with a baseline system.
 
-    `pairs` holds (Azimuth's value, the baseline's value) for each round. `reach` is the goal for the ratio of
-    the medians: a minimum if `at_least` is true, and otherwise a maximum.
+    `pairs` holds (Azimuth's value, the baseline's value) for each round. The row shows each system's median.
+    `reach` is the goal for Azimuth's median divided by the baseline's. The goal is a minimum if `at_least` is
+    true, and otherwise a maximum.
     """
     rounds = tuple((round(ours, 3), round(peer, 3)) for ours, peer in pairs)
     ours, peer = (median(side) for side in zip(*rounds, strict=True))
@@ -96,10 +96,12 @@ class Comparison:
     ) -> Result:
         """Build a row of the benchmark's results table that compares Azimuth with the first baseline system.
 
-        The ratios to any other baselines go into the row's note. `figure` extracts the value to compare from
-        one round's measurements. `reach` is the goal for Azimuth's value divided by the baseline's. The goal
-        is a minimum if `at_least` is true, and otherwise a maximum. `of` is a suffix for the row's
-        description, such as ": p99".
+        Any other baseline systems appear in the row's note.
+
+        * `figure` extracts the value to compare from one round's measurements.
+        * `reach` is the goal for Azimuth's value divided by the baseline's.
+        * `at_least` makes that goal a minimum instead of a maximum.
+        * `of` is appended to the row's description, for example ": p99".
         """
         found = {name: [figure(each) for each in rounds] for name, rounds in self.rounds.items()}
         (_, ours), (peer_name, peer), *others = found.items()

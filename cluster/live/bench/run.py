@@ -34,11 +34,13 @@ class Run:
     def compare(
         self, id: str, work: str, load: Load, sides: Sequence[Contender], *, curve: bool = False
     ) -> Comparison:
-        """Benchmark the systems `sides` under the same load, and return the measurements.
+        """Benchmark several systems under the same load, and return the measurements.
 
-        The systems take turns for several rounds. Azimuth must be the first system. The measurements are also
-        kept for the report. If both `curve` and the `curves` setting are true, latency is also measured at
-        several connection counts.
+        `sides` lists the systems, and must begin with Azimuth. The systems take turns for several rounds.
+        Also saves the measurements for the report.
+
+        `curve` requests extra latency measurements at several connection counts. It is ignored if the
+        benchmark settings disable these measurements.
         """
         load = replace(load, seconds=self.settings.seconds)
         if load.work != "set":
@@ -94,8 +96,10 @@ class Estimate:
         self._pace = (self._running_since - self._began) / self._done_s
 
     def left_s(self) -> float:
-        """Return the estimated number of seconds until all benchmarks are done. The running benchmark is
-        assumed to need at least another tenth of its expected duration, even if it is overdue."""
+        """Return the estimated number of seconds until all benchmarks are done.
+
+        The estimate for the running benchmark never drops below a tenth of its expected duration.
+        """
         if not self._left:
             return 0.0
         running = self._left[0] * self._pace

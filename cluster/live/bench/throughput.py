@@ -62,8 +62,8 @@ def p12_set_with_tls(run: Run) -> list[Result]:
 def p2_one_connection(run: Run) -> list[Result]:
     """Benchmark the latency of a durable SET on one connection.
 
-    The goal is an absolute latency, so Valkey and Redis Cluster appear only in a note. If etcd is installed,
-    a second result compares Azimuth with etcd.
+    The goal is a fixed latency in ms. Valkey and Redis Cluster are measured only for information. If etcd is
+    installed, a second result compares Azimuth with etcd.
     """
     work = "SET 100 B, 1 connection, fsynced on a majority"
     load = Load(port=0, connections=1)

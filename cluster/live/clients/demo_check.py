@@ -150,11 +150,12 @@ def check_key(
 
 
 def check_register(verdict: Verdict, key: str, ops: list[Op], found: str | None) -> None:
-    """Check the values read from a key that one client overwrites repeatedly, and add violations to
+    """Check that reads of a repeatedly overwritten key returned valid values, and add violations to
     `verdict`.
 
-    Each GET must return the value of the last acknowledged SET, or of any preceding SET whose outcome is
-    unknown. The same applies to the key's final value, `found`.
+    `ops` are the SETs and GETs of the key's only client. A GET must return the last acknowledged value. It
+    may also return the value of an earlier SET with an unknown outcome, because that SET may have been
+    applied late. `found` is the key's value at the end of the run, and is checked like a GET.
     """
     doubtful: set[str] = set()
     current = ""  # the last acked value; "" = none yet
@@ -223,8 +224,7 @@ def check_counter(verdict: Verdict, key: str, ops: list[Op], found: int) -> None
 
 
 def geo_score(longitude: float, latitude: float) -> int:
-    """Return the sorted-set score that the engine stores for a position: both coordinates scaled to 26 bits
-    and interleaved."""
+    """Return the sorted-set score that Valkey's GEOADD stores for a position (a 52-bit geohash)."""
     x = int((longitude + 180.0) / 360.0 * (1 << GEO_STEPS))
     y = int((latitude + GEO_LATITUDE_MAX) / (2 * GEO_LATITUDE_MAX) * (1 << GEO_STEPS))
     return sum((y >> bit & 1) << 2 * bit | (x >> bit & 1) << (2 * bit + 1) for bit in range(GEO_STEPS))

@@ -101,7 +101,10 @@ class OpLog:
         return number
 
     def end(self, number: int, result: Result, reply: object, by: str = "") -> None:
-        """Log the result and end time of operation `number`, and add the result to the counts in `totals`."""
+        """Log the result and end time of the client operation with the id `number`.
+
+        `by` is the address of the node that answered, if known. Also updates the operation counts by outcome.
+        """
         record = _pack([END, number, result.value, reply, now_us(), by])
         with self._lock:
             self._write(record)
@@ -131,11 +134,13 @@ class OpLog:
 
 
 def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
-    """Merge the operation logs of several client processes into one history.
+    """Merge the operation logs of several client processes into one history for the consistency check.
 
-    Returns the history and a mapping from operation number to shard. The history is sorted by start time and
-    renumbered from 0. The logs may still be growing. A client number identifies the same client in all logs.
-    Raises LogDamaged if a log is invalid, and FileNotFoundError if a log is missing.
+    Returns (operations, shards). The operations are sorted by start time and renumbered from 0. `shards` maps
+    each new number to the operation's shard. Client numbers are not changed.
+
+    The logs may be read while clients still write to them. Raises LogDamaged if a log is invalid, and
+    FileNotFoundError if a log is missing.
     """
     found: list[tuple[int, int, int, Op, ShardId]] = []
     for place, path in enumerate(paths):
@@ -152,10 +157,10 @@ def read_log(paths: Sequence[Path]) -> tuple[list[Op], dict[int, ShardId]]:
 
 
 def answered_by(paths: Sequence[Path]) -> dict[int, str]:
-    """Return the "host:port" of the node that answered each operation in the logs `paths`. Operations for
-    which the node is unknown are left out.
+    """Read the clients' operation logs, and return which node answered each operation.
 
-    The keys are the operations' positions in the merged history, which is sorted by start time.
+    The result maps an operation's number to the node's "host:port". Operations are numbered by start time
+    across all logs. An operation is omitted if its node is unknown.
     """
     found: list[tuple[int, int, int, str]] = []
     for place, path in enumerate(paths):
@@ -195,10 +200,10 @@ def _result(path: Path, word: str) -> Result:
 
 
 def _finish(op: Op, result: Result, reply: object, ended_us: int) -> None:
-    """Complete the history entry `op` with its result, end time and reply.
+    """Store a client operation's result, end time and reply in its history entry `op`.
 
-    As in the simulator, an operation whose outcome is unknown gets no end time. The reply is stored only for
-    a successful operation or a pipeline.
+    An operation with an unknown outcome gets no end time, because it may still take effect later. The reply
+    is stored only if the operation succeeded or is a pipeline.
     """
     op.result = result
     if result is not Result.DOUBT:

@@ -357,7 +357,8 @@ class RawClient:
         return self._primaries[shard]
 
     def _avoid(self, shard: ShardId, address: Address) -> None:
-        """Pick a random node other than the failed `address` for the shard's next request."""
+        """Choose a random other node for the shard's next request, after a request to `address` has
+        failed."""
         others = [other for other in self._addresses if other != address]
         self._primaries[shard] = self._rng.choice(others or self._addresses)
 

@@ -99,22 +99,20 @@ def classify(error: Exception) -> Outcome:
 
 
 def refused_before_sending(error: BaseException) -> bool:
-    """Return whether the redis-py exception `error` is a refused connection, and the command certainly did
-    not run.
+    """Return whether redis-py's `error` means that the connection was refused before the command could run.
 
-    A refused connection alone does not prove this, because redis-py also connects to refresh its slot map
-    after an earlier error. Every earlier exception in the chain must therefore rule out execution too, as a
-    redirect does.
+    redis-py may send a command, get an error, and then reconnect to refresh its slot map. If that connection
+    is refused, the command may already have run. This function therefore also checks the earlier exceptions
+    in the chain.
     """
     cause = error.__context__
     return isinstance(cause, ConnectionRefusedError) and only_redirects(cause.__context__)
 
 
 def only_redirects(error: BaseException | None) -> bool:
-    """Return whether every exception in the `__context__` chain of `error` proves that the command was not
-    executed.
+    """Return whether `error` and all exceptions chained to it show that the command was not executed.
 
-    The chain includes `error` itself. Such exceptions include MOVED, ASK and a refused connection.
+    Examples of such exceptions are MOVED, ASK and a refused connection.
     """
     harmless = (redis.exceptions.MovedError, redis.exceptions.AskError, ConnectionRefusedError, LookupError)
     while error is not None:

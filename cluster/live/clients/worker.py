@@ -162,10 +162,10 @@ class Job:
 
 
 class Scene:
-    """The cluster details that a test workload needs to build its requests.
+    """A source of hash tags and unique values for the requests of a test workload.
 
-    It provides a hash tag for each shard, and unique values to write. It implements the simulator's `Stage`
-    interface, so that the simulator's workloads also run on a real cluster.
+    There is one hash tag per shard. The simulator provides the same interface (`Stage`), so its workloads
+    also run on a real cluster.
     """
 
     def __init__(
@@ -344,8 +344,8 @@ def make_clients(shared: Shared) -> Sequence[Client]:
 def _make_readers(shared: Shared, scene: Scene) -> Sequence[Reading]:
     """Create the client threads that read all keys back for verification at the end of a run.
 
-    There is one thread per kind of workload, and it reads all keys of that kind. Its reads are logged under
-    the number of the first client of that kind.
+    There is one thread per kind of workload. Each thread reuses the client id of that workload's first client
+    in the operation log.
     """
     deadline = time.monotonic() + shared.job.final_timeout_s
     readers: list[Reading] = []

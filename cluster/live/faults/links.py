@@ -164,11 +164,11 @@ class ProxyProcess:
 class ProxyLinks:
     """A network fault injector that routes all traffic between nodes through one TCP proxy process.
 
-    By default, the proxy has one listener for each ordered pair of nodes. `configs` returns node
-    configurations that use these listeners.
+    By default, the proxy has one listener for each ordered pair of nodes, and `configs` generates node
+    configurations that use them.
 
-    A caller that configures the nodes' addresses itself can pass its own `listeners`, which then also supply
-    the node names. `configs` cannot be used in that case.
+    Pass `listeners` to replace the default listeners. The caller must then configure the nodes' addresses
+    itself, without `configs`.
     """
 
     def __init__(
@@ -237,14 +237,19 @@ class ProxyLinks:
         return self._apply("cut", pairs)
 
     def slow(self, pairs: Collection[Pair], delay_ms: int) -> Undo:
-        """Delay all data on the links `pairs` by `delay_ms`. The delays of several faults on a link add
-        up."""
+        """Delay the traffic between each (sender, receiver) pair of nodes by `delay_ms`, and return the undo
+        function.
+
+        If several faults delay the same link, their delays add up.
+        """
         return self._apply("slow", pairs, delay_ms=delay_ms)
 
     def lossy(self, pairs: Collection[Pair], drop_percent: float) -> Undo:
-        """Simulate the loss of `drop_percent` of the packets on the links `pairs`, and return the undo
-        function. As with real TCP, no data is lost: the affected data and everything behind it arrives
-        late."""
+        """Simulate packet loss between each (sender, receiver) pair of nodes, and return the undo function.
+
+        `drop_percent` is the loss rate. A lost packet only delays the stream, as a TCP retransmission would.
+        All data still arrives.
+        """
         return self._apply("lossy", pairs, drop_percent=drop_percent)
 
     def heal(self, nodes: Collection[NodeId] | None = None) -> None:

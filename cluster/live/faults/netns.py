@@ -114,9 +114,9 @@ def _ask(*arguments: str) -> list[dict[str, Any]]:
 
 @dataclass(frozen=True, slots=True)
 class _Place:
-    """The addresses and network interface of one namespace in the virtual test network.
+    """The addresses and network interface of one Linux network namespace in the test network.
 
-    The namespace is that of an AZ, that of the clients, or the root namespace.
+    There is one instance for each AZ, one for the clients, and one for the host's root namespace.
     """
 
     address: str
@@ -252,11 +252,11 @@ class NetnsNetwork:
         return replace(topology, shards=shards)
 
     def argv(self, az: Az, argv: Sequence[str]) -> list[str]:
-        """Return the command line that runs `argv` in the network namespace of the zone `az`. Pass CLIENTS
-        for the clients' namespace.
+        """Wrap the command `argv` in `ip netns exec`, so that it runs in the network namespace of the zone
+        `az`.
 
-        `ip` execs the command, so pid, parent, session and open files are preserved, and the process list
-        shows only `argv`.
+        Pass CLIENTS as `az` for the clients' namespace. The wrapper leaves no extra process, because `ip`
+        replaces itself with the command.
         """
         namespace = self._places[az].namespace
         assert namespace is not None
@@ -282,8 +282,10 @@ class NetnsNetwork:
         return undo
 
     def cut_clients(self, azs: Collection[Az]) -> Undo:
-        """Cut the clients off from `azs` in both directions. Processes in the root namespace still reach
-        these zones."""
+        """Block all traffic between the clients and the zones `azs`, and return the undo function.
+
+        Processes in the host's root network namespace can still reach these zones.
+        """
         return self.cut([pair for az in azs for pair in ((CLIENTS, az), (az, CLIENTS))])
 
     def heal(self, azs: Collection[Az] | None = None) -> None:
@@ -298,8 +300,10 @@ class NetnsNetwork:
             self._apply()
 
     def _apply(self) -> None:
-        """Update each namespace's neighbour (ARP) table so that exactly the links named by active faults are
-        cut. A link is cut by mapping the receiver's IP address to an unused MAC address."""
+        """Cut or restore the links between network namespaces so that they match the active faults.
+
+        To cut a link, the sender's ARP table maps the receiver's IP address to an unused MAC address.
+        """
         wanted = frozenset(pair for pairs in self._faults.values() for pair in pairs)
         for az, place in self._places.items():
             changed = sorted(pair for pair in wanted ^ self._cut if pair[0] == az)
@@ -366,11 +370,10 @@ def _remove(names: Sequence[str]) -> None:
 
 
 class NetnsLinks:
-    """A network fault injector that uses Linux network namespaces. It can only cut links, and only between
-    whole zones.
+    """A network fault injector that uses Linux network namespaces to cut the links between whole zones.
 
-    `start` creates the network if it does not exist yet; a caller may create it earlier to learn the nodes'
-    addresses. `close` removes the network.
+    It cannot delay traffic or simulate packet loss. `start` creates the virtual network unless the caller has
+    already created it. `close` always removes the network.
     """
 
     def __init__(self, network: NetnsNetwork, topology: Topology) -> None:
@@ -385,10 +388,11 @@ class NetnsLinks:
         self.network.close()
 
     def cut(self, pairs: Collection[Pair]) -> Undo:
-        """Cut the (sender, receiver) links `pairs` between nodes, and return the undo function.
+        """Block the traffic between each (sender, receiver) pair of nodes, and return the undo function.
 
-        Network namespaces can only separate whole zones. `pairs` must therefore hold either all or none of
-        the links from one zone to another, and no link within a zone. Raises ConfigError otherwise.
+        Network namespaces can only separate whole zones. Raises ConfigError if both nodes of a pair are in
+        the same zone. Also raises ConfigError if `pairs` covers only some of the links from one zone to
+        another.
         """
         return self.network.cut(self._between_zones(pairs))
 

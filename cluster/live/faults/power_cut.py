@@ -130,10 +130,10 @@ class Unsynced:
         return not self.changes and not self.names
 
     def apply(self, record: Sequence[object]) -> list[NameChange]:
-        """Update the tracked unsynced changes with one logged file change, directory change or sync.
+        """Update the set of unsynced changes from one `record` of the undo log for simulated power cuts.
 
-        For a directory sync, returns the directory changes that became durable. Otherwise returns an empty
-        list.
+        A record of a change adds that change to the set. A record of a sync removes the changes that it made
+        durable. Returns the removed changes if the record is a directory sync, and otherwise an empty list.
         """
         match record:
             case (Kind.FILE, int() as number, int() as inode):
@@ -196,9 +196,10 @@ class Recorder:
 
     The caller must follow these rules:
 
-    * Call `before_change` or `before_name_change` before each change. If that raises OSError, do not make the
-      change.
-    * Read `serial` before each sync. After the sync, call `synced` with that value as `upto`.
+    * Log each file or directory change first, with `before_change` or `before_name_change`. If logging raises
+      OSError, do not make the change.
+    * Report each finished sync with `synced`. Pass the value that the change counter `serial` had before the
+      sync began, because the sync may not cover later changes.
     * Write each data file from one thread at a time. The class is otherwise thread-safe.
     """
 
@@ -251,11 +252,12 @@ class Recorder:
     def before_change(
         self, number: int, position: int, length: int, old: bytes, size_before: int | None
     ) -> None:
-        """Save a file's old bytes before a change, so that a simulated power cut can restore them.
+        """Log a file's old bytes before they change, so that a simulated power cut can restore them.
 
-        The change affects `length` bytes at `position` in the file with the id `number`. `old` holds their
-        current content, and is treated as padded with zeros. `size_before` is the current file size if the
-        change alters the size, and otherwise None.
+        * `number` is the file's id in the log.
+        * `position` and `length` give the byte range that will change.
+        * `old` is the current content of that range. Trailing zeros may be omitted.
+        * `size_before` is the current file size, or None if the size will not change.
         """
         with self._lock:
             if number not in self._announced:
@@ -321,10 +323,10 @@ class Recorder:
 
 
 def _take(descriptor: int, data: Path, wait_s: float) -> None:
-    """Take an exclusive lock on the log of a node's unsynced changes, which is open at `descriptor`.
+    """Lock the file in which a node logs its unsynced changes for simulated power cuts.
 
-    A running node holds this lock. Raises ConfigError, naming the data directory `data`, if the lock is still
-    held after `wait_s`.
+    `descriptor` is the open file, and `data` is the node's data directory. A running node holds this lock.
+    Raises ConfigError if the lock does not become free within `wait_s`.
     """
     deadline = time.monotonic() + wait_s
     while True:
@@ -417,8 +419,8 @@ def _dead(log: Path, data: Path, wait_s: float) -> Iterator[int]:
 def _undo(directory: Path, change: NameChange, kept: Path) -> bool:
     """Revert one creation, rename or removal in `directory` for a simulated power cut.
 
-    Removed files are restored from their hard links in `kept`. Returns True if the change was reverted.
-    Returns False if the node died after logging the change but before making it.
+    `kept` is a directory with backups (hard links) of removed files. Returns whether there was anything to
+    revert. Changes are logged in advance, so the node may have died before it made this change.
     """
     path = directory / change.name
     match change.kind:
@@ -494,8 +496,11 @@ def _lose_in_file(path: Path, changes: Sequence[Change], rng: random.Random) -> 
 
 
 def _kept_of(count: int, odds: float, rng: random.Random) -> int:
-    """Choose how many of `count` consecutive unsynced changes survive a simulated power cut. None survive if
-    `odds` is 0, and all if it is 1. Any other value gives a uniformly random number."""
+    """Choose how many of `count` consecutive unsynced changes survive a simulated power cut.
+
+    Returns 0 if `odds` is 0, and `count` if `odds` is 1. Otherwise returns a uniformly random number from 0
+    to `count`.
+    """
     return 0 if odds == 0.0 else count if odds == 1.0 else rng.randint(0, count)
 
 

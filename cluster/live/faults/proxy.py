@@ -167,11 +167,10 @@ class Proxy:
         back.open()
 
     async def _shake_hands(self, forth: Flow, back: Flow) -> None:
-        """Simulate the TCP handshake of a new proxied connection under the active network faults.
+        """Wait as long as a TCP handshake would take under the active network faults.
 
-        `forth` and `back` are the connection's two directions. Their delay and packet loss slow the
-        handshake, and a cut in either direction blocks it. The current task is cancelled if the connecting
-        node disconnects meanwhile.
+        `forth` and `back` are the two directions of the new proxied connection. While either direction is
+        cut, the wait continues. Cancels the current task if the connecting node disconnects.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -239,8 +238,11 @@ class Proxy:
         return {"links": rows}
 
     def _apply(self, pairs: Iterable[Pair]) -> None:
-        """Recompute the cut state, delay and loss rate of the links `pairs` from the active faults. After all
-        these links are updated, forward the queued data that may now pass."""
+        """Apply the active faults (cuts, delays and packet loss) to the given links between nodes.
+
+        `pairs` lists the links as (sender, receiver). Also forwards any queued data that the faults no longer
+        hold back.
+        """
         ordered = sorted(pairs)
         for pair in ordered:
             link = self.links[pair]

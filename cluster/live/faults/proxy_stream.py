@@ -167,9 +167,10 @@ class Flow:
     def _wait_s(self, chunk: Chunk) -> float:
         """Return how many seconds the proxy must still hold `chunk` to simulate delay and packet loss.
 
-        A result of 0 or less means that the chunk can be delivered now. The link's current delay is used, so
-        healing a slow link releases its data at once. If a lost chunk is due for retransmission, this also
-        decides at random whether it is lost again.
+        A result of 0 or less means that the chunk can be delivered now.
+
+        Also simulates retransmission: when a lost chunk's timeout has expired, the chunk is resent and may
+        randomly be lost again.
         """
         now = time.monotonic()
         if chunk.timeout_s and chunk.sent <= now:

@@ -25,7 +25,8 @@ Operations that the model does not cover stop the node with an AssertionError: h
 directories or across directories (except out of an engine's), and duplicated descriptors. Other calls would
 bypass the shim, so a test checks that the WAL's code uses only those in `READS` and `WRITES`.
 
-The C core writes and reads its clock through `cluster/native/include/faults.h`, so it gets the same faults.
+The C extension gets the same faults: it writes files and reads clocks through
+`cluster/native/include/faults.h`.
 
 Left out: the engine process, which sees the real disk and clocks (it persists nothing, and the primary
 decides expiries); and failing or corrupted reads, which the simulator covers.
@@ -146,10 +147,10 @@ class Shim:
     # -- watched files -------------------------------------------------------------------------------------
 
     def _watched(self, path: Any, dir_fd: int | None) -> tuple[str, str] | None:
-        """Split `path` into (directory, name) if it is subject to disk fault injection. Returns None
-        otherwise.
+        """Return (directory, name) for `path` if disk faults are injected for that path, and otherwise None.
 
-        The directory is relative to the node's data directory. The data directory itself gives ("", "").
+        The directory is relative to the node's data directory. For the data directory itself, both strings
+        are empty.
         """
         if isinstance(path, int):
             return None
@@ -174,10 +175,10 @@ class Shim:
     # -- faults --------------------------------------------------------------------------------------------
 
     def _refuse_if_full(self, descriptor: int | None = None, end: int = 0) -> None:
-        """Raise ENOSPC if a full disk is being simulated and an operation needs new space.
+        """Raise ENOSPC if a full disk is being simulated and a file operation needs new space.
 
-        With a `descriptor`, the operation is a write to that file up to the offset `end`. Without one, it is
-        the creation of a directory entry.
+        For a write, pass the file's `descriptor` and the offset `end` at which the write ends. For the
+        creation of a file or directory, pass no arguments.
         """
         full = self.control.full
         if not full:
@@ -302,10 +303,11 @@ class Shim:
         call_synced: Callable[[], int] | None = None,
     ) -> int:
         """Write `size` bytes at `position`, applying the active disk faults, and return the number of bytes
-        written. The old bytes are saved first, so that a simulated power cut can restore them.
+        written.
 
-        `call` performs the real write, to the page cache only. `call_synced`, if given, writes the same bytes
-        durably.
+        The old bytes are saved first, so that a simulated power cut can restore them. The callback `call`
+        performs the real write without syncing. For a synchronous write, also pass `call_synced`, which
+        performs the same write and syncs it.
         """
         self._refuse_if_full(fd, position + size)
         file_size = os.fstat(fd).st_size
@@ -429,8 +431,11 @@ class Shim:
         self._real["rmdir"](path, dir_fd=dir_fd)
 
     def _refusing(self, name: str, real: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap the `os` function `real` so that it fails an assertion when used on a file that is subject to
-        disk faults. This is for functions whose changes a simulated power cut could not revert."""
+        """Wrap the `os` function `real` so that it raises AssertionError for files under disk fault
+        injection.
+
+        This keeps the node from changing these files in ways that the power cut simulation cannot revert.
+        """
 
         def checked(*arguments: Any, **options: Any) -> Any:
             for argument in arguments:
@@ -495,11 +500,11 @@ def _bytes_of(buffers: Sequence[Any]) -> int:
 
 
 def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
-    """Perform a file write for the node's C extension, so that injected disk faults apply to it too.
+    """Write to a file on behalf of the node's C extension, so that injected disk faults affect its writes
+    too.
 
-    Returns the number of bytes written. If `syncs` is true, the write is made durable with RWF_DSYNC. Some
-    Python builds, such as conda-forge's, lack that flag because they target an old C library. fdatasync is
-    used there instead. This function is for Linux only.
+    Returns the number of bytes written. If `syncs` is true, the write is also made durable. This uses
+    RWF_DSYNC, or fdatasync on Python builds that lack the flag (such as conda-forge's). Works only on Linux.
     """
     if hasattr(os, "RWF_DSYNC"):
         return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)

@@ -135,9 +135,9 @@ class ShimControl:
     def disk_full(self, full: bool = True, *, reserved_blocks_hold: bool = False) -> None:
         """Simulate a full disk on the node, or end the simulation if `full` is false.
 
-        By default every write fails with ENOSPC, as on a thin volume or a copy-on-write file system. With
-        `reserved_blocks_hold`, blocks reserved by posix_fallocate can still be written, as on ext4. The node
-        then notices the fault only when it needs a new WAL segment.
+        By default every write fails with ENOSPC, as on a copy-on-write file system. If `reserved_blocks_hold`
+        is true, writes to preallocated blocks still succeed, as on ext4. WAL segments are preallocated, so
+        the node then gets ENOSPC only when it needs a new segment.
         """
         self._fields[_FULL] = (FULL_RESERVED if reserved_blocks_hold else FULL_THIN) if full else 0
 
@@ -151,10 +151,11 @@ class ShimControl:
         self._fields[_FULL] = self._fields[_STALL_UNTIL] = 0
 
     def syncs_lie(self, lie: bool = True) -> None:
-        """Make the node's fsync calls report success without syncing anything.
+        """Make the node's fsync calls report success without syncing anything, or stop doing so if `lie` is
+        false.
 
-        Tests use this to show that a simulated power cut really loses unsynced data. No node can survive a
-        power cut with such a disk.
+        Tests use this to check the power cut simulation itself: with fsync disabled, a power cut is expected
+        to lose data.
         """
         self._fields[_SYNCS_LIE] = lie
 
@@ -232,10 +233,10 @@ class ShimControl:
 
     @property
     def clock_fields(self) -> tuple[memoryview, memoryview]:
-        """Two views of shared memory from which the node's C extension reads the simulated clock.
+        """Return the shared memory from which the node's C extension reads injected clock jumps and drift.
 
-        The first view starts with the number of clock changes so far. The second is a ring buffer with the
-        offset and drift that each change set.
+        The result is two memory views. The first begins with a counter of clock changes. The second is a ring
+        buffer of these changes, each with the new clock offset and drift.
         """
         return self._fields[_CLOCK_CHANGES:], self._fields[_RING:]
 

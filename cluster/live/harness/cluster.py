@@ -141,8 +141,10 @@ class LiveLauncher(Launcher):
             super()._check_ports(nodes)
 
     def strike(self, nodes: Sequence[NodeId]) -> None:
-        """Kill `nodes` at once. The cluster directory's lock is not taken, so that the kill does not have to
-        wait for a running maintenance operation."""
+        """Kill `nodes` immediately, even during a maintenance operation.
+
+        Such an operation holds the cluster directory's lock, so this method does not take that lock.
+        """
         kill_families([ref for node, ref in self.running().items() if node in nodes])
 
 
@@ -297,8 +299,11 @@ class LiveCluster:
                 undo.callback(self.admin.close)
 
     def _end_works(self) -> None:
-        """Stop the background maintenance tasks (drain, scaling, upgrade). If a task is still running, kill
-        all nodes, so that the task fails and releases the cluster directory's lock."""
+        """Stop the background maintenance tasks (drain, scaling, upgrade), by killing all nodes if necessary.
+
+        A running task cannot be interrupted directly. Killing the nodes makes it fail and release the cluster
+        directory's lock.
+        """
         for work in self._works:
             work.stop()
         if self.works:
@@ -564,11 +569,13 @@ class LiveCluster:
 
 
 def async_links(topology: Topology) -> dict[str, object]:
-    """Return the `--links` file contents that route traffic between nodes through the fault-injecting proxy.
+    """Return the contents of the `--links` file, which routes Valkey's own replication through the fault
+    proxy.
 
-    The file is for clusters that use Valkey's own asynchronous replication. Each node announces one of the
-    proxy's addresses as its own. Each node also connects from a distinct source address, so that the proxy
-    can identify it. All these are loopback addresses, which Linux provides without setup.
+    This is for test clusters that use asynchronous replication instead of Raft. Each node advertises a proxy
+    address, so that other nodes connect to it through the proxy. Each node also gets its own source IP
+    address, so that the proxy can tell which node is connecting. The addresses are loopback addresses, which
+    need no setup on Linux.
     """
     nodes = {
         node.id: {

@@ -45,7 +45,8 @@ class Draining(Work):
     def __init__(self, launcher: Launcher, az: str, on_return: Callable[[], None]) -> None:
         """Start draining the zone `az` in a background thread.
 
-        `on_return` is called when the drain is later undone, just before the zone's nodes restart.
+        The test may later bring the zone back into service. `on_return` is then called before the zone's
+        nodes restart.
         """
         super().__init__(launcher)
         self._az = az

@@ -189,9 +189,9 @@ class Record:
     def gaps(self, ops: Sequence[Op]) -> dict[str, Any]:
         """Return the shards' outages, with their p50, p99 and maximum duration in ms.
 
-        An outage is an interval in which a shard acknowledged none of `ops`. Each fault that hit a primary
-        contributes the longest outage around that fault. If no fault hit a primary, each shard contributes
-        its longest outage of the whole run.
+        An outage is an interval in which a shard acknowledged none of the client operations `ops`. Only the
+        longest outage is reported for each fault on a shard's primary. If the run had no such fault, the
+        longest outage of each shard is reported instead.
         """
         ends: dict[ShardId, list[int]] = {shard.id: [self.began_us] for shard in self.topology.shards}
         for op in ops:
@@ -217,7 +217,8 @@ class Record:
     def planned_failovers(self) -> dict[str, Any]:
         """Return how long each planned failover blocked writes, with the p50, p99 and maximum, in ms.
 
-        The times come from the nodes' logs, so they do not include the pauses between a client's requests.
+        Each duration is taken from the nodes' logs. It runs from the start of the failover until the new
+        primary serves.
         """
         each = []
         for at_us, shard in sorted(self.handed_over):
@@ -309,8 +310,8 @@ class Record:
     def minority_acked(self) -> int:
         """The number of operations acknowledged by nodes on the minority side of a network partition.
 
-        An operation counts only if it began at least one leader lease duration after the partition began.
-        Operations whose answering node is unknown are not counted.
+        An isolated primary may legitimately serve until its leader lease expires, so operations that began
+        during that time are excluded. Operations are also excluded if it is unknown which node answered them.
         """
         lease_us = self.scenario.raft.lease_ms * 1000 + LEASE_SLACK_US
         address = {node.id: f"{node.host}:{node.port}" for node in self._nodes()}

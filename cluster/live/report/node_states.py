@@ -138,8 +138,11 @@ def shards_of(run: Result) -> list[str]:
 
 
 def target_text(nodes: Sequence[str], run: Result) -> str:
-    """Return a short label for `nodes`. The label is "all nodes" for the whole cluster. Otherwise it lists
-    the AZs that `nodes` covers completely, and then the remaining nodes."""
+    """Return a short label for the `nodes` that a fault affected, for the report.
+
+    The whole cluster is labelled "all nodes". If all nodes of an AZ are affected, the AZ's name replaces
+    their ids.
+    """
     wanted = set(nodes)
     everyone = {node for _, _, node in nodes_of(run)}
     if not wanted:

@@ -78,10 +78,10 @@ def comparison(runs: Sequence[tuple[str, Result]]) -> go.Figure:
 
 
 def add_bands(sheet: Sheet, run: Result, first: str, last: str) -> None:
-    """Shade the time range of each fault in the report's timeline plot.
+    """Shade the background of the report's timeline plot during each fault.
 
-    The shading spans several panels: `first` and `last` name the y axes of the top and bottom ones. If there
-    are many faults, overlapping ranges are merged so that the shading does not get too dark.
+    `first` and `last` name the y axes of the top and bottom panels to shade. If there are many faults,
+    overlapping time ranges are merged so that the shading does not get too dark.
     """
     faults = lanes.faults_of(run)
     if len(faults) <= STEPS_NAMED_MAX:
@@ -502,10 +502,14 @@ def node_bars(
     row: Mapping[str, float],
     axis: str,
 ) -> go.Bar:
-    """Return a plotly bar trace that shows when the nodes of the zone `az` were in `state`.
+    """Return a plotly bar trace that shows when the nodes of the zone `az` were in `state`, such as paused or
+    dead.
 
-    `each_of` holds the (node, interval) pairs to draw. `leads` is true if the nodes were primaries in these
-    intervals. Each zone and state needs its own trace, because plotly allows one pattern colour per trace.
+    `each_of` holds a (node, time interval) pair for each bar. `leads` selects the colour for primaries. `row`
+    maps each node to its y position.
+
+    The bars of different zones or states cannot share a trace, because plotly allows only one pattern colour
+    per trace.
     """
     color = light("surface") if state == lanes.DEAD else az_color(run, az, tint=not leads)
     marker: dict[str, Any] = {"color": color, "line": {"width": 0}}

@@ -66,10 +66,10 @@ def cell(run: Result, measure: Measure) -> Text:
 
 
 def failure_lines(subject: str, run: Result) -> list[RenderableType]:
-    """Return the terminal lines that list a run's unmet expectations and its violations.
+    """Return the terminal lines that list a test run's unmet expectations and consistency violations.
 
-    In a comparison, `subject` names the system that was run; otherwise it is empty. Violations of systems
-    other than Azimuth are expected and are not listed.
+    `subject` names the tested system if several systems are compared, and is otherwise empty. Only Azimuth's
+    violations are listed, because the other systems are expected to have some.
     """
     before = f"{name_of(subject)}: " if subject else ""
     lines: list[RenderableType] = [Text(f"✕ {before}not met: {what}") for what in unmet(run)]
