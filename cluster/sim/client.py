@@ -70,7 +70,7 @@ class Pending:
 
 
 class Caller(Protocol):
-    """The client that owns a `Connection`."""
+    """The interface through which a simulated connection reports replies and disconnects to its client."""
 
     sim: SimCluster
     number: int

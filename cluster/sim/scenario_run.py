@@ -183,10 +183,10 @@ def _isolate(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
 
 
 def minority_after_us(sim: Simulation, machines: Sequence[Machine]) -> int:
-    """Return the microseconds after which `machines` must stop replying once they are partitioned into a
-    minority.
+    """Return how many microseconds `machines` may keep replying to clients after being partitioned from the
+    majority.
 
-    By then their leader leases have expired.
+    This is the time until their leader leases expire, plus a margin for network delay.
     """
     leases_us = (machine.clock.true_delay(sim.config.raft.lease_ms * 1000) for machine in machines)
     return max(leases_us, default=0) + 2 * sim.config.delay_max_us

@@ -116,9 +116,8 @@ def _check_audit(op: Op, balances: Sequence[object], entries: Sequence[object], 
 def _check_transfers(check: ListCheck, ops: Sequence[Op], findings: Findings) -> None:
     """Check that each bank transfer returned the correct account balances.
 
-    The expected balances are computed by replaying the list of all transfers up to that transfer. The check
-    uses the longest such list that a client read, extended with the acknowledged transfers that directly
-    follow.
+    The bank workload appends every transfer to a list, the ledger. Replaying the ledger up to a transfer
+    gives the balances that the transfer should have returned.
     """
     acked = {op.argument: op for op in ops if op.command == "TRANSFER" and op.result is Result.OK}
     ledger: list[object] = list(check.list)

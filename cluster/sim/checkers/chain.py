@@ -165,10 +165,10 @@ class ChainCheck:
                 one.dropped = True
 
     def drop_lost(self) -> None:
-        """Report lost acknowledged writes, and exclude them from later checks.
+        """Report acknowledged writes that were lost, and exclude them from later checks.
 
-        The evidence is a final read, made at the end of the run. A write is lost if it ended before that read
-        began, but the read returned a value that cannot be the same or newer.
+        Each read at the end of the run must reflect all writes that were acknowledged before it began. It
+        reflects a write if it returns the written value or a newer one.
         """
         finals = [
             (op, link) for link in self.links.values() for op in link.reads if op.final and not link.dropped
@@ -253,10 +253,10 @@ class ChainCheck:
             self.findings.add(ORDER, text, *ops)
 
     def check_writes(self, run: list[Link]) -> None:
-        """Check that the order of overwrites agrees with real time.
+        """Check that a key's writes were applied in an order that agrees with real time.
 
-        `run` lists a key's values, each of which overwrote the previous one. No write may end before the
-        write of an earlier value begins.
+        `run` lists the written values in the order in which they were applied. If write A ended before write
+        B began, A must come before B.
         """
         latest = run[0]
         for link in run[1:]:
@@ -268,10 +268,11 @@ class ChainCheck:
                 latest = link
 
     def check_reads(self, run: list[Link]) -> None:
-        """Check that no read returned a stale value or a value from the future.
+        """Check that no read of a key returned a stale value or a value from the future.
 
-        `run` lists a key's values, each of which overwrote the previous one. A read must not begin after a
-        client has observed a newer value. A read must not end before the write of an older value begins.
+        `run` lists the written values in the order in which they were applied. A read is stale if a client
+        had seen a newer value before the read began. A value is from the future if one of the writes before
+        it in `run` had not begun when the read ended.
         """
         latest = run[0]
         for link in run:

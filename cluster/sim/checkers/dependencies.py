@@ -90,14 +90,13 @@ class Graph:
         reads: list[tuple[int, int]],
         unplaced: list[int],
     ) -> None:
-        """Add dependency edges for the transactions (`unplaced`) that pushed to the list `key` at an unknown
-        position.
+        """Add dependency edges for transactions that pushed to the list `key` at an unknown position.
 
-        These transactions must come after all pushes in the list's known prefix. They must also come after
-        each read that returned that whole prefix.
+        `unplaced` holds these transactions. Their values can only lie after the part of the list whose order
+        is known. They therefore depend on the transactions that wrote that part or read all of it.
 
-        `known` holds (list position, graph node) pairs of pushes. `reads` holds (list length, graph node)
-        pairs of reads.
+        `known` holds a (list position, transaction) pair for each push with a known position. `reads` holds a
+        (list length, transaction) pair for each read.
         """
         taken = {check.position(value) for value in check.pushes}
         filled = len(check.list)

@@ -80,10 +80,10 @@ def _check_place(op: Op, member: str, place: Place, put: dict[str, Place], findi
 def _check_positions(
     asked: Sequence[Op], set_ops: Sequence[Op], put: dict[str, Place], adds: dict[str, Op], findings: Findings
 ) -> None:
-    """Check the replies of the GEOPOS operations in `asked`.
+    """Check that the GEOPOS operations in `asked` returned correct and up-to-date positions.
 
-    GEOPOS must not find a member before its GEOADD began. It must return the correct position after the
-    GEOADD was acknowledged, or after any read returned the member.
+    GEOPOS must return null for a member that no client has started to add. It must return the member's
+    position once the GEOADD was acknowledged or another read has returned the member.
     """
     proofs: dict[str, Op] = {}  # member -> the first operation that proved it exists
     searches = [op for op in set_ops if op.command == "SMEMBERS" and op.result is Result.OK]

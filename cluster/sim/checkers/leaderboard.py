@@ -79,8 +79,8 @@ def _board(op: Op, findings: Findings) -> Board | None:
 def _check_atomic(boards: Sequence[Board], ops: Sequence[Op], findings: Findings) -> None:
     """Check that each read of the whole leaderboard is an atomic snapshot.
 
-    A read that includes an increment must also include every score that was visible before that increment
-    began.
+    For example, suppose that player A's score was seen to be 5 before an increment for player B began. A read
+    that includes B's increment must then show at least 5 for A.
     """
     given: dict[str, list[tuple[int, Op]]] = {}  # player -> (score, increment) pairs
     known: list[tuple[int, int, str, int, Op]] = []  # (end time, op number, player, score, op)
@@ -121,10 +121,12 @@ def _check_atomic(boards: Sequence[Board], ops: Sequence[Op], findings: Findings
 
 
 def _latest(scores: list[tuple[int, Op]]) -> tuple[list[int], list[Op]]:
-    """Build an index of one player's (score, increment operation) pairs, for binary search by score.
+    """Build an index for finding the most recently started increment among those that led to a player's
+    score.
 
-    Returns two parallel lists. The first holds the scores in ascending order. Item i of the second is the
-    operation with the latest start time among the first i + 1 pairs. Also sorts `scores` in place.
+    `scores` holds the player's (resulting score, increment) pairs, and is sorted in place. Returns two
+    parallel lists: the scores in ascending order, and for each score the increment that began last among
+    those up to that score.
     """
     scores.sort(key=lambda one: one[0])
     begins: list[Op] = []

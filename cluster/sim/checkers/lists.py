@@ -149,10 +149,10 @@ class ListCheck:
             places[value] = place
 
     def check_positions(self, view: Read) -> None:
-        """Check that the list read `view` has each acknowledged value at the position that its RPUSH
-        returned.
+        """Check that each acknowledged RPUSH returned the position at which its value appears in the LRANGE
+        result `view`.
 
-        A value may be absent if the read is too short to include that position.
+        A value may be absent if the result ends before that position.
         """
         places: dict[str, int] = {}
         for place, value in enumerate(view.values, 1):

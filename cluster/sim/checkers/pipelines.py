@@ -159,9 +159,9 @@ def _units(op: Op) -> Iterator[_Unit]:
 
 
 def _may_follow(unit: _Unit, read: Op) -> bool:
-    """Return whether the acknowledged write `unit` may have been executed after `read`.
+    """Return whether the acknowledged list append `unit` may have been executed after the operation `read`.
 
-    If so, the write is not lost, although `read` lacks its values.
+    In that case, the appended values can be missing from the read without being lost.
     """
     length = max(len(reply) for _, _, reply, _ in _steps(read) if isinstance(reply, list))
     first = unit.positions[0]

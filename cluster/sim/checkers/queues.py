@@ -96,9 +96,10 @@ def _note(value: object, op: Op, pushes: dict[str, Op], items: dict[str, Item], 
 
 
 def _seen_before_taken(one: Op, other: Op) -> Op | None:
-    """Return the pop if two operations that returned the same queue value are a legal pair, otherwise None.
+    """Return the pop among two operations that returned the same queue value, if the duplicate is harmless.
 
-    A legal pair is a pop (TAKE) and a read of the queue's contents (REST) that may have run before the pop.
+    It is harmless if one operation only read the queue (REST) and the other may have popped the value
+    afterwards (TAKE). Otherwise returns None.
     """
     rest, take = (one, other) if one.command == "REST" else (other, one)
     both = (rest.command, take.command) == ("REST", "TAKE")

@@ -37,12 +37,11 @@ from azimuth.cluster.sim.workloads.history import (
 
 @dataclass(slots=True, eq=False)
 class Zone:
-    """The time interval that the linearizability check tracks for one written value (a "zone" in Gibbons and
-    Korach).
+    """The time interval of one written value in the linearizability check (a "zone" in Gibbons and Korach).
 
-    It covers the write and the reads of that value. One bound is their earliest end time, and the other is
-    their latest start time. chain.py also uses it for a sequence of writes that must be adjacent in the
-    linearization.
+    The interval is computed from the write of the value and all reads that returned it. It lies between the
+    earliest end and the latest start of these operations. The `chain` checker also uses one interval for a
+    sequence of consecutive writes.
     """
 
     write: Op | None  # None for the initial value
@@ -159,10 +158,11 @@ def _reads(ops: Sequence[Op], zones: dict[str | None, Zone], findings: Findings)
 def _fresh_reads(
     reads: list[tuple[Op, Zone]], seen: list[Zone], findings: Findings
 ) -> Iterator[tuple[Op, Zone]]:
-    """Yield the reads that are not clearly stale, and report the others.
+    """Yield the reads of a register that are not clearly stale, and report the others to `findings`.
 
-    A read of value A is clearly stale if these happened in order: A was acknowledged or read, a write of B
-    began, B was acknowledged or read, and the read of A began.
+    A read is clearly stale if a client had already seen a newer value when the read began. A value counts as
+    newer if its write began after the old value was seen. A client sees a value by reading it or by having
+    its write acknowledged.
     """
     seen = sorted(seen, key=attrgetter("first_end_us"))
     newest = newest_acked = first_zone()  # the last-written value known to be in effect

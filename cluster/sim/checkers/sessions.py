@@ -177,11 +177,10 @@ class _Empty:
                 findings.add(STALE_READ, text, span.write, last, op)
 
     def newest(self, op: Op, *, acked: bool) -> _Proof | None:
-        """Return the latest evidence that the key existed during the GET `op`, or None if there is no
-        evidence.
+        """Find the latest evidence that the key existed throughout the GET `op`, which returned null.
 
-        The evidence is a write or read of a value that was stored before `op` began. That value must not be
-        able to expire before `op` ends. If `acked` is true, only values of acknowledged writes count.
+        Evidence is an earlier write or read of a value whose TTL outlasts `op`. If `acked` is true, the write
+        of that value must have been acknowledged. Returns None if there is no evidence.
         """
         for at in range(bisect_left(self.begins, op.began_us) - 1, -1, -1):
             proof = self.proofs[at]

@@ -98,9 +98,9 @@ def _reads(ops: Sequence[Op], adds: dict[str, Op], findings: Findings) -> list[R
 def _check_freshness(reads: list[Read], adds: dict[str, Op], findings: Findings) -> None:
     """Check that no SMEMBERS reply is stale.
 
-    A reply must contain every member that was acknowledged or read before the SMEMBERS took effect. The check
-    assumes the earliest possible time for that: the latest start among the SMEMBERS itself and the SADDs of
-    the members in its reply.
+    A reply must contain every member that was acknowledged or read before the SMEMBERS began. The same holds
+    for members that were acknowledged or read before the SADD of any returned member began, because the
+    SMEMBERS ran after that SADD.
     """
     added = sorted((op for op in adds.values() if op.result is Result.OK), key=lambda op: op.ended_us)
     ended = sorted(reads, key=lambda read: read.op.ended_us)

@@ -162,12 +162,11 @@ class TransactionCheck:
                     break
 
     def check_inside(self) -> Iterator[Violation]:
-        """Check transaction isolation: within a transaction, a list may grow only by that transaction's own
-        pushes.
+        """Check transaction isolation: during a transaction, only its own pushes may change a list's length.
 
-        A list that is too short is recorded as a violation. A list that is too long means that another
-        transaction was interleaved. That violation is yielded but not recorded, so that the caller can report
-        a dependency cycle instead.
+        Yields a violation for each list that was too long, and leaves it to the caller to report it or the
+        dependency cycle behind it. A violation for a list that was too short is added directly to
+        `self.violations`.
         """
         for txn in self.txns:
             lengths: dict[str, int] = {}  # key -> its length as this transaction must see it
@@ -197,10 +196,11 @@ class TransactionCheck:
         return None
 
     def check_cycles(self, clean: list[Txn]) -> set[int]:
-        """Report dependency cycles among the transactions in `clean`, one for each strongly connected
-        component.
+        """Report dependency cycles, which show that the transactions are not strictly serializable.
 
-        Returns the operation numbers of all transactions in those components.
+        Only the transactions in `clean` are considered. One cycle is reported for each strongly connected
+        component of their dependency graph. Returns the operation numbers of all transactions in those
+        components.
         """
         ops = [txn.op for txn in clean]
         graph = Graph(ops)

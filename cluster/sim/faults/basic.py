@@ -160,8 +160,8 @@ class Faults:
     def topple(self, shard: ShardId, lag_us: int) -> Undo:
         """Force repeated elections in `shard` by partitioning each new leader from the other nodes.
 
-        Clients can still reach the partitioned leader. Each leader is reconnected `lag_us` after its
-        successor is partitioned. Returns a function that ends the fault.
+        Clients can still reach a partitioned leader. When the next leader is partitioned, the previous one
+        rejoins after a delay of `lag_us`. Returns a function that ends the fault.
         """
         rng = random.Random(f"topple {self.sim.config.seed} {self.sim.world.now}")
         members = [machine for machine in self._members if machine.shard == shard]
@@ -198,8 +198,8 @@ class Faults:
     def delay_acks(self, leader: Machine, follower: Machine) -> Undo:
         """Delay a follower's acknowledgements until its leader has been deposed and elected again.
 
-        The two nodes are cut off together while the others elect a leader. The old leader then rejoins and
-        leadership is transferred back to it.
+        First, `leader` and `follower` are partitioned from the other members, which elect a new leader. Then
+        `leader` rejoins, and leadership is transferred back to it. Returns a function that ends the fault.
         """
         network = self.sim.network
         members = [machine for machine in self._members if machine.shard == leader.shard]
@@ -327,10 +327,10 @@ class Faults:
         return nothing
 
     def wipe(self, machine: Machine) -> Undo:
-        """Power the machine off and replace its disk with an empty one. Returns a function that starts the
-        machine again.
+        """Power the machine off and replace its disk with an empty one.
 
-        Does nothing if snapshots are disabled, because no peer could restore the node in time.
+        Returns a function that starts the machine again. Does nothing in runs without snapshots, because a
+        node with an empty disk needs a snapshot to catch up in time.
         """
         if not machine.keeps_snapshots:
             return nothing

@@ -88,10 +88,10 @@ def upgrade(sim: SimCluster, machines: Sequence[Machine]) -> Undo:
 
 
 def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
-    """Upgrade engines so that each shard has the newest version on at least one of `machines`.
+    """Make sure that in each shard, at least one of `machines` runs the newest engine version.
 
-    If a shard has no such machine, all its machines in `machines` are upgraded. Other shards keep their mixed
-    versions, to test that a node with the newer engine can become primary.
+    Where none does, all of that shard's `machines` are upgraded. The other shards keep their mixed versions,
+    to test that a node with the newer engine can become primary.
     """
     leave = {goes.id for goes in sim.replacing.values()}
     for nodes in sim.serving_nodes.values():

@@ -58,10 +58,10 @@ def _leaders_in_a_row(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` changed to test acknowledgements that reach a leader in a later term.
+    """Return `config` with faults that make a follower's acknowledgements reach the leader in a later term.
 
-    The run has one shard in five zones. A leader and a follower are cut off together, and the follower's
-    acknowledgements are held back until that leader is elected again.
+    The acknowledgements are held back while the leader is deposed and then elected again. The run has one
+    shard in five zones, so that the other three members can elect a leader in between.
     """
     faults = [
         PlannedFault(at_us, "delay_acks", rng.random(), 1_500_000)
@@ -72,11 +72,11 @@ def _late_acks(rng: random.Random, config: SimConfig) -> SimConfig:
 
 
 def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
-    """Return `config` with faults that pause a leader until another is elected, to test for stale reads.
+    """Return `config` with faults that test whether a deposed leader serves stale reads.
 
-    A VM migration can cause such a pause. The resumed leader can reach its clients before it can reach its
-    peers. The run has few clients, with long timeouts, so that sometimes only a read is waiting. Then only
-    the lease check prevents a stale reply.
+    Each fault pauses a leader until another is elected, as a VM migration might. The old leader then resumes
+    and can reach its clients, but not yet its peers. The run has few clients, so that sometimes a read is
+    pending without any write. In that case, only the leader's lease check prevents a stale reply.
     """
     faults = []
     for at_us in range(200_000, config.duration_us, 1_800_000):
@@ -283,9 +283,9 @@ def _overtaken(rng: random.Random, config: SimConfig) -> SimConfig:
 def _deposed(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with faults that make a new leader's snapshot conflict with the old leader's log.
 
-    The old leader is isolated and keeps accepting writes. Clients are then throttled, so that the new
-    leader's log stays no longer than the old leader's. The new leader's snapshot therefore ends at an index
-    where the old leader has a different entry.
+    The old leader is isolated and keeps appending entries that never commit. Clients are then throttled, so
+    that the new leader appends no more entries than the old one did. The last index of the new leader's
+    snapshot thus also exists in the old leader's log, but with a different term.
     """
     faults = []
     for began_us in range(rng.randrange(300_000), config.duration_us, 2_000_000):
@@ -322,9 +322,9 @@ def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with the `pipeline` workload added, and with faults that often slow down or restart
     engines.
 
-    The aim is that a node recovers in the middle of a pipeline, after its first commands have timed out. Most
-    of these runs also have users and a small command size limit. Some disable cluster mode, so that clients
-    also connect to followers.
+    This tests pipelines whose first commands time out during an outage and whose later commands run after the
+    recovery. Most of these runs also have ACL users and a small command size limit. Some disable cluster
+    mode, so that clients also connect to followers.
     """
     faults = [
         PlannedFault(

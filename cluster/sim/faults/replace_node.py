@@ -26,8 +26,8 @@ BACK_AFTER_US = 700_000
 def can_serve(machine: Machine) -> bool:
     """Return whether a newly added node is ready to serve, by the same criteria as the `azimuth` CLI.
 
-    The node can be ready while a slot migration is unfinished. Waiting for the migration could deadlock: only
-    a primary can finish it, and the new node may be the only one that can become primary.
+    An unfinished slot migration does not count against readiness. The migration may itself be waiting for the
+    new node to become primary, so waiting for it could deadlock.
     """
     if machine.history_store is not None and machine.recovering:
         return False
@@ -118,9 +118,11 @@ class Replacement:
 
 
 def replace_one(sim: SimCluster, shard: ShardId, az: Az, rng: random.Random) -> Replacement | None:
-    """Start replacing the shard's node in `az`.
+    """Start replacing the shard's member in the availability zone `az` with a spare machine, and return the
+    replacement.
 
-    Returns None if the shard has no spare or no member there, or is already replacing a node.
+    Returns None if that zone lacks a member or a spare for the shard. Also returns None if the shard is
+    already replacing a member.
     """
     if any(comes.shard == shard for comes in sim.replacing):
         return None

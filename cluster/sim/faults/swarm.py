@@ -229,7 +229,11 @@ def _leaders(sim: SimCluster) -> list[Machine]:
 
 
 def _one(sim: SimCluster, pick: float) -> Sequence[Machine]:
-    """Select one node: a leader half of the time, otherwise any node."""
+    """Select one node as the target of a fault.
+
+    `pick` is a random number from 0 to 1. Below 0.5 it selects a leader, if there is one. Otherwise it
+    selects any node.
+    """
     leaders = _leaders(sim)
     pool = leaders if leaders and pick < 0.5 else sim.machines_in_order
     return (pool[int(pick * 1_000_003) % len(pool)],)
@@ -284,7 +288,10 @@ def _pair(sim: SimCluster, pick: float) -> Sequence[Machine]:
 
 
 def _cut_pair(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Cut the link between two machines in one or both directions, depending on the fault's `amount`."""
+    """Inject a network partition between two machines, and return a function that repairs it.
+
+    The random number `fault.amount` decides whether one direction or both are cut.
+    """
     first, second = machines[:1], machines[1:]
     undo = [sim.faults.cut(first, second)] if fault.amount < 0.75 else []
     undo += [sim.faults.cut(second, first)] if fault.amount > 0.25 else []

@@ -121,7 +121,8 @@ def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> 
         return sum(file.size() for name, file in disk.names.items() if not name.startswith(BESIDE))
 
     def is_quiet() -> bool:
-        """Return whether the disk is unrestricted and no snapshot in progress is using temporary space."""
+        """Return whether the disk has no space limit and the node is neither writing nor receiving a
+        snapshot."""
         snapshots = None if machine.node is None else machine.node.inner.snapshots  # type: ignore[attr-defined]
         quiet = snapshots is not None and snapshots.job is None and snapshots.receiver.snapshot is None
         return quiet and disk.capacity_bytes == PLENTY_BYTES
@@ -151,11 +152,11 @@ def crowd(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> 
 
 
 def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Let a follower fall behind, and transfer leadership while it receives a snapshot. `machines` is
-    (leader, follower).
+    """Make a follower receive its missing log entries while it is still installing a snapshot.
 
-    The shard's other members are denied disk space for snapshots, so they cannot compact their logs. The new
-    leader can therefore send the missing entries before the snapshot is installed.
+    `machines` is (leader, follower). The follower is kept down until it needs a snapshot. While it receives
+    the snapshot, leadership moves to another member. That member still has the missing entries, because this
+    fault leaves it too little disk space to take snapshots and compact its log.
     """
     if not machines or not machines[0].keeps_snapshots:
         return nothing
@@ -181,10 +182,13 @@ def overtake(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
 
 
 def forget(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
-    """Wipe the disk of one of `machines` at a moment when losing its log and vote is most dangerous.
+    """Wipe a follower's disk at a moment when losing its log and vote is most dangerous.
 
-    `fault.amount` selects one of two situations. In the first, the leader dies while the other followers lack
-    committed entries. In the second, a deposed leader returns that still believes it leads.
+    The follower is one of `machines`. The random number `fault.amount` selects one of two situations:
+
+    * The follower and the leader are the only nodes with the latest committed entries, and the leader then
+      dies.
+    * A deposed leader returns and still believes that it leads.
     """
     for lost in machines:
         others = [one for one in sim.machines_in_order if one.shard == lost.shard and one is not lost]

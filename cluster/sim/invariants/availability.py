@@ -25,11 +25,11 @@ class Availability:
         self._served[shard].add(self._sim.world.now // BUCKET_US)
 
     def on_finished(self, op: Op, shard: ShardId) -> None:
-        """Record how long a client waited for `shard` during the finished operation `op`, to measure
-        downtime.
+        """Count the duration of the finished operation `op` as time that clients waited for `shard`, to
+        measure downtime.
 
-        Successful operations are ignored if they were fast or are blocking commands. The `broadcast` workload
-        is always ignored.
+        Only unsuccessful or slow operations count. A successful blocking command, such as BLPOP, does not
+        count as slow. Operations of the `broadcast` workload never count.
         """
         now = self._sim.world.now
         served = op.result is Result.OK and (now - op.began_us < BUCKET_US or op.command in BLOCKING)

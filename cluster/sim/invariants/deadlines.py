@@ -38,6 +38,10 @@ def install_deadline_us(config: SimConfig) -> int:
 
 
 def find_deadline_us(config: SimConfig) -> int:
-    """Return the extra time that a client may take to abandon an old connection and find the primary."""
+    """Return the microseconds that a client may take to find a shard's new primary after the shard has
+    recovered.
+
+    This includes the time until the client's request on its old connection times out.
+    """
     timeout_us = max(config.op_timeout_us, PROBE_TIMEOUT_US)
     return timeout_us + config.unavailable_wait_us + serve_deadline_us(config)

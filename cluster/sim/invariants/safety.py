@@ -206,11 +206,11 @@ class Safety(Watcher):
         self._covered(process, mark)
 
     def on_compact(self, process: SimProcess, up_to: Index) -> None:
-        """Check that compacting the log up to index `up_to` leaves the node two usable snapshots (invariant
+        """Check that a node can still recover from two of its snapshots after compacting its log (invariant
         12).
 
-        A snapshot is usable if the remaining log follows it without a gap. One is enough if the disk is short
-        of space.
+        Compaction deletes the entries up to the index `up_to`, so only snapshots taken at or after that index
+        remain usable. One usable snapshot is enough if the disk is short of space.
         """
         snapshots = process.node.inner.snapshots  # type: ignore[union-attr]
         continued = [one.index for one in snapshots.kept if one.index >= up_to]
@@ -228,7 +228,10 @@ class Safety(Watcher):
         self._disks[node] = _Disk()
 
     def on_persist(self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """Check log matching for entries that are about to be written (invariant 2)."""
+        """Check Raft's Log Matching property for the entries that a node is about to write (invariant 2).
+
+        Entries with the same index and term must be identical on all nodes.
+        """
         if not entries:
             return
         node = self._raft(process)
@@ -315,8 +318,8 @@ class Safety(Watcher):
     def _check_leader_stickiness(self, process: SimProcess, to: NodeId) -> None:
         """Check that a node granting a pre-vote has not recently heard from a leader (invariant 7).
 
-        Contact within the last two ticks is ignored, because the node granted the pre-vote one event loop
-        iteration before sending it.
+        The check runs when the reply is sent, slightly after the node decided to grant the pre-vote. A
+        leader's message may have arrived in between, so messages from the last two Raft ticks are ignored.
         """
         raft = self._raft(process)
         clock = raft.clock
@@ -326,10 +329,11 @@ class Safety(Watcher):
         )
 
     def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None:
-        """Record that a leader has started a leadership transfer by sending TimeoutNow (invariant 7).
+        """Record that a leader has started a leadership transfer, so that later checks can verify that it
+        gave up its lease.
 
-        Later checks fail if the leader still holds a lease in that term. The lease is unsafe, because
-        followers vote in the resulting election even if they have just heard from the leader.
+        The lease relies on followers refusing to vote shortly after hearing from the leader. In an election
+        started by TimeoutNow they vote anyway, so the lease is unsafe for the rest of the term (invariant 7).
         """
         self.shards[process.spec.shard].handed_over.add(message.term)
 
@@ -597,11 +601,12 @@ class Safety(Watcher):
         ]
 
     def needless_transfers(self, machines: Sequence[Machine]) -> str | None:
-        """Return an error text if followers abandoned too many snapshot transfers during the run, otherwise
+        """Check that followers did not restart snapshot transfers too often, and return an error text or
         None.
 
-        A follower may abandon a transfer only when the leader changes or the sender has long been silent. If
-        it started over for every newer snapshot, a transfer over a slow link would never finish.
+        The run is allowed one restart per follower for each leader change, plus an allowance for transfers
+        that time out. The check catches a follower that restarts whenever a newer snapshot exists. Over a
+        slow link, that follower would never finish a transfer.
         """
         reasons = sum((each.clock.now_us() - each.clock.start_us) // GIVE_UP_US for each in machines)
         for shard in self.shards.values():

@@ -69,8 +69,7 @@ class SimFile:
     def data_end(self) -> int:
         """Return the length of the file without its trailing zero bytes.
 
-        Uses the longer of the cached content and the on-disk content. A real file system also does not report
-        a block as a hole while that block is stored on the disk.
+        A byte counts as zero only if it is zero both in the page cache and on the disk.
         """
         return max(len(self.current.rstrip(b"\0")), len(self.durable.rstrip(b"\0")))
 
@@ -141,9 +140,11 @@ class SimFile:
         del self.pending[:count]
 
     def on_kill(self, now: int) -> None:
-        """Roll the file back to its state at `now`, when its process was killed.
+        """Undo the writes and syncs of this file that a process killed at the time `now` would not have
+        performed.
 
-        Simulated disk calls run ahead of the clock, so writes and syncs with later timestamps must be undone.
+        The simulator applies each disk call immediately, but stamps it with the future time at which it would
+        happen. Calls stamped later than `now` are the ones to undo.
         """
         self._settle()
         self.pending = [write for write in self.pending if write.when <= now]
@@ -233,11 +234,10 @@ class SimDisk:
         return self._world.now
 
     def begin(self) -> None:
-        """Start timing a sequence of simulated disk calls, by advancing `cursor` to at least the current
-        time.
+        """Start timing a sequence of simulated disk calls.
 
-        `cursor` is the time at which the disk becomes idle. Each disk call adds its duration, so afterwards
-        `cursor` is the completion time of the sequence.
+        The sequence starts now, or when the disk finishes its earlier work. After making the calls, the
+        caller can read their completion time from `cursor`.
         """
         self.cursor = max(self.cursor, self._world.now)
 

@@ -36,8 +36,8 @@ class LinkFaults:
 class Link:
     """The state of the network in one direction between two nodes.
 
-    `cuts` counts the active faults that drop its messages, and `clogs` those that hold them back. With
-    counts, each fault can undo only its own effect.
+    `cuts` is the number of active faults that drop messages, and `clogs` is the number that delay them. They
+    are counters because faults can overlap: the link recovers only when the last fault ends.
     """
 
     cuts: int = 0

@@ -89,7 +89,7 @@ class SimWal(DurableLog):
         self._put(_Mark(mark, on_durable))
 
     def compact(self, up_to: Index) -> None:
-        """Drop the entries up to `up_to`, like `Wal.compact`. The files are deleted in the background."""
+        """Drop the log entries up to the index `up_to`. Their files are deleted in the background."""
         if not self._failed:
             super().compact(up_to)
             self._put(_Compact(up_to))

@@ -134,11 +134,9 @@ class Machine:
         self._lost_log()
 
     def _lost_log(self) -> None:
-        """Notify the invariant checker that the node's log was discarded, and reset the disk's corruption
-        counters.
+        """Notify the invariant checker that the node's log was discarded.
 
-        Earlier corruption no longer matters. It was either in the discarded log, or it is in a snapshot,
-        where it can be detected.
+        Also resets the counters of faults injected into this disk, because they can no longer affect the log.
         """
         self.disk.damages = self.disk.flips = 0
         self.watcher.on_lost(self.id)
@@ -474,8 +472,8 @@ class SimProcess:
     def engine_defer(self, callback: Callback) -> None:
         """Schedule `callback` for the next iteration of the simulated engine's own event loop.
 
-        The callback is delayed while the node is paused, because a real engine's output would wait in the
-        node's sockets.
+        While the node's process is paused, the callback waits too. A real engine would keep running, but the
+        paused node could not read its output.
         """
         if not self._engine_queue:
             delay_us = self._engine_delay_us + int(self._turn_us * self.rng.random())

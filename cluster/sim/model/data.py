@@ -192,7 +192,11 @@ def _expiry_options(words: Sequence[bytes]) -> frozenset[bytes]:
 
 
 def _expiry_applies(options: frozenset[bytes], current: int | None, when: int) -> bool:
-    """Return whether NX, XX, GT and LT allow the new expiry `when`. No expiry counts as infinite."""
+    """Return whether the `options` of EXPIRE (NX, XX, GT, LT) allow changing a key's expiry time from
+    `current` to `when`.
+
+    `current` is None if the key has no expiry, which GT and LT treat as infinitely late.
+    """
     if current is None:
         return not options & {b"XX", b"GT"}
     if b"NX" in options or (b"GT" in options and when <= current):

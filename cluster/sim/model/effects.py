@@ -8,12 +8,14 @@ from azimuth.cluster.sim.model.parser import pack
 def as_stream(
     effects: Sequence[tuple[int, Sequence[bytes]]], database: int | None, *, newer: bool
 ) -> tuple[bytes, int]:
-    """Encode the writes of one command or transaction as replication stream bytes. Several writes are wrapped
-    in MULTI and EXEC.
+    """Encode the writes of one command or transaction for the replication stream.
 
-    `effects` holds (database, command) pairs. `database` is the one that the stream has selected, or None to
-    force a SELECT. If `newer` is true, a simple SET is encoded as MSETEX, which older engines do not know.
-    Returns the bytes and the database that is selected afterwards.
+    Returns the bytes and the database that the stream has selected afterwards.
+
+    * `effects`: the writes, as (database, command) pairs. Several writes are wrapped in MULTI and EXEC.
+    * `database`: the database that the stream has selected so far, or None to force a SELECT.
+    * `newer`: whether to imitate a newer engine version, by encoding a simple SET as MSETEX. Older engines do
+      not know that command.
     """
     commands: list[Sequence[bytes]] = []
     for wanted, effect in effects:

@@ -214,10 +214,10 @@ class ModelEngine:
         self._answer(proceed)
 
     def _answer(self, act: Callable[[], None]) -> None:
-        """Handle the node's reply to the engine's PSYNC request by scheduling the callback `act`.
+        """Schedule the full or partial resync with which the node has answered this engine's PSYNC request.
 
-        `act` performs the full or partial resync. Does nothing if the engine has not sent PSYNC on the
-        current connection.
+        The callback `act` performs the resync. Does nothing if the engine has not sent PSYNC on its current
+        replication connection.
         """
         feed = self._feed
         if feed is None or not feed.asked:

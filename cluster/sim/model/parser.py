@@ -76,7 +76,10 @@ def cut_whole(piece: bytes) -> tuple[tuple[tuple[bytes, ...], int], ...] | None:
 
 
 def _number(buffer: bytes, at: int, end: int, mark: bytes) -> int:
-    """Parse the length in the header line at [at, end). Raises EngineError unless it starts with `mark`."""
+    """Parse the RESP header line `buffer[at:end]`, such as `*3` or `$5`, and return its length field.
+
+    Raises EngineError unless the line consists of the type byte `mark` followed by digits.
+    """
     digits = buffer[at + 1 : end]
     if buffer[at : at + 1] != mark or not digits.isdigit():
         raise EngineError(f"expected {mark!r} and a length, got {buffer[at : min(end, at + 40)]!r}")

@@ -29,7 +29,11 @@ def _after(last: StreamId) -> StreamId:
 
 
 def _new_stream_id(raw: bytes, asked: StreamId, last: StreamId) -> StreamId:
-    """Return the id of a new entry after `last`. `raw` is XADD's id argument and `asked` its parsed value."""
+    """Return the id for the stream entry that XADD is adding.
+
+    `raw` is XADD's id argument, and `asked` is its parsed value. `last` is the stream's latest id. Raises
+    Refused if the new id would not be greater than `last`.
+    """
     if last == _LAST_ID:
         raise Refused("ERR The stream has exhausted the last possible ID, unable to add more items")
     if raw == b"*":

@@ -297,8 +297,11 @@ class _StepReader:
         return [form for each in forms for form in each]
 
     def _find(self, table: Table, key: str, text: str) -> Target | None:
-        """Parse `text` as a target, or return None if it is not one. Fails if it names an unknown node or
-        shard."""
+        """Parse `text` as the target of a scenario step, such as a zone, a node or a shard's primary.
+
+        Returns None if `text` does not have the syntax of a target. Raises ConfigError if it names an unknown
+        node or shard.
+        """
         topology = self._topology
         head, colon, name = text.partition(":")
         if text in topology.azs:
@@ -329,10 +332,11 @@ class _StepReader:
             table.fail(f"no earlier step chooses its target at run time ({kinds})", key)
 
     def _check_same(self, table: Table, step: Step) -> None:
-        """Reject a scenario step that could run before its target is known.
+        """Reject a scenario step with the target `same` if it could run too early.
 
-        The target `same` reuses the nodes that an earlier step chose. If that earlier step waits for a
-        condition, this step must not run at a fixed time (`at_ms`).
+        `same` means the nodes that an earlier step chose, so the earlier step must run first. That order is
+        not guaranteed if the earlier step waits for a condition (`when`) and this step runs at a fixed time
+        (`at_ms`).
         """
         targets = (step.target, step.options.link_from, step.options.link_to)
         if all(target is None or target.kind != "same" for target in targets):

@@ -61,8 +61,8 @@ class Sync:
 class Effects:
     """A message with replicated commands from a primary to a replica.
 
-    `number` identifies the `Sync` request that it answers. It is 0 for newly executed commands that are sent
-    without a request.
+    If the message answers a replica's resync request (`Sync`), `number` is the id of that request. Otherwise
+    `number` is 0.
     """
 
     number: int

@@ -270,10 +270,10 @@ class AsyncNode:
             self._campaign(forced=False)
 
     def _may_lead(self, now: int) -> bool:
-        """Return whether this node may become primary.
+        """Return whether this node is eligible to become primary.
 
-        A node with data always may. A node without data may only after a waiting period in which no reachable
-        member had data.
+        A node with data is always eligible. An empty node must first wait for a timeout, so that members with
+        data are preferred. The timeout restarts whenever a reachable member has data.
         """
         if self.stream.standing != NOTHING:
             return True
@@ -316,9 +316,10 @@ class AsyncNode:
             self._count_votes()
 
     def _vote(self, epoch: int, shard: ShardId, candidate: NodeId, then: Callable[[], None]) -> None:
-        """Persist a vote for `epoch`, then call `then`.
+        """Persist this node's vote for `candidate` in the election `epoch`, then call `then`.
 
-        Only the highest vote is stored, because after a restart it rules out all lower epochs.
+        Only the vote with the highest epoch is kept on disk. That is enough to prevent double voting, because
+        a restarted node votes only in higher epochs.
         """
         assert epoch > self._voted[shard]
         self._voted[shard] = Term(epoch)

@@ -118,7 +118,7 @@ class AzimuthNode:
             if not log_handoff.takes_effects(data):
                 on_effects(data)
 
-        # As if the C core read the sockets
+        # As if the C extension read the sockets
         node.on_peer_messages = receive_messages  # type: ignore[method-assign]
         node.on_effects = receive_effects  # type: ignore[method-assign]
 

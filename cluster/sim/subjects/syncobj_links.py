@@ -69,10 +69,10 @@ class Links(Transport):  # type: ignore[misc]  # the library has no types
         """Send the messages that were buffered while PySyncObj's code ran."""
 
     def _spend(self, message: Any) -> None:
-        """Advance the process's clock if `message` belongs to a snapshot transfer.
+        """Advance the process's simulated clock if `message` belongs to a snapshot transfer.
 
-        While PySyncObj waits for a snapshot, it sends `serialized` messages in a tight loop for a whole
-        `appendEntriesPeriod`. That loop would never end if simulated time stood still.
+        PySyncObj sends such messages in a busy loop until a fixed time has passed. Simulated time normally
+        stands still while code runs, so without this call the loop would never end.
         """
         if "serialized" in message:
             self._host.spend(SNAPSHOT_SEND_US)

@@ -116,10 +116,10 @@ class Workload:
         return reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        """Return the workload's values that `reply` reveals to the client, by returning them or acknowledging
-        their write.
+        """Return the written values whose existence `reply` confirms to the client.
 
-        The simulator checks that these values are committed. Each value is unique in the run.
+        These are the values that a read returned or that an acknowledged write stored. The simulator checks
+        that they are committed.
         """
         return ()
 

@@ -435,9 +435,9 @@ class Queue(WriteOrRead):
 class Script(List):
     """A workload that tests the atomicity of Lua scripts.
 
-    Its script increments a counter and appends a value, tagged with the new count, to a list. If only half of
-    the script takes effect, a tag differs from its list position. The checker then reports a value that no
-    client wrote.
+    Its script increments a counter, and then appends a value tagged with the new count to a list. Each tag
+    must therefore equal the value's position in the list. A mismatch shows that a script was only partly
+    applied, and is reported as a value that no client wrote.
     """
 
     kind = "script"

@@ -133,9 +133,10 @@ def is_error(reply: object) -> bool:
 
 
 def result_of(commands: int, replies: Sequence[object]) -> Result:
-    """Return a pipeline's result from its raw replies.
+    """Classify a pipeline's outcome from its raw replies. `commands` is the number of commands sent.
 
-    It is DOUBT if a reply is missing or in doubt, OK if any reply contains data, and FAIL otherwise.
+    Returns DOUBT if a reply is missing or is an INDOUBT error. Otherwise returns OK if any reply is an
+    integer or an array, and FAIL if none is.
     """
     recorded = [_recorded(reply) for reply in replies]
     if len(replies) < commands or IN_DOUBT in recorded:

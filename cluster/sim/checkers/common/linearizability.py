@@ -166,10 +166,11 @@ class Search:
         return start.base == len(self.acked)
 
     def is_known(self, state: State) -> bool:
-        """Return whether the linearizability search has already covered `state`. If not, mark it as visited.
+        """Return whether the linearizability search can skip `state`, because it has visited an equivalent or
+        better state.
 
-        A state is also covered if the search has visited an otherwise equal state that used only a subset of
-        its in-doubt operations.
+        A better state differs only in having used up fewer of the writes with an unknown outcome, so it has
+        more options left. If `state` cannot be skipped, it is recorded as visited.
         """
         same = self._entered.setdefault((state.base, state.mask, state.value), [])
         for doubts in same:
@@ -199,10 +200,11 @@ class Search:
         return found, limit_us
 
     def place_free(self, state: State) -> State:
-        """Greedily append operations that leave the value unchanged to the partial linearization `state`.
+        """Extend the partial linearization `state` with operations that leave the key's value unchanged, such
+        as reads.
 
-        Each appended operation may come next in real time and has a reply that matches the value, so it never
-        needs backtracking. Returns the extended state.
+        An operation is appended if real-time order allows it next and its reply matches the current value.
+        Returns the extended state.
         """
         while True:
             free = [

@@ -28,11 +28,11 @@ class Rung:
 
 
 def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
-    """Yield the monotonicity violations among observations of a counter or a list length.
+    """Yield the monotonicity violations among observations (`rungs`) of a counter or a list length.
 
-    Each violation is a pair (high, low) in which `high` ended before `low` began. Yet `low` saw a smaller
-    number, or is a write that produced the same number. Each `low` is yielded once, paired with the highest
-    earlier observation. Cost: O(n log n).
+    Each violation is a pair (earlier, later) of observations that do not overlap in time. Either the later
+    one saw a smaller number, or it is a write that did not increase the number. Each faulty observation is
+    yielded once. Cost: O(n log n).
     """
     ended = sorted(rungs, key=lambda rung: rung.ended_us)
     highest: Rung | None = None
@@ -49,14 +49,12 @@ def falls(rungs: Sequence[Rung]) -> Iterator[tuple[Rung, Rung]]:
 def unexplained(rungs: Sequence[Rung], taken: set[int], doubts: Sequence[Op]) -> tuple[int, Rung | None]:
     """Count the increments of a counter or list length that no write can account for.
 
-    Returns the count and an observation that proves the lowest such increment, or (0, None).
+    Returns the count and an observation that proves the first such increment, or (0, None) if there is none.
 
-    `rungs` are the observations of the number. `taken` holds the values that known writes produced. `doubts`
-    are the writes with an unknown outcome.
-
-    Each write in `doubts` can account for one value. It must have begun before the end of every operation
-    that saw this value or a higher one. The earliest writes are assigned to the lowest values, because higher
-    values leave more time.
+    * `rungs`: all observations of the number.
+    * `taken`: the numbers that known writes produced.
+    * `doubts`: the writes with an unknown outcome. Each can account for one increment, unless it began after
+      that increment was observed.
     """
     earliest: dict[int, Rung] = {}  # height -> its earliest-ending observer
     for rung in rungs:
