@@ -79,15 +79,20 @@ def notes_of(error: BaseException | None) -> str:
 
 
 def open_what_is_closed() -> None:
-    """Open /dev/null for each closed standard stream (`>&-`). Otherwise the next file opened would get its
-    descriptor."""
+    """Open /dev/null in place of stdin, stdout or stderr if the process was started with that stream closed.
+
+    Otherwise the next file that is opened would take over the stream's file descriptor.
+    """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115  # stays open until exit
 
 
 def set_up_output() -> None:
-    """Use UTF-8 in any locale: containers often have ASCII, and readers of our JSON expect UTF-8."""
+    """Make stdout and stderr line-buffered and UTF-8, whatever the locale.
+
+    Containers often have an ASCII locale, but programs that read our JSON output expect UTF-8.
+    """
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             # surrogateescape, because file names are bytes; line-buffered in pipes, as on a terminal

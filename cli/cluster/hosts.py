@@ -202,9 +202,10 @@ def run_node(config: Path, node_id: str | None, data: Path | None, new: bool) ->
 
 
 def _record_supervised(config: Path, node: NodeId, data: Path) -> None:
-    """Mark `node` as run by a supervisor such as systemd, if `data` is not its default data directory.
+    """Record in the cluster's files that a supervisor such as systemd runs `node`.
 
-    The mark keeps other `azimuth` commands from starting the node without its data, in the default directory.
+    This applies only if the node's data directory `data` is not the default one. Without the record, another
+    `azimuth` command could start the node in the default directory, where its data are missing.
     """
     launcher = Launcher(config.parent)
     if config.name == launcher.config_path.name and data.resolve() != launcher.node_directory(node).resolve():

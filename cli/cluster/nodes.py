@@ -48,7 +48,8 @@ def node() -> None:
 class Acted:
     """The result of killing, starting, pausing or resuming nodes.
 
-    If a supervisor such as systemd runs a node in `not_ours`, the command prints this result and then fails.
+    `not_ours` lists nodes to check after the result is printed. The command fails if a supervisor such as
+    systemd runs any of them.
     """
 
     did: str

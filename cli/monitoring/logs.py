@@ -177,10 +177,11 @@ class Sent:
 def deliver(
     reader: "Reader", send: "Callable[[list[dict[str, object]]], None]", sent: Sent, *, follow: bool
 ) -> None:
-    """Read new log lines from `reader`, deliver them with `send`, and checkpoint the position in `sent`.
+    """Send new log lines to an external destination, for `azimuth logs --to`.
 
-    With `follow`, keep sending new lines. If the first send fails, the error is raised, because the options
-    are probably wrong. Later sends are retried.
+    The lines come from `reader` and are passed to `send`. The position reached is saved in `sent`. With
+    `follow`, the function keeps sending new lines and retries failed sends. Only a failure of the first send
+    is raised, because it suggests wrong options.
     """
     from azimuth.cluster.control.aws import NotSent
 

@@ -120,8 +120,11 @@ def delete_key(key: str, directory: Path, as_json: bool) -> None:
 
 
 def _update_clusters(directory: Path, name: str, key: IamKey | None) -> None:
-    """Copy a new access key to the clusters that `azimuth serve` manages, or remove the key from them if
-    `key` is None. Does nothing unless `directory` is the root directory of `azimuth serve`."""
+    """Copy the IAM access key `name` to the clusters that `azimuth serve` manages.
+
+    If `key` is None, the key is removed from those clusters instead. Does nothing unless `directory` is the
+    root directory of `azimuth serve`.
+    """
     if (directory / RECORDS_NAME).is_file():
         from azimuth.cluster.service.access import pass_key_on
 

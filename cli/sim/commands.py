@@ -175,10 +175,10 @@ def run(
 
 
 def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> tuple[RunChoice, str]:
-    """Resolve `--seed`, `--scenario` and `--replay` to the simulation to run.
+    """Return the simulation that `--seed`, `--scenario` or `--replay` selects, and the default system to
+    test.
 
-    Also returns the default for `--subject`, the system under test: "azimuth", unless the replay file names
-    another.
+    That system is "azimuth", unless the replay file names another. The user can override it with `--subject`.
     """
     if replay is not None:
         if seed is not None or scenario is not None:

@@ -90,8 +90,9 @@ class Pool:
 
     def run(self, tasks: Iterable[Task]) -> Iterator[Summary]:
         """Run the simulations `tasks` in the worker processes, and yield the summary of each as it finishes.
-        With a single worker the summaries come in task order. A worker gets its next task before its summary
-        is yielded."""
+
+        The summaries are in task order only if the pool has a single worker.
+        """
         waiting = iter(tasks)
         with selectors.DefaultSelector() as selector:
             for task in waiting:

@@ -333,8 +333,8 @@ def comparing(
 ) -> "Iterator[list[dict[str, Any]]]":
     """Check determinism by simulating each seed twice, with different values of PYTHONHASHSEED.
 
-    Yields one list per seed. The list is empty if the two runs agree. Otherwise it holds one dict of the
-    differing fields.
+    Yields one list per seed: `[]` if the two runs agree, otherwise `[difference]`, where `difference` is a
+    dict of the fields that differ.
     """
     from azimuth.cli.sim.pool import Pool
 

@@ -206,8 +206,11 @@ def import_command(
 
 
 def print_dry_run(what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool) -> None:
-    """Print what a restore or import would write, for --dry-run. `wanted` describes the cluster that it would
-    create, if any."""
+    """Print what a snapshot restore or an RDB import would write, for --dry-run.
+
+    `what` names the source and `size` is its size in bytes. `wanted` holds the options for a new target
+    cluster, or is None if the target already exists.
+    """
     default = 1 if wanted and wanted.plain else DEFAULT_SHARDS
     shards = (wanted.shards or default) if wanted else len(launcher.topology.shards)
     if as_json:

@@ -156,7 +156,8 @@ class AdminClient:
     ) -> dict[NodeId, admin_pb2.KeysReply]:
         """Return the encryption key state of each of `nodes` that answers.
 
-        If `provider` is given, the nodes first re-encrypt their own keys with the master key that it names.
+        Passing `provider`, such as `kms:KEY`, also rotates the master key: each node first re-encrypts its
+        data keys with the master key from that provider.
         """
         request = admin_pb2.KeysRequest(provider=provider)
         return self._ask_all(nodes, lambda stub: stub.Keys, request, timeout_s)
@@ -200,10 +201,11 @@ class AdminClient:
         can_serve: bool,
         timeout_s: float = 5.0,
     ) -> admin_pb2.ChangeMembersReply:
-        """Ask the leader `node` to advance a Raft membership change by one step.
+        """Ask the leader `node` to start or continue a Raft membership change.
 
-        The change adds the nodes `comes` and removes the nodes `goes`. `can_serve` means that the new nodes
-        are ready to become voters. Raises Unreachable.
+        The change adds the nodes `comes` and removes the nodes `goes`. The caller must repeat the request
+        until the change has committed. Pass `can_serve=True` once the new nodes have caught up and may become
+        voters. Raises Unreachable if `node` does not answer.
         """
         request = admin_pb2.ChangeMembersRequest(
             comes=members_of(comes).encode() if comes else b"", goes=goes, can_serve=can_serve
@@ -236,9 +238,10 @@ class AdminClient:
         return self._ask_all(nodes, lambda stub: stub.Slots, admin_pb2.SlotsRequest(), timeout_s)
 
     def load(self, node: NodeId, step: Mapping[str, Any], timeout_s: float = 15.0) -> bool:
-        """Send one request of a data file upload (bulk load) to the primary `node`.
+        """Send one request of a bulk load, which uploads a data file to the primary `node`.
 
-        `step` holds the fields of the `LoadRequest`. Returns False if the node refuses or does not answer.
+        `step` holds the fields of the `LoadRequest` message. Returns whether the node answered and accepted
+        the request.
         """
         answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
         return node in answers and answers[node].accepted
@@ -303,8 +306,11 @@ class AdminClient:
                 call.cancel()
 
     def _call_watched(self, function: Callable[[], None], alive: Callable[[], bool]) -> None:
-        """Run `function` in the client's gRPC thread and wait for it to end. `alive` is called periodically
-        meanwhile; if it returns False, TimeoutError is raised."""
+        """Run `function` in the client's gRPC thread and wait for it to finish.
+
+        While waiting, periodically calls the liveness check `alive`, and raises TimeoutError if that returns
+        False.
+        """
         if self._thread is None:
             self._thread = _CallThread()
         answer = self._thread.begin(function)

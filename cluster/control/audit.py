@@ -83,10 +83,11 @@ def metadata() -> tuple[tuple[str, str | bytes], ...]:
 
 @contextmanager
 def act(directory: Path, what: str, given: Mapping[str, object]) -> Iterator[None]:
-    """Record the command `what` and its arguments `given` in the audit log.
+    """Record in the audit log that the `with` block ran the command `what` with the arguments `given`.
 
-    The line is written when the `with` block ends, even if the block fails. Nested blocks share one event id.
-    Nothing is written unless `directory` belongs to a cluster or to `azimuth serve`.
+    The log line is written when the block ends, and includes the error if the block failed. Nested blocks log
+    the same event id. Nothing is logged unless `directory` is a cluster's directory or the root directory of
+    `azimuth serve`.
     """
     now = _current_asker.get()
     with on_behalf(replace(now, act=now.act or secrets.token_hex(8))):

@@ -27,9 +27,10 @@ CLOCKS_APART: Final = timedelta(hours=1)
 
 
 def ensure_certificates(directory: Path, topology: Topology, *, renew: bool = False) -> list[str]:
-    """Issue the certificates that are missing, unusable or expire within RENEW_DAYS, and return their names.
+    """Issue the admin and node certificates that are missing, unusable or about to expire.
 
-    With `renew`, reissue all except the authority's. Raises ConfigError.
+    With `renew`, all of them are reissued, but the CA certificate is kept. Returns the names of the issued
+    certificates. Raises ConfigError if the files cannot be read or written.
     """
     wanted = [ADMIN, *(node.id for node in topology.nodes)]
     soon = datetime.now(UTC) + timedelta(days=RENEW_DAYS)

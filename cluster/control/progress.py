@@ -20,11 +20,10 @@ class Part(str):
 
 
 def within(on_progress: Progress, name: str, done: int, total: int) -> Progress:
-    """Return a progress callback for one step of a longer operation. The step is called `name`, and `done` of
-    the `total` steps are already finished.
+    """Return a progress callback for one step of an operation that has `total` steps.
 
-    The callback prefixes each text with the step's name, and passes it to `on_progress` together with the
-    overall progress.
+    `name` is the step's name, and `done` is the number of steps before it. The callback forwards each message
+    to `on_progress`, adding the step's name and the progress of the whole operation.
     """
     share = 0.01  # non-zero at the start, because a time estimate needs a first data point
 

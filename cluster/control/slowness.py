@@ -44,8 +44,11 @@ def given() -> float | None:
 
 @cache
 def measured() -> float:
-    """Measure how many times slower this machine is than an idle laptop. The measurement times a few process
-    starts, because those depend on CPU, scheduler and disk as nodes do."""
+    """Measure how many times slower this machine is than an idle laptop.
+
+    The benchmark is the time to start a few processes. Like a node's speed, that time depends on the CPU, the
+    scheduler and the disk.
+    """
     begin = time.monotonic()
     for _ in range(STARTS):
         subprocess.run([sys.executable, "-I", "-S", "-c", ""], stdin=subprocess.DEVNULL, check=False)

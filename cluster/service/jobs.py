@@ -76,8 +76,11 @@ class Jobs:
                 time.sleep(RETRY_S)
 
     def _run(self, job: Job) -> bool:
-        """Run `job` and store its outcome. Returns False if storing fails (a full disk), in which case the
-        job must run again."""
+        """Run `job` and store its outcome, success or failure, in the service's database.
+
+        Returns whether the outcome was stored. If it was not, for example on a full disk, the caller must run
+        the job again.
+        """
         reported_at = 0.0
 
         def on_progress(text: str) -> None:

@@ -29,10 +29,10 @@ def provider_for_key(key_id: str) -> str:
 
 
 def key_of(provider: str) -> str | None:
-    """Return the AWS KMS key id of a master key, or None if it has none.
+    """Return the AWS KMS key id of the master key that `provider` names.
 
-    `provider` names the master key. It has an id if it is `kms:KEY`, or a local key file that emulates a KMS
-    key.
+    `provider` may be `kms:KEY`, or a local key file that emulates a KMS key. Returns None for any other
+    provider.
     """
     kind, _, rest = provider.partition(":")
     if kind == "kms":

@@ -68,9 +68,12 @@ def options_of(arguments_given: Mapping[str, Any]) -> UpOptions:
 
 
 def create(task: Task) -> None:
-    """Create the task's cluster. The task argument `options` holds the options of `azimuth up`, and
-    `snapshot` may name a snapshot to restore. Afterwards set the snapshot retention (`days`), the engine
-    `parameters` and the `acl`, if these arguments are given."""
+    """Create a cluster as a background job.
+
+    The task argument `options` holds the options of `azimuth up`. The other arguments are optional:
+    `snapshot` (a snapshot to restore), `days` (the snapshot retention), `parameters` (engine parameters) and
+    `acl` (the ACL to activate).
+    """
     launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
     if launcher.exists() and launcher.half_restored:  # the service was killed during the restore
@@ -96,8 +99,11 @@ def create(task: Task) -> None:
 
 
 def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
-    """Return the `options` for a new cluster, with a missing shard count or encryption setting taken from
-    `snapshot`. Data restored from an encrypted snapshot thus stay encrypted."""
+    """Fill in the `options` for a cluster that is restored from `snapshot`, and return them.
+
+    The shard count and the encryption setting default to those of the snapshot, so that encrypted data stay
+    encrypted.
+    """
     encrypt = options.encrypt or (snapshot.key.provider if snapshot.key else None)
     return replace(options, shards=options.shards or len(snapshot.pieces), encrypt=encrypt)
 

@@ -238,7 +238,8 @@ class Registry:
 def _is_gone(record: ClusterRecord) -> bool:
     """Return whether a cluster was deleted outside the service, for example by `azimuth down --wipe`.
 
-    A cluster counts as deleted if its cluster.toml is missing while its directory's parent still exists.
+    That is assumed if an "available" cluster has no cluster.toml. If the parent of the cluster's directory is
+    missing too, the result is False, because the volume may only be unmounted.
     """
     return (
         record.status == "available"

@@ -24,8 +24,11 @@ class Server(uvicorn.Server):
         self._on_ready = on_ready
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
-        """Start the server, then call `on_ready` to announce that it is listening. The order matters: whoever
-        sees the announcement may send a signal at once, and uvicorn must be ready to handle it."""
+        """Start the server, then call `on_ready` to announce that it is listening.
+
+        The announcement comes last because a script may react to it by sending SIGTERM at once, and uvicorn
+        must be ready to handle that signal.
+        """
         await super().startup(sockets)
         self._on_ready()
 

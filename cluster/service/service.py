@@ -97,9 +97,12 @@ class Service(Registry):
                 self._cluster(record).cache.renew()
 
     def _on_over(self, job: Job, trouble: str) -> None:
-        """Add a service event for the finished `job`, and update the cluster's status. `trouble` is the job's
-        error message, or "". The new status is that of the next queued job, or else "available" or
-        "create-failed"."""
+        """Log a service event for the finished `job`, and update its cluster's status.
+
+        `trouble` is the job's error message, or "" on success. If more jobs are queued, the status shows the
+        pending work, such as "updating". Otherwise it becomes "available", or "create-failed" if the cluster
+        could not be created.
+        """
         title = WORK[job.work].title
         message = f"{title} failed: {trouble}" if trouble else f"{title} completed"
         if job.cluster == SNAPSHOTS:  # the API has no snapshot events, only cluster events

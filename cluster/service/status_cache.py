@@ -131,6 +131,9 @@ class CachedStatus:
 
 
 def _is_supervised(launcher: Launcher) -> bool:
-    """Return whether the cluster's nodes were never started by an `azimuth` command, as when systemd runs
-    them. Their pids are then unknown, so only a status request shows whether they run."""
+    """Return whether a supervisor such as systemd seems to run the cluster's nodes.
+
+    That is assumed if there is no state.json, the file in which `azimuth` commands save the pids of the nodes
+    that they start.
+    """
     return not (launcher.directory / STATE_NAME).exists()

@@ -40,11 +40,12 @@ class FormationProblem:
 def formation_problem(
     directory: ClusterDirectory, shard: ShardSpec, answers: Answers
 ) -> FormationProblem | None:
-    """Diagnose problems with the bootstrap of `shard`, using its nodes' status replies `answers`.
+    """Check whether `shard` has not bootstrapped yet or has lost all its disks, and return that problem or
+    None.
 
-    Detects a shard that has not bootstrapped yet, and a shard that restarted empty after losing all its
-    disks. Returns None if there is no problem. Also saves the ids that the nodes got at bootstrap, because a
-    changed id reveals an empty restart to a later call.
+    `answers` holds the status replies of the shard's nodes. Also saves the id that each node got at
+    bootstrap. A node gets a new id when its shard bootstraps again, so a later call can detect that the shard
+    restarted without its data.
     """
     if _has_formed_again(directory, shard, answers):
         return FormationProblem(
@@ -81,11 +82,11 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
 
 
 def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progress) -> bool:
-    """Let a shard that lost all its disks serve again without data, and wait until it has a primary.
+    """Let a shard that lost all its disks serve again without data.
 
-    Returns False if the shard had already restarted empty by itself; then only the warning in `azimuth
-    status` is cleared. Raises ConfigError unless every voter answers and has no log. Raises LaunchError if no
-    primary is elected.
+    Returns True once the empty shard has a primary. If the shard had already restarted empty by itself, only
+    clears the warning in `azimuth status` and returns False. Raises ConfigError if a voter does not answer or
+    still has a log, and LaunchError if no primary is elected.
     """
     shard = next((one for one in directory.topology.shards if one.id == shard_id), None)
     if shard is None:
@@ -129,9 +130,10 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
 def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: Answers) -> bool:
     """Return whether the shard has lost all its disks and bootstrapped again without data.
 
-    A node gets a new id whenever it bootstraps its shard, so a changed id proves the loss. The ids in
-    `answers` are compared with those saved in the cluster's directory. Also updates the saved record. A
-    detected loss stays recorded until a majority of the nodes runs on the original disks again.
+    A node gets a new id at every bootstrap. This function saves each node's first id in the cluster's
+    directory, and reports a loss if the status replies `answers` show a different id. Later calls keep
+    reporting the loss until a majority of the nodes has its first id again, which means that the original
+    disks are back.
     """
     path = _record_path(directory, shard)
     recorded = _read_record(path)
@@ -148,10 +150,10 @@ def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: An
 
 
 def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
-    """Extract from a node's status reply the id that the node got when it bootstrapped its shard.
+    """Return the id that a node got when it bootstrapped its shard, taken from its status reply `answer`.
 
-    Returns None if the id is not known yet. Returns 0 for a node of version 0.2.0, which has no such id and
-    gets 0 when it is upgraded.
+    Returns None if the id is not known yet. Version 0.2.0 has no such ids, so its nodes count as having the
+    id 0, which they keep after an upgrade.
     """
     if answer is None:
         return None

@@ -82,8 +82,11 @@ class State:
 
     @classmethod
     def read(cls, path: Path) -> "State":
-        """Read the state from `path`. A missing or damaged file gives an empty state. That is safe, because
-        commands that change the cluster also search the process table for running nodes."""
+        """Read the cluster's state.json from `path`. A missing or damaged file gives an empty state.
+
+        Running nodes are not lost that way, because commands that change the cluster also look for them in
+        the process table.
+        """
         try:
             raw = json.loads(path.read_text(encoding="utf-8"))
             nodes = {
@@ -346,11 +349,11 @@ class ClusterDirectory:
         state.write(self.directory / STATE_NAME)
 
     def note_begun(self, command: str, found: dict[str, int]) -> None:
-        """Checkpoint `command` in state.json, so that it can resume after an interruption.
+        """Save the progress of `command` in state.json, so that the command can resume after an interruption.
 
-        `found` maps each affected node or shard to a value that the command needs to resume, such as the
-        original replica count. An empty `found` deletes the checkpoint. Checkpoints of other commands with
-        the same first word are always deleted, because the user has abandoned those commands.
+        This replaces any saved progress of the same command group: "replica add 0001" replaces "replica
+        remove 0002". `found` maps each affected node or shard to the value needed to resume, such as the
+        original replica count. Pass an empty `found` to clear the progress when the command has finished.
         """
         with self.locked():
             state, kind = self.state(), command.split()[0]
@@ -447,8 +450,11 @@ class ClusterDirectory:
 
 
 def remove_gently(directory: Path) -> None:
-    """Delete `directory` recursively, ignoring errors. Large files are freed gradually, because running nodes
-    may share the disk."""
+    """Delete `directory` recursively, ignoring errors.
+
+    The disk space of large files is freed gradually, so that the deletion does not stall running nodes on the
+    same disk.
+    """
     for _, _, names, parent in os.fwalk(directory) if directory.is_dir() else ():
         for name in names:
             with suppress(OSError):

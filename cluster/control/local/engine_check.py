@@ -29,10 +29,10 @@ POLL_S = 0.005
 
 
 def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
-    """Start the engine as a node would, check that it answers, and stop it. This takes about 0.1 s.
+    """Check that the Valkey executable `path` works, by starting it, sending PING and stopping it.
 
-    Raises EngineError with one line that ends in the engine's last output. The check is skipped if the path
-    of the temporary directory is too long for a Unix socket.
+    This takes about 0.1 s. Raises EngineError, with Valkey's last output, if Valkey does not answer. The
+    check is skipped if the temporary directory's path is too long for a Unix socket.
     """
     with tempfile.TemporaryDirectory(prefix="azimuth-try-") as name:
         directory = Path(name)

@@ -114,8 +114,8 @@ class Launcher(ClusterDirectory):
     def supervised(self, nodes: Iterable[NodeId] | None = None) -> list[NodeId]:
         """Return those of `nodes` (default all) that a supervisor such as systemd runs, on any machine.
 
-        Only the supervisor may start and stop these nodes. They are either marked as supervised in the
-        cluster's files, or they answer requests without having been started by a `Launcher`.
+        `azimuth` commands must not start or stop these nodes. A node counts as supervised if the cluster's
+        files say so. It also counts if it answers requests although no `Launcher` started it.
         """
         running = self.running()
         others = [node for node in (self.node_ids() if nodes is None else nodes) if node not in running]
@@ -157,12 +157,12 @@ class Launcher(ClusterDirectory):
     # -- starting ------------------------------------------------------------------------------------------
 
     def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
-        """Start the stopped nodes among `nodes` and return them. Does not wait until they serve.
+        """Start the stopped nodes among `nodes` and return them, without waiting until they serve.
 
-        If `on_progress` is given and a port is in TIME_WAIT, waits for the port to become free. Raises
-        ConfigError if a node is run by a supervisor, a port is taken, or the cluster could not survive the
-        loss of a zone. If a process cannot be started, kills the processes started so far and raises
-        LaunchError.
+        If a process cannot be started, kills the processes started so far and raises LaunchError. Raises
+        ConfigError if a supervisor runs a node, a port is taken, or the configuration would not survive the
+        loss of a zone. A port in TIME_WAIT counts as taken, unless `on_progress` is given; then the method
+        waits for the port.
         """
         with self.locked():
             check_survives_a_zone(self.config, self.config_path)
@@ -282,14 +282,13 @@ class Launcher(ClusterDirectory):
         *,
         spare_the_rest: bool = False,
     ) -> dict[NodeId, str]:
-        """Wait until `nodes` answer and the shards have serving primaries.
+        """Wait until `nodes` answer and every shard with a running majority has a serving primary.
 
-        Shards without a running majority are ignored. `nodes` defaults to all nodes that no supervisor runs.
-        Raises LaunchError at the timeout, if one of `nodes` exits, or if engine crashes keep a shard without
-        a primary.
+        `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if the timeout expires, one
+        of `nodes` exits, or a shard's engines keep crashing.
 
-        With `spare_the_rest`, exited nodes are tolerated as long as every shard keeps a majority. The result
-        then maps each exited node to its last line of output.
+        With `spare_the_rest`, an exited node is not an error as long as every shard keeps a majority. Returns
+        a dict that maps each such node to its last line of output.
         """
         wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
         timeout_s *= slowness()

@@ -21,9 +21,9 @@ def removed_on_error(
 ) -> Iterator[None]:
     """Stop and delete a newly created cluster if the `with` block fails or is interrupted.
 
-    If a client may have written to the cluster, it is only stopped, and a note on the exception explains why.
-    `has_writes` returns whether a client may have written. By default, the nodes are asked for committed
-    writes.
+    A cluster that a client may have written to is stopped but not deleted. The optional callback `has_writes`
+    decides whether that is the case; by default the nodes are asked. `made_directory` says whether the caller
+    created the cluster's directory, which is removed only then.
     """
     try:
         yield
@@ -49,10 +49,11 @@ def removed_on_error(
 
 
 def freeze_and_find_writes(launcher: Launcher) -> bool:
-    """Return whether a client write has committed in any shard of a new cluster.
+    """Cut all links between the zones of a new cluster, then return whether any client write has committed.
 
-    First cuts the links between all zones, so that nothing more can commit. The caller must kill the nodes
-    afterwards. Data restored before the nodes started do not count as a write.
+    The links are cut so that no write can commit after the check. They stay cut, so the caller must kill the
+    nodes afterwards. Data that were restored from a snapshot before the nodes started do not count as a
+    write.
     """
     running = sorted(launcher.running())
     if not running:

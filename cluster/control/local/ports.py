@@ -30,8 +30,8 @@ class PortsLinger(ConfigError):
 def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] | None) -> _T:
     """Call `action` and return its result, retrying while a port that it needs is in TIME_WAIT.
 
-    `action` signals that condition by raising PortsLinger. Retries last up to RELEASED_WITHIN_S and are
-    reported to `on_progress`. If `on_progress` is None, there are no retries.
+    `action` must raise PortsLinger for such a port. The error is re-raised after RELEASED_WITHIN_S seconds,
+    or at once if there is no `on_progress` callback to report the wait to.
     """
     deadline = time.monotonic() + RELEASED_WITHIN_S
     while True:
@@ -88,8 +88,8 @@ def node_here(topology: Topology) -> NodeId:
 def port_is_free(host: str, port: int) -> bool:
     """Return whether `port` can be bound on `host`.
 
-    The probe binds but does not listen. Otherwise two commands that probe at the same time would each mistake
-    the other for a server.
+    The test socket never listens, because that would make the port look taken to another command that tests
+    it at the same time.
     """
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

@@ -72,9 +72,12 @@ def identify(pid: int) -> ProcessRef | None:
 
 
 def command_line(process: psutil.Process) -> list[str]:
-    """Return the command line arguments of `process`, without trailing empty strings. Those appear in nodes
-    that the fork server started, because it overwrites their arguments in place (runtime/fork_server.py).
-    Raises psutil.Error."""
+    """Return the command line arguments of `process`, without trailing empty strings.
+
+    A node that was forked from the fork server (runtime/fork_server.py) overwrites the inherited command
+    line, and the unused space reads as empty arguments. Raises psutil.Error if the process cannot be
+    inspected.
+    """
     words: list[str] = process.cmdline()
     while words and not words[-1]:
         words.pop()
@@ -157,11 +160,10 @@ def wait_held(refs: Sequence[ProcessRef], held: bool, timeout_s: float = 5.0) ->
 
 
 def kill_families(leaders: Sequence[ProcessRef], timeout_s: float = 10.0) -> list[ProcessRef]:
-    """SIGKILL the processes `leaders` together with their descendants and the members of their sessions.
-    Returns the processes that are still alive after `timeout_s`.
+    """SIGKILL the processes `leaders`, their descendants and the other members of their sessions.
 
-    All leaders are suspended first, so that the nodes of a zone fail at the same moment and none can restart
-    its engine.
+    Returns the processes that are still alive after `timeout_s`. All `leaders` get SIGSTOP first. That way
+    all nodes of a zone fail at the same moment, and no node can restart its killed engine.
     """
     with uninterrupted():  # between stopping and killing, a Ctrl-C would leave them stopped
         signal_all(leaders, signal.SIGSTOP)

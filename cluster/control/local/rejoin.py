@@ -12,8 +12,11 @@ from azimuth.cluster.types import NodeId
 def await_serving(
     launcher: Launcher, nodes: Sequence[NodeId] | None = None, on_progress: Progress | None = None
 ) -> None:
-    """Wait until the newly started `nodes` (default all) serve, then make them cut their links to any
-    isolated zones. Raises LaunchError if a node exits, if engines crash repeatedly, or at the timeout."""
+    """Wait until the newly started `nodes` (default all) serve.
+
+    Also reapplies any partition set up by `azimuth az isolate`, because a new process does not know about it.
+    Raises LaunchError if a node exits, engines crash repeatedly, or the wait times out.
+    """
     launcher.wait_serving(nodes, on_progress=on_progress)
     if launcher.state().isolated:
         launcher.apply_isolation()

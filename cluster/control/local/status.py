@@ -160,10 +160,11 @@ def _state_of(nodes: Sequence[Mapping[str, Any]]) -> str:
 
 
 def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) -> bool:
-    """Return whether all nodes serve and all replicas have reached their shard's offset in `targets`.
+    """Return whether all nodes serve and all replicas have reached their shard's target offset.
 
-    Also fills in `targets`: a missing shard gets its primary's current commit offset. Repeated calls with the
-    same dict therefore wait for the same offsets, even while writes continue.
+    `targets` maps each shard to that offset. The caller passes an empty dict at first, and this function
+    fills it with the primaries' current commit offsets. Passing the same dict again keeps the targets fixed
+    while writes continue.
     """
     for shard in shards:
         offsets = {node["id"]: node["commit_offset"] for node in shard["nodes"]}

@@ -93,9 +93,9 @@ def up(
 ) -> UpResult:
     """Create and start the cluster, or start the stopped nodes of an existing cluster.
 
-    `seed` is a callback that writes restored data into the directories of a new cluster's nodes before they
-    start. With `seed`, the cluster is marked as incompletely restored. Raises AzimuthError after rolling
-    back.
+    A restore passes the callback `seed`, which writes the data of a new cluster's nodes before they start.
+    The cluster is then marked "restore incomplete", and the caller must clear that mark. Raises AzimuthError
+    on failure, after rolling back.
     """
     begin = time.monotonic()
     launcher.check_usable()
@@ -115,8 +115,9 @@ def make(
 ) -> UpResult:
     """Create and start a new cluster from `config`.
 
-    `seed` is a callback that writes restored data into the nodes' directories before they start. With `seed`,
-    the cluster is marked as incompletely restored. Raises AzimuthError after rolling back.
+    A restore passes the callback `seed`, which writes the nodes' data before they start. The cluster is then
+    marked "restore incomplete", and the caller must clear that mark. Raises AzimuthError on failure, after
+    rolling back.
     """
     begin = time.monotonic()
     warnings = check_survives_a_zone(config, launcher.config_path)
@@ -159,10 +160,10 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
 
 
 def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
-    """Wait until a cluster whose nodes are already running serves.
+    """Wait until an existing cluster serves, when `azimuth up` finds all its nodes already running.
 
-    `azimuth up` needs this because an earlier `up` may have been killed before the cluster served. Raises
-    LaunchError if a shard cannot serve because nodes are paused.
+    Running nodes may not serve yet, for example if an earlier `azimuth up` was killed just after starting
+    them. Raises LaunchError if a shard cannot serve because nodes are paused.
     """
     paused = launcher.paused()
     awake = [node for node in launcher.node_ids() if node not in paused]
@@ -178,8 +179,11 @@ def _wait_again(launcher: Launcher, on_progress: Progress | None) -> None:
 def _start_all(
     launcher: Launcher, on_progress: Progress | None, spare_the_rest: bool = False, timeout_s: float = SERVE_S
 ) -> tuple[list[NodeId], dict[NodeId, str]]:
-    """Start all stopped nodes and wait until the shards serve. Returns the list of started nodes, and a dict
-    that maps each node that exited again to the reason."""
+    """Start all stopped nodes and wait until the shards serve.
+
+    Returns the started nodes, and a dict that maps each node that exited to its last line of output. An exit
+    raises LaunchError, unless `spare_the_rest` is set and every shard still has a majority.
+    """
     started = launcher.start(launcher.startable(), on_progress)
     if on_progress is not None:
         on_progress(f"started {counted(len(started), 'node')}")
@@ -273,7 +277,11 @@ def without_journals(topology: Topology) -> Topology:
 
 
 def scaled_raft(election_timeout_ms: tuple[int, int] | None) -> RaftConfig:
-    """Return the Raft timing for an election timeout. Heartbeat and lease keep their default proportions."""
+    """Return the Raft timing configuration for the election timeout range (min, max).
+
+    The heartbeat interval and the leader lease are scaled in proportion to the minimum timeout. None gives
+    the default timing.
+    """
     if election_timeout_ms is None:
         return RaftConfig()
     low, high = election_timeout_ms

@@ -23,8 +23,10 @@ _PRIMARY_FIRST: Final = {"primary": 0}
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An entry in the cluster's history. `message` is for people, and uses MemoryDB's wording for a
-    failover."""
+    """An entry in the cluster's history, as `azimuth events` shows it.
+
+    `message` is a human-readable description. For a failover it has the same wording as in Amazon MemoryDB.
+    """
 
     at: str  # ISO 8601, UTC
     event: str
@@ -81,8 +83,8 @@ def merge_events(lines: Iterable[Line], topology: Topology) -> list[Event]:
 def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
     """Sort the nodes' event `lines` by time, and return (time, line) pairs.
 
-    Corrects for clock skew between nodes: no role change is dated earlier than the promotion of the primary
-    in the same shard and term.
+    Clock skew could make a node appear to follow a new primary before that primary was promoted. Such a role
+    change is given the time of the promotion instead.
     """
     primaries = {
         (line["shard"], line.get("term")): line["timestamp"] for line in lines if line.get("new") == "primary"
@@ -181,8 +183,9 @@ class _History:
     def _on_missed(self, at: str, shard: str, node: str, *, is_lost: bool) -> None:
         """Add a history event for a node that has become unreachable (`is_lost`) or reachable again.
 
-        Also adds a zone event when a zone loses its last node or regains its first. Duplicate reports are
-        ignored, because each new leader reports the same unreachable nodes again.
+        Also adds a zone event if the whole zone has become unreachable, or if this is the zone's first node
+        to return. Does nothing if the node's state is already known, because each new leader reports the
+        unreachable nodes again.
         """
         if (node in self._lost) == is_lost:
             return

@@ -120,8 +120,8 @@ def _parsed(data: bytes) -> Iterator[Line]:
 def _once(lines: Iterable[Line]) -> list[Line]:
     """Remove duplicates from the audit log `lines`.
 
-    An `azimuth` command logs its operation, and so does each node that it calls. If the command's own line is
-    present, the nodes' lines are dropped.
+    One operation is logged both by the `azimuth` command and by each node that the command calls. The
+    command's line is kept. The nodes' lines are kept only if the command's line is missing.
     """
     lines = list(lines)
     logged = {line["act"] for line in lines if "node" not in line and "act" in line}

@@ -36,7 +36,8 @@ class Calls(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class NodeSample:
-    """One node's statistics at one time. `counters`, `info` and `host` are as in proto/admin.proto."""
+    """One node's statistics at one time: its own `counters`, its engine's INFO fields, and its host's
+    statistics."""
 
     at_s: float = 0.0  # monotonic
     serving: str = ""
@@ -212,10 +213,10 @@ METRICS: Final = (
 
 
 class _Part(NamedTuple):
-    """One node's measurement of a metric, in a form that can be aggregated over the cluster.
+    """One node's contribution to a cluster-wide metric.
 
-    `value` covers one sampling period, `per` is the denominator if the metric is a ratio, and `total` is the
-    cumulative value.
+    `value` is the measurement for one sampling period. For a ratio, such as latency per command, `value` is
+    the numerator and `per` the denominator. `total` is the cumulative value over all periods.
     """
 
     value: float

@@ -85,8 +85,11 @@ class _Families:
         family.add_metric(list(labels), value)
 
     def counter(self, name: str, text: str, labels: Iterable[str], value: float, *more: str) -> None:
-        """Add a sample to the Prometheus counter `name`, whose help text is `text`. `labels` holds the label
-        values. `more` names any labels besides node, shard and zone."""
+        """Add a sample to the Prometheus counter `name`, whose help text is `text`.
+
+        `labels` holds the values of the labels node, shard and zone, followed by the values of any extra
+        labels. `more` holds the names of those extra labels.
+        """
         family = self.found.setdefault(
             name, CounterMetricFamily(f"azimuth_{name}", text, labels=[*LABELS, *more])
         )

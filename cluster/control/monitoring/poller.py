@@ -86,8 +86,8 @@ class ClusterPoller:
     def _ask(self, topology: Topology, admin: AdminClient) -> Answers:
         """Return the status of each node that answers.
 
-        If a replica seems to lag, all nodes are polled a second time. The first reply may be stale, because a
-        node reports the applied offset that it read from its engine at the previous poll.
+        If a replica seems to lag, the nodes are polled again. The lag may be false, because a node's reply
+        carries the applied offset that the node read from its engine during the previous poll.
         """
         nodes = [node.id for node in topology.nodes]
         answers = ask(topology, admin, nodes)

@@ -90,9 +90,11 @@ def stands_without(
     gone: Collection[NodeId],
     on_progress: Progress,
 ) -> None:
-    """Wait until the shard could keep serving without the nodes in `gone`. The other nodes must form a voting
-    majority, and one of them must have an up-to-date engine. Raises LaunchError, naming the missing nodes, if
-    that does not happen."""
+    """Wait until the shard could keep serving without the nodes in `gone`.
+
+    The remaining nodes must form a majority of the voters and be caught up. At least one of them must have an
+    engine, so that it can become primary. Raises LaunchError if that is impossible or takes too long.
+    """
     check_has_successor(launcher, shard_id, gone)
     voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
@@ -140,8 +142,9 @@ def undrain(launcher: Launcher, az: str, on_progress: Progress, reconnect_s: flo
 def await_clients(admin: AdminClient, away_s: Mapping[NodeId, float], on_progress: Progress) -> None:
     """Sleep until clients have had time to reconnect to restarted nodes.
 
-    `away_s` maps each restarted node to its downtime in seconds. A client's reconnect backoff is assumed to
-    be no longer than that downtime.
+    `away_s` maps each restarted node to its downtime in seconds. Clients back off for longer after a longer
+    outage. The wait therefore lasts until each node has been up for as long as it was down, but at most
+    RECONNECT_S.
     """
     answers = admin.statuses(list(away_s)).items()
     left_s = max((min(away_s[node], RECONNECT_S) - it.uptime_ms / 1000 for node, it in answers), default=0)

@@ -105,8 +105,9 @@ def _wait_ready(
 ) -> NodeId:
     """Wait until a replica has caught up with the primary `old`, and return that replica.
 
-    The candidate is `to` if given, otherwise any replica outside `avoid`. It must reach the commit offset
-    that `old` has at the time of the call, because a lagging replica would stall writes during the failover.
+    Only the replica `to` is considered if it is given, otherwise any replica that is not in `avoid`. Caught
+    up means that the replica has applied everything that was committed when the wait began. A failover to a
+    lagging replica would stall writes.
     """
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
@@ -134,11 +135,10 @@ def _wait_ready(
 
 
 def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float) -> float | None:
-    """Wait for the node `new` to serve as primary, and return the local monotonic time at which it began to
-    serve.
+    """Wait for the failover from the node `old` to the node `new` to finish.
 
-    Returns None if the node `old` stays primary or the deadline passes. The two nodes are polled separately,
-    so that one that does not answer cannot delay the other's reply.
+    Returns the time at which `new` began to serve as primary, on the clock of `time.monotonic`. Returns None
+    if `old` remains primary or `deadline` passes.
     """
     while time.monotonic() < deadline:
         status = admin.statuses([new]).get(new)

@@ -67,12 +67,11 @@ def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
 
 
 def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, current: str) -> NodeKey:
-    """Check whether `node` could restart with only the current master key, and return its key state and any
-    problems.
+    """Check whether `node` could decrypt its files with the current master key alone.
 
-    `current` is the name of that master key, or "" if unknown. `answer` is the node's own report. The node's
-    key file is checked too if it is on this machine, because the node may be down, and because version 0.2
-    may report the wrong key provider.
+    Returns the node's key provider and any problems. `current` is the name of the current master key, or ""
+    if unknown. `answer` is the node's own report, or None if the node is down. The node's key file is also
+    read if it is on this machine, because the report may be missing, or wrong in version 0.2.
     """
     wanted = launcher.config.encryption
     provider, problems = "", ["does not answer, or is of a version without encryption"]
@@ -113,9 +112,10 @@ def rotate(
 ) -> KeyReport:
     """Rotate the master encryption key while the nodes keep running.
 
-    The keys of all nodes and snapshots are re-encrypted with the master key that `to` names, by default a
-    newly generated one. An unreachable node keeps its old key, and the returned report shows that. With
-    `all_snapshots`, snapshots of other clusters in the same stores are included. Raises ConfigError.
+    `to` names the new master key; by default one is generated. The data keys of all nodes and snapshots are
+    re-encrypted with it. `stores` lists further snapshot stores to cover, and `all_snapshots` includes the
+    snapshots of other clusters. The returned report shows which nodes still need the old master key because
+    they were unreachable. Raises ConfigError if the cluster is not encrypted.
     """
     with launcher.locked(on_progress):
         config = launcher.config
@@ -143,7 +143,8 @@ class _Rotation:
     all_snapshots: bool
 
     def retires_key_of(self, found: SnapshotSet) -> bool:
-        """Return whether an encrypted snapshot uses the provider or master key that is being replaced."""
+        """Return whether the encrypted snapshot `found` uses the old master key or the old key provider of
+        this rotation."""
         assert found.key is not None
         return found.key.provider == self.old_provider or master_key_of(found) == self.old_master_key != ""
 

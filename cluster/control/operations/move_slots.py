@@ -114,8 +114,8 @@ def _move(
 ) -> tuple[str, bool]:
     """Move `slots` from shard `source` to shard `to`, and wait until the migration ends.
 
-    `on_given` is called repeatedly with the number of slots moved so far. Returns an error message ("" on
-    success), and whether the error is non-retryable.
+    Returns (error message, is non-retryable); the message is "" on success. `hold_ms` limits how long clients
+    of a moving slot are paused. `on_given` is called repeatedly with the number of slots moved so far.
     """
     primaries = {shard: find_primary(client, launcher, shard) for shard in (to, source)}
     node = primaries[source]

@@ -108,13 +108,14 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
 def write_out_seeded(
     config: ClusterConfig, directory: Path, seed: Callable[[Launcher], object]
 ) -> tuple[list[Path], list[Path]]:
-    """Write the configuration and initial data of a new multi-host cluster into `directory`.
+    """Write the configuration and initial data of a new multi-host cluster into `directory`, which must not
+    exist.
 
-    The callback `seed` creates the data, for example from a snapshot. Returns the hosts' configuration
-    directories and the hosts' data directories, for the operator to copy. On failure, `directory` is removed.
+    The callback `seed` creates the data, for example from a snapshot. Returns (configuration directories,
+    data directories), with one of each per host. On failure, `directory` is removed.
 
-    A node whose data were not copied gets them from the other members of its shard. If no member has the
-    data, the shard does not bootstrap.
+    The operator must copy the directories to the hosts. A shard bootstraps only if at least one of its nodes
+    was given the data; the other nodes then fetch them.
     """
     if directory.exists():
         raise ConfigError(f"--out {directory}: exists already; choose a new directory")

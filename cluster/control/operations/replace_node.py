@@ -54,11 +54,11 @@ def replace_node(
     host: str | None = None,
     on_added: Callable[[NodeSpec], None] = lambda node: None,
 ) -> Replaced:
-    """Replace a node with a new one, and return after the membership change has committed and the old node is
-    removed.
+    """Replace the node `node_id` with a new node, and wait until the old node has been removed.
 
-    Without `host`, the new node is started on this machine. With `host`, `on_added` is called with the new
-    node's spec, and the caller must get the node started on that host. Raises ConfigError or LaunchError.
+    By default the new node is started on this machine. If `host` is given, the caller must have the node
+    started on that host; the callback `on_added` receives the node's spec for that purpose. Raises
+    ConfigError or LaunchError.
     """
     begin = time.monotonic()
     with launcher.locked(on_progress):
@@ -104,11 +104,11 @@ def plan_replacement(launcher: Launcher, node_id: str, host: str | None) -> tupl
 
 
 def write_down(launcher: Launcher, shard: ShardId, *changes: tuple[NodeSpec | None, NodeSpec | None]) -> None:
-    """Save committed membership changes in cluster.toml, and kill and delete the removed nodes.
+    """Kill and delete the nodes that were removed from `shard`, and save its new members in cluster.toml.
 
-    Each change is a pair (added node, removed node). All changes are saved at once, because an intermediate
-    configuration may have too many voters in one zone, which nodes reject at startup. The function is
-    idempotent, because a concurrent command may already have saved the changes.
+    Each of `changes` is a committed membership change, as a pair (added node, removed node). They are saved
+    in one write, because saving only some could leave too many voters in one zone, and nodes refuse to start
+    with such a file. Idempotent, because a concurrent command may already have saved the changes.
     """
     came = {comes.id for comes, _ in changes if comes is not None}
     gone = sorted(node.id for _, node in changes if node is not None)
@@ -276,8 +276,9 @@ def change_members(
 def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
     """Return whether a joining node's status `answer` shows that it is ready to become a voter.
 
-    The node must serve, and must have finished recovering its log. A voter could get stuck in recovery,
-    because it needs an answer from every other voter, and one of those may be permanently down.
+    The node must serve, and must have finished recovering its log. A voter can finish recovery only after
+    every other voter has answered it. A node that is promoted too early would thus be stuck if one voter is
+    permanently down.
     """
     return answer.serving in SERVING_ROLES and not answer.counters.get("recovering")
 

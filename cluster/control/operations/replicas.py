@@ -53,8 +53,11 @@ def change_each(
     on_progress: Progress,
     supervised: Supervised | None,
 ) -> Iterator[Changed]:
-    """Add (`by` = 1) or remove (-1) a replica in each shard and yield the results. Shards that an interrupted
-    run of the same command already changed are left as they are."""
+    """Add (`by` = 1) or remove (`by` = -1) one replica in each shard, and yield a result per shard.
+
+    If the same command was interrupted earlier, this call resumes it and does not change the finished shards
+    again.
+    """
     shards = [check_shard(launcher, shard) for shard in shard_ids]
     command = " ".join(["replica", "add" if by > 0 else "remove", *shards])
     begun = launcher.state().begun.get(command)
@@ -120,8 +123,11 @@ def change_replicas(
 
 
 def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str | None) -> Plan:
-    """Plan which members to add and remove so that the shard gains (`by` = 1) or loses (-1) one replica.
-    First update cluster.toml to the shard's committed membership."""
+    """Plan which members to add and remove so that the shard gains (`by` = 1) or loses (`by` = -1) one
+    replica.
+
+    Also updates cluster.toml if it differs from the shard's committed membership.
+    """
     if launcher.config.durability == "async":
         raise ConfigError("the replicas of an asynchronous cluster cannot change")
     shard = check_shard(launcher, shard_id)
@@ -160,11 +166,10 @@ def _catch_up(launcher: Launcher, shard: ShardSpec, voters: Sequence[NodeId]) ->
 
 
 def _node_for_place(launcher: Launcher, shard_id: ShardId, place: Place, hosts: Sequence[str]) -> NodeSpec:
-    """Return the node that will fill `place`, a position for a new member of the shard.
+    """Add a node for the planned shard member `place` to cluster.toml, and return the node.
 
-    Reuses the node that an interrupted command added to cluster.toml, if any. Otherwise adds a new node on
-    the host with the fewest nodes. The host is chosen from `hosts`, or from the zone of `place` if `hosts` is
-    empty.
+    If an interrupted command already added that node, it is returned instead. A new node goes on whichever of
+    `hosts` has the fewest nodes. An empty `hosts` means all hosts in the planned member's zone.
     """
     if place.taken is not None:
         return place.taken

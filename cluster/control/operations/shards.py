@@ -76,8 +76,11 @@ def is_half_added(launcher: Launcher) -> bool:
 
 
 def _check_can_change(launcher: Launcher) -> None:
-    """Raise ConfigError if there is no cluster or its shards cannot change. Call this before creating the
-    lock file."""
+    """Raise ConfigError if there is no cluster, or if its number of shards is fixed (asynchronous or plain
+    mode).
+
+    The caller must check this before taking the cluster's lock, which creates a file in the directory.
+    """
     if launcher.config.durability == "async":
         raise ConfigError("the shards of an asynchronous cluster cannot change")
     if launcher.config.plain:
@@ -102,10 +105,10 @@ def _check_databases(launcher: Launcher, admin: AdminClient) -> None:
 
 
 def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
-    """Return the shard that an interrupted `azimuth shard add` left half added, or None.
+    """Return the shard that an interrupted `azimuth shard add` did not finish adding, or None.
 
-    The newest shard counts as half added if some node does not know its id. A half-removed shard does not
-    match, because all nodes know its id.
+    That is the newest shard in cluster.toml, if some node has never been notified of it. An interrupted
+    removal is not mistaken for this, because nodes remember the ids of removed shards.
     """
     last = launcher.topology.shards[-1]
     others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
@@ -189,8 +192,8 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> li
 def _owners_without(launcher: Launcher, admin: AdminClient, gone: ShardId) -> ShardMap:
     """Check that the shard `gone` owns no slots, and return the current map of slots to shards.
 
-    Raises ConfigError if the shard owns slots or might own some. The primaries of all other shards must
-    answer, because a recent migration to `gone` may be known only to its source shard.
+    Raises ConfigError if it owns slots. Also raises ConfigError if another shard is moving slots or has no
+    reachable primary, because that shard may just have given slots to `gone`.
     """
     others = [shard.id for shard in launcher.topology.shards if shard.id != gone]
     for other in others:

@@ -33,8 +33,12 @@ def read_access(launcher: Launcher) -> Access:
 
 
 def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Changed:
-    """Commit a change of users or ACLs and wait for it to reach the nodes. cluster/shard/acl.py defines
-    `action` and `fields`. Raises ConfigError."""
+    """Commit a change of users or ACLs, and wait for it to reach the nodes.
+
+    `action` names the change, such as "user create", and `fields` holds its arguments (see
+    cluster/shard/acl.py). Returns the new users and ACLs, and the nodes that do not have them yet. Raises
+    ConfigError if the change fails.
+    """
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster has no users")
     nodes = launcher.node_ids()

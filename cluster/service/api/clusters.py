@@ -138,11 +138,11 @@ def _from_directory(cluster: Cluster, launcher: Launcher, *, shards: bool) -> An
 
 
 def _endpoint(launcher: Launcher, port: int | None) -> Answer:
-    """Return the cluster's endpoint, preferring a running node so that clients can connect while a zone is
-    down.
+    """Return the node address that the API reports as the cluster's endpoint.
 
-    An explicitly requested `port` takes precedence, because Terraform would recreate a cluster that reports
-    another port.
+    If the user chose a `port` for the cluster, the node with that port is used, because Terraform recreates a
+    cluster whose reported port changes. Otherwise a running node is preferred, so that clients can connect
+    while a zone is down.
     """
     full = [node for node in launcher.topology.nodes if not (node.journal_only or node.joining)]
     running = launcher.running().keys() - launcher.paused()
@@ -296,9 +296,12 @@ def check_settings(call: Call) -> None:
 
 
 def found_acl(call: Call, *, tls: bool | None = None, host: str | None = None) -> str:
-    """Return the name of the ACL that the API request names. Raises Fault if the ACL is unknown or unsuitable
-    for the cluster. For an existing cluster, pass whether it has TLS as `tls`, and its listening address as
-    `host`."""
+    """Validate the `ACLName` parameter of an API request, and return it in lower case.
+
+    Raises Fault if the ACL is unknown or unsuitable for the cluster. For example, a cluster that other
+    machines can reach must require a login. `tls` says whether the cluster has TLS, and `host` is its
+    listening address. Omit both for a cluster that the request creates.
+    """
     acl: str = call["ACLName"].lower()
     if acl == OPEN_ACCESS:
         if (call.service.host if host is None else host) not in ("", HOST):

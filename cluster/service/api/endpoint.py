@@ -137,10 +137,10 @@ def _mark(row: Answer) -> str:
 
 
 def _place(marks: list[str], token: str) -> int:
-    """Decode the pagination `token`, and return the index in `marks` at which the next page starts.
+    """Return the index of the row at which the next page of an API response starts.
 
-    `marks` holds the sorted keys of all rows. The token holds the last key of the previous page, and the
-    number of rows with that key that were already returned.
+    `marks` holds the sort keys of all rows, in order. The pagination `token` encodes the last key of the
+    previous page. Keys may repeat, so it also encodes how many rows with that key were already returned.
     """
     try:
         count, last = json.loads(base64.urlsafe_b64decode(token))

@@ -25,7 +25,8 @@ EVENTS_MINUTES_MAX: Final = 14 * 24 * 60
 def _events(call: Call, name: str | None) -> Iterator[Answer]:
     """Yield the events for a DescribeEvents request: first the service's own, then those of the clusters.
 
-    `name` may name a cluster or one of its nodes. The events of other clusters are then skipped.
+    If `name` is the name of a cluster or of a node, only that cluster's history is read. The service's own
+    events are never filtered here.
     """
     for event in call.service.records.events():
         yield _event(event.source, event.kind, event.message, at(event.at_ms))

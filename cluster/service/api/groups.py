@@ -193,8 +193,11 @@ def zones_within(subnets: Sequence[str]) -> dict[str, str]:
 
 
 def zones_of(call: Call) -> tuple[str, ...]:
-    """Return the availability zones for a new cluster: those of the subnet group in the request. Default
-    zones are added if there are fewer than three, because Raft needs three to survive the loss of one."""
+    """Return the availability zones for a new cluster, taken from the request's subnet group.
+
+    The list is padded to three with default zones, because a Raft majority survives the loss of a zone only
+    with three or more zones.
+    """
     name = call.get("SubnetGroupName")
     if not name:
         return DEFAULT_AZS

@@ -100,9 +100,10 @@ class Tally:
             self._usual_us.append(gap_us)
 
     def expect(self, shard: str, at_us: int) -> None:
-        """Reset the shard's outage timer to `at_us`, as if a write had been acknowledged then.
+        """Make the durability test measure the shard's next write outage from the time `at_us`.
 
-        The test writer calls this around a deliberate pause, so that the pause is not reported as an outage.
+        Normally an outage is measured from the last acknowledged write. The test's writer calls this when it
+        pauses on purpose, so that the pause is not reported as an outage.
         """
         with self.lock:
             self._acked_at_us[shard] = at_us
@@ -134,8 +135,9 @@ class Tally:
     def report(self, shards: Sequence[str]) -> dict[str, Any]:
         """Return the durability test's statistics, and start a new reporting period.
 
-        Write counts are cumulative, while latencies cover only the period. `gaps_ms` holds each shard's
-        longest wait for an acknowledged write in the period, including a wait that is still going on.
+        Write counts are cumulative, while latencies cover only the period that just ended. The result's
+        `gaps_ms` field maps each shard to its longest time without an acknowledged write in that period. An
+        ongoing outage counts too.
         """
         with self.lock:
             now = now_us()

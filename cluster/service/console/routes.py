@@ -176,10 +176,10 @@ class Console:
     async def _run_audited(
         self, request: Request, what: str, body: Body, do: Callable[[], Value], cluster: Cluster | None = None
     ) -> Value:
-        """Run the console action `do` in a thread, record it in the audit log, and return its result.
+        """Run the web console action `do` in a thread, record it in the audit log, and return its result.
 
-        The log entry has the action's name `what` and the requesting user. It goes to the service's audit
-        log, and also to the audit log of `cluster` if one is given.
+        `what` is the action's name in the log, and `body` holds its arguments. The entry is written to the
+        service's audit log. If `cluster` is given, it is also written to that cluster's audit log.
         """
         asker = by_login(request.headers.get("authorization", ""), request.client)
         given = without_passwords(body | request.path_params)

@@ -188,8 +188,10 @@ class Watch:
             self._left_at = time.monotonic()
 
     def poll_now(self) -> None:
-        """Poll the cluster immediately, and return from the slow idle rate to the normal poll rate. Call this
-        when the user has done something."""
+        """Poll the cluster immediately, because the user has just acted on it.
+
+        If polling had slowed down while the cluster was idle, the normal rate resumes.
+        """
         self._active_at = time.monotonic()
         self._wake.set()
 
