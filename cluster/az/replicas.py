@@ -20,8 +20,10 @@ from azimuth.cluster.types import Az, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A member that is planned for a shard: its zone, and whether it is journal-only. If a matching node is
-    already joining the shard, `taken` holds that node so that it can be reused."""
+    """A planned new member of a shard: its zone, and whether it is journal-only (has no engine).
+
+    `taken` is an already joining node that will become this member, or None if a node must be created.
+    """
 
     az: Az
     journal_only: bool
@@ -79,8 +81,11 @@ def plan_replicas(
 
 
 def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
-    """Return a copy of `plan` that reuses joining nodes only on allowed hosts. `hosts` lists the allowed
-    hosts of each zone. A joining node on any other host is replaced by a new node."""
+    """Return a copy of a membership change plan that respects the allowed hosts.
+
+    `hosts` lists the allowed hosts of each zone. If the plan would reuse a joining node on another host, the
+    copy removes that node and adds a new one.
+    """
     waiting = [place.taken for place in plan.comes if place.taken is not None]
     misplaced = [node for node in waiting if node.host not in hosts.get(node.az, [node.host])]
     comes = [Place(it.az, it.journal_only) if it.taken in misplaced else it for it in plan.comes]
@@ -88,8 +93,8 @@ def on_hosts(plan: Plan, hosts: Mapping[Az, Sequence[str]]) -> Plan:
 
 
 def check_plan(nodes: Sequence[NodeSpec], plan: Plan) -> None:
-    """Raise ConfigError if after `plan` one zone would hold a majority of the shard's voters. A zone chosen
-    by the user can cause that."""
+    """Raise ConfigError if a planned membership change would put a majority of a shard's voters in one zone.
+    The shard would not survive the loss of that zone."""
     stay = [node for node in nodes if not node.joining and node not in plan.goes]
     members: list[NodeSpec | Place] = [*stay, *plan.comes]
     ((az, voters),) = Counter(member.az for member in members).most_common(1)

@@ -285,8 +285,11 @@ def plan_topology(
 def plan_nodes(
     *, shard: ShardId, first_az: int, members: int, full_nodes: int, azs: Sequence[Az], host: str, port: int
 ) -> tuple[NodeSpec, ...]:
-    """Plan the nodes of one shard, placed round-robin over `azs` from index `first_az`. The first
-    `full_nodes` have an engine, and the rest are journal-only."""
+    """Plan the nodes of one shard, placing them round-robin over the zones `azs`.
+
+    Placement starts at `azs[first_az]`. `members` is the number of nodes, and `full_nodes` is how many of
+    them run an engine. The rest are journal-only.
+    """
     return tuple(
         NodeSpec(
             id=NodeId(f"{shard}-{member + 1:03}"),

@@ -129,15 +129,14 @@ class Engine(OpensLanes, Protocol):
         ...
 
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
-        """Answer the engine's PSYNC request with a full sync. The engine discards all data, loads the file
-        `snapshot` (None for an empty data set) and continues the replication stream at `offset`.
+        """Answer the engine's PSYNC request with a full sync, which replaces all of the engine's data.
 
-        Commands sent with `feed` during the load are applied after it. If the snapshot is unreadable or
-        rejected, the engine reports `on_died`. Raises EngineError if the name is invalid or there is no
-        snapshot directory.
+        The engine loads the file `snapshot`, or starts empty if that is None. It then continues the
+        replication stream at `offset`. Commands sent with `feed` during the load are applied afterwards.
 
-        The old data counts as discarded even if the replication connection breaks before or during the load.
-        The engine's next request then has the offset None.
+        If the replication connection breaks, the old data is still discarded, and the engine requests another
+        full sync. If the snapshot cannot be loaded, the engine reports `on_died`. Raises EngineError if the
+        file name is invalid or there is no snapshot directory.
         """
         ...
 
@@ -155,8 +154,8 @@ class Engine(OpensLanes, Protocol):
     def feed_full_up(self) -> bool:
         """Return whether sending the replication stream to the engine must pause (backpressure).
 
-        That is so while the send buffer holds a snapshot or more than a few MB. The caller may resume when
-        `on_feed_drained` is called, or when the engine reconnects with a new PSYNC request.
+        The result is True while the send buffer holds a snapshot or more than a few MB. The caller may resume
+        after the next `on_feed_drained` or `on_feed_requested` event.
         """
         ...
 
@@ -164,8 +163,8 @@ class Engine(OpensLanes, Protocol):
         """Ask the replica engine how far it has applied the replication stream. The answer arrives through
         `on_offset`.
 
-        Poll until the offset is high enough. The engine does not answer while it loads data or its
-        replication connection is down, so several requests may share one answer.
+        Not every request gets its own answer, because the engine is silent while it is loading or
+        disconnected. To wait for an offset, the caller must poll.
         """
         ...
 
@@ -194,25 +193,26 @@ class Engine(OpensLanes, Protocol):
         ...
 
     def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
-        """Stop replication into the engine for good, and request a final digest of its data set. The result
-        is passed to `on_digest(offset, digest)`. The digest includes expired data that was not deleted, so it
-        does not depend on the time.
+        """Permanently stop replication into the engine, and request a final digest of its data.
 
-        No event reports the end of replication. Afterwards the caller may use only this method, `dump` and
+        The result is passed to `on_digest(offset, digest)`. The digest includes expired data that is still
+        stored, so it does not depend on the current time.
+
+        Stopping replication triggers no event. Afterwards the caller may use only this method, `dump` and
         `kill`.
         """
         ...
 
     def dump(self, name: str, on_dumped: Callable[[str], None]) -> None:
-        """Write the whole data set to the snapshot file `name`, replacing any existing file.
+        """Write the engine's data to the snapshot file `name`, replacing any existing file.
 
-        On success `on_dumped("")` is called, and the file is complete but not synced. On failure
-        `on_dumped(reason)` is called, and there is no new file. Neither happens if the engine dies first.
-        Raises EngineError if the name is invalid or there is no snapshot directory.
+        `on_dumped(error)` reports the result, unless the engine dies first. An empty `error` means that the
+        file is complete but not yet synced. After a failure there is no new file. Raises EngineError if the
+        name is invalid or there is no snapshot directory.
 
-        The engine may block meanwhile, so it must have no clients, and only one dump may run at a time. The
-        dump starts once the engine is replicating. Commands replicated before the dump completes may or may
-        not be included.
+        The caller must ensure that the engine has no clients, because a dump may block it, and must run only
+        one dump at a time. The dump waits until the engine is replicating. Commands that arrive during the
+        dump may or may not be included.
         """
         ...
 

@@ -54,10 +54,11 @@ class ShardBootstrap:
                 self._gossip.send(witness)
 
     def on_gossip(self, sender: NodeId, gossip: Gossip) -> None:
-        """Learn from gossip whether this shard has had a leader before. Such a shard must not bootstrap
-        again.
+        """Learn from a peer's gossip whether this shard has ever had a leader. If it has, it must not
+        bootstrap again.
 
-        Also replies with this node's gossip if the sender knows no leader for the sender's own shard.
+        Also sends gossip back to a peer that knows no leader for its own shard, because that peer may be
+        making the same decision.
         """
         context, history = self._context, self.history
         if history is None:
@@ -100,8 +101,8 @@ class ShardBootstrap:
 
 
 def _witnesses(context: NodeContext) -> list[NodeId]:
-    """Return the nodes of the previous and the next shard in the topology. Before this shard bootstraps, they
-    are asked whether it has had a leader before."""
+    """Return the nodes of the two neighbouring shards in the topology. This shard asks them whether it has
+    ever had a leader, so that it does not bootstrap a second time after losing its disks."""
     ids = [shard.id for shard in context.topology.shards]
     own = ids.index(context.shard.id)
     neighbours = {ids[own - 1], ids[(own + 1) % len(ids)]} - {context.shard.id}

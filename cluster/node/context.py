@@ -92,7 +92,8 @@ class NodeContext(ABC):
         current event loop iteration."""
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
-        """Run `callback` after `delay_us`, unless the node has begun to install a snapshot by then."""
+        """Run `callback` after `delay_us` microseconds. The call is cancelled if the node starts to install a
+        snapshot in the meantime."""
         self.host.call_later(delay_us, partial(self._call_if_current, self._generation, callback))
 
     def _call_if_current(self, generation: int, callback: Callable[[], None]) -> None:

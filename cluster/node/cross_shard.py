@@ -33,15 +33,17 @@ class CrossShardEffects:
         self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
 
     def forget(self) -> None:
-        """Stop tracking forwarded PUBLISH commands, and script writes to other shards' keys. Call this after
-        the connections to the engine were closed."""
+        """Clear the records of pending cross-shard work: forwarded PUBLISH commands, and keys of other shards
+        that scripts wrote here. Call this after the connections to the engine were closed."""
         self._forwarded.clear()
         self._strays.forget()
 
     def on_committed(self, payload: bytes) -> None:
-        """Handle the cross-shard side effects of the committed commands in `payload`. Keys that were written
-        here but belong to another shard are deleted. PUBLISH messages are forwarded to the other shards'
-        primaries."""
+        """Handle the committed commands in `payload` that affect other shards.
+
+        PUBLISH messages are forwarded to the other shards' primaries. If a Lua script wrote a key that
+        belongs to another shard, the local copy of that key is deleted.
+        """
         context = self._context
         if len(context.topology.shards) == 1:
             return
@@ -97,8 +99,8 @@ class CrossShardEffects:
             self._take_forwarded(forwarded)
 
     def _take_forwarded(self, forwarded: tuple[bytes, bytes]) -> bool:
-        """Return whether another node forwarded this (channel, message) pair here, and consume the record of
-        that. This prevents PUBLISH forwarding loops."""
+        """Return whether this (channel, message) pair was forwarded here by another node. Such a PUBLISH must
+        not be forwarded again, or it would loop. Also removes one record of the pair."""
         count = self._forwarded.pop(forwarded, 0)
         if count > 1:
             self._forwarded[forwarded] = count - 1
@@ -114,9 +116,11 @@ class CrossShardEffects:
         return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
 
     def _is_ours(self, key: bytes, command: bytes) -> bool:
-        """Return whether `command` may write `key` on this shard. Normally the shard must own the slot of
-        `key`, and must not be migrating it away. The deletions and RESTORE commands of a slot migration are
-        also allowed."""
+        """Return whether `command` may write `key` on this shard.
+
+        The shard must own the key's slot and must not be migrating it away. The exceptions are the deletions
+        and RESTORE commands that carry out a slot migration.
+        """
         moves = self._context.moves
         slot, record, export = key_slot(key), moves.record, moves.export
         if command in DELETING and slot in record.leftovers:

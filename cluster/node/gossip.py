@@ -23,8 +23,8 @@ class Gossiping:
         self._silent: tuple[NodeId, ...] = ()
 
     def send(self, peer: NodeId, grace_us: int = 0) -> None:
-        """Send this node's gossip to `peer`. That is useful even without updates, because the peer replies
-        with any newer records."""
+        """Send this node's gossip to `peer`, which replies if it has newer information. A nonzero `grace_us`
+        asks the peer to tolerate missed heartbeats from this node for that long."""
         context, shard_map = self._context, self._context.shard_map
         memory = self._parameters.memory.for_gossip() if shard_of(peer) == shard_of(context.node_id) else ()
         gossip = Gossip(
@@ -59,11 +59,11 @@ class Gossiping:
             self._send_to_members()
 
     def ask_for_grace(self, grace_us: int) -> None:
-        """Ask the shard's members not to treat this node as failed for the next `grace_us`, even if it is
-        silent.
+        """Ask the shard's members to tolerate missed heartbeats from this node for the next `grace_us`
+        microseconds.
 
-        A leader asks all members, and a follower asks only its leader. A former leader asks no followers,
-        because that would delay the election.
+        A leader asks all members. Any other node asks only the leader, so that the request cannot delay an
+        election.
         """
         raft = self._context.raft
         raft.grant_grace(raft.node_id, grace_us, self._context.host.now_us())

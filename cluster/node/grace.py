@@ -25,9 +25,11 @@ class Grace:
         self._until_us = 0
 
     def forget(self) -> None:
-        """Reset the requested grace period, during which peers tolerate missed heartbeats from this node. The
-        next large operation then requests a new one. Call this when the term or the leader changes, because
-        that ends the period."""
+        """Forget that this node has asked its peers to tolerate missed heartbeats, so that it asks again
+        before its next slow operation.
+
+        Call this when the term or the leader changes, because earlier requests then no longer apply.
+        """
         self._until_us = 0
 
     def expect(self, size: int) -> None:

@@ -97,8 +97,8 @@ class HistoryStore(Protocol):
         ...
 
     def record_founder(self, member: NodeId, founder_id: int) -> None:
-        """Store the random id that `member` generated when it bootstrapped the shard. The id is used later to
-        detect a log that comes from a different bootstrap of the same shard."""
+        """Store the random id that `member` generated when it bootstrapped the shard. If the shard is ever
+        bootstrapped twice, the ids show that the members' logs have different origins."""
         ...
 
     def record_formed(self, *, as_founder: bool) -> None:

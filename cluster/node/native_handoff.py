@@ -54,8 +54,8 @@ class Link(Protocol):
         """Give this peer connection to the C extension, and return the connection's state. Returns None if
         I/O is in progress on it.
 
-        Until `resume` is called, outgoing messages are passed to `say` instead of the socket. Calling
-        `reclaim` takes the connection back from the extension.
+        While the extension owns the socket, the connection sends its messages by calling `say(data)`. If it
+        needs the socket back, it calls `reclaim()`.
         """
         ...
 
@@ -84,9 +84,9 @@ class HandoffLog(Protocol):
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
         """Take WAL writing back from the C extension.
 
-        `let_go()` waits until the extension's disk thread is idle. It returns the offset up to which the
-        segment is pre-filled with zeros. `unfinished` is how many bytes the extension may have written after
-        its last durable record.
+        The callback `let_go()` must wait until the extension has stopped writing, and return the file offset
+        up to which the segment is zero-filled. `unfinished` is the maximum size in bytes of an incomplete
+        write that the extension left at the end of the log.
         """
         ...
 
@@ -166,8 +166,11 @@ class LogHandoff:
         return self._handoff is not None and self._handoff.tap is not None
 
     def on_quiescent(self) -> bool:
-        """Try to let the C extension take over Raft log replication, and return whether it did. Call this
-        when the node may be idle or has only a new entry to propose."""
+        """Try to let the C extension take over Raft log replication, and return whether it did.
+
+        The attempt fails if Raft has unfinished work in Python. After a failure, further attempts are skipped
+        for a short time.
+        """
         if self._handoff is not None or self._now_us() < self._next_us:
             return False
         with ExitStack() as undo:
@@ -196,19 +199,19 @@ class LogHandoff:
         self._core.note_boundary(offset)
 
     def on_called(self) -> None:
-        """Handle a wakeup from the C extension. Fetches its Raft replication progress if that cannot wait for
-        the next tick."""
+        """Handle a wakeup from the C extension. If the extension has urgent Raft replication progress to
+        report, fetch it now instead of at the next tick."""
         if self._handoff is not None and self._core.log_needs_fetch():
             self._fetch(self._handoff)
 
     # -- handing off and reclaiming --------------------------------------------------------------------------
 
     def _hand_off(self, undo: ExitStack) -> _Handoff | None:
-        """Hand Raft log replication over to the C extension.
+        """Hand Raft log replication over to the C extension. Returns None if that is not possible now.
 
-        The extension gets the Raft state, the WAL and the peer connections. On a leader it also gets the
-        engine's replication stream. Returns None if one of these cannot be handed over now. The caller must
-        then run the rollback callbacks that were added to `undo`.
+        The extension gets the Raft state, the WAL, the peer connections and, on a leader, the engine's
+        replication stream. Each completed step adds a rollback callback to `undo`. The caller must run those
+        callbacks if the result is None.
         """
         raft, reclaim = self._node.raft, self.reclaim
         links = {node.id: self._links.link(node.id) for node in self._node.shard.nodes}

@@ -278,9 +278,11 @@ class Node(NodeContext):
             self.clients.unblock_for_failover()  # repeated for clients that were only about to block
 
     def _transfer_if_disk_is_slow(self, now_us: int) -> None:
-        """Transfer leadership if this leader's disk writes lag too far behind for too long. Otherwise
-        unwritten entries would pile up in memory, because the followers' disks are enough to keep
-        committing."""
+        """Transfer leadership if this leader's disk has been too slow for too long.
+
+        The followers can commit entries without the leader's disk. The entries that the leader has not
+        written yet would therefore pile up in its memory without limit.
+        """
         if self.raft.memory_bytes <= self.settings.raft.cache_bytes_max + UNWRITTEN_BYTES_MAX:
             self._unwritten_since_us = now_us
         elif now_us - self._unwritten_since_us > UNWRITTEN_US_MAX and self.replica.draining_to is None:
@@ -322,11 +324,10 @@ class Node(NodeContext):
         return self._snapshot_setup.shell
 
     def install_snapshot(self, snapshot: Snapshot) -> None:
-        """Replace the log and data with a received snapshot.
+        """Replace this node's log and data with a snapshot received from another node.
 
-        The snapshot is first recorded in the WAL. When that record is durable, the Raft state machine and the
-        shard replica are recreated as at startup. Until then the node ignores all input, so that nothing is
-        appended after the record. Earlier writes remain valid.
+        The snapshot is first recorded in the WAL. The node ignores all input until that record is durable. It
+        then recreates its Raft state machine and shard replica, as at startup.
         """
         self._stop_for_install()
         self._mark_installed(snapshot)
@@ -334,10 +335,11 @@ class Node(NodeContext):
     def begin_upload(self, manifest: Snapshot, seen: Offset) -> Upload:
         """Start uploading a data file that replaces all data of the shard. `manifest` describes the file.
 
-        `seen` is the replication offset that the caller last observed. The shard must still be at that
-        offset, so that no newer write is lost. Raises ValueError if the upload cannot start.
+        Raises ValueError if the upload cannot start. In particular, the shard must still be at the
+        replication offset `seen`, so that writes unknown to the caller are not overwritten.
 
-        The caller must call `touch` after each step of the upload, so that Raft sends the new entries.
+        The caller must call `touch` after each operation on the returned upload, so that Raft sends the new
+        entries.
         """
         if self.snapshots is None or self.moves.busy:
             raise ValueError("snapshots are disabled on this node, or slots are moving")
@@ -544,8 +546,11 @@ class Node(NodeContext):
         self._use_topology()
 
     def _relearn_members(self) -> None:
-        """Pass the newest known voters to Raft while this node recovers from disk loss. Recovery must query
-        the current voters, but the configuration file and the snapshot may list removed ones."""
+        """Give Raft the newest known list of voters while this node recovers from disk loss.
+
+        Recovery has to contact the current voters, and the lists in the configuration file and in the
+        snapshot may be out of date.
+        """
         if self.raft.recovering and (known := self.roster.voters()) is not None:
             self.raft.learn_membership(*known)
 
@@ -569,12 +574,14 @@ class Node(NodeContext):
     def change_members(
         self, comes: Sequence[NodeSpec], goes: Sequence[NodeId], *, can_serve: bool = True
     ) -> str:
-        """Advance a membership change by one step. `comes` lists the nodes to add to the shard, and `goes`
-        the nodes to remove.
+        """Perform the next step of a membership change. The caller must repeat the call until the change is
+        complete.
 
-        Returns a description of what the change is waiting for, or "" once it is complete. The caller must
-        repeat the call on the current leader until then. `can_serve` is whether the new members report that
-        they are ready. Raises NotLeader on any other node. Raises ConfigError or ValueError if the change is
+        Returns "" once the change is complete, and otherwise a description of what it is waiting for. `comes`
+        lists the nodes to add, and `goes` the nodes to remove. `can_serve` is whether the new members report
+        that they are ready.
+
+        Raises NotLeader if this node is not the leader, and ConfigError or ValueError if the change is
         impossible.
         """
         raft = self.raft
@@ -695,8 +702,8 @@ class Node(NodeContext):
         self.clients.cross_shard.on_committed(payload)
 
     def on_serving_changed(self, serving: Serving) -> None:
-        """Update clients and gossip after the replica changed its state, for example from PRIMARY to REPLICA.
-        Entering any state other than PRIMARY closes the client connections to the engine."""
+        """Update clients and gossip after this node's serving state changed, for example from PRIMARY to
+        REPLICA. Also closes the client connections to the engine, unless the new state is PRIMARY."""
         if serving is Serving.BOOTING:
             self.users.forget_engine()
         elif self.replica.draining_to == self.node_id:  # until the LOAD is committed

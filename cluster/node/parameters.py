@@ -29,9 +29,11 @@ class Parameters:
         return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
 
     def read(self, written: Mapping[str, str], fixed: Mapping[str, str]) -> None:
-        """Apply the engine parameters from cluster.toml. If a parameter has changed in the file, its CONFIG
-        SET override is dropped. `written` is `[engine.parameters]` with defaults filled in, and `fixed` holds
-        the read-only settings."""
+        """Apply the engine parameters from cluster.toml.
+
+        `written` is the `[engine.parameters]` table with defaults filled in, and `fixed` holds the read-only
+        settings. A value that has changed in the file overrides an earlier CONFIG SET of that parameter.
+        """
         changed = {name for name, value in written.items() if self._written.get(name) != value}
         ended = [one._replace(is_over=True) for one in self.said if one.name in changed]
         self._written, self._fixed = written, fixed

@@ -52,8 +52,8 @@ class Admission:
         return self.access.encode().hex() if self.access.version else ""
 
     def first_user(self) -> str:
-        """Return the user name for a client that has not logged in. It is `default` if that user needs no
-        password, and "" otherwise."""
+        """Return the ACL user that a new connection starts as. Returns "default" if that user needs no
+        password, and "" if the client must log in first."""
         default = self._admitted.get(DEFAULT)
         if self.is_open:
             return "" if self._needs_users else DEFAULT
@@ -81,8 +81,11 @@ class Admission:
         return not name or self.is_open or name in self._admitted
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether the ACL permits `user` to run a command that the node answers itself. The permission
-        check is delegated to the engine. Returns None until the engine has answered."""
+        """Return whether the ACL permits `user` to run the command `spec`, or None if that is not known yet.
+
+        This is for commands that the node handles without the engine. The engine still evaluates the ACL, and
+        its answer arrives asynchronously.
+        """
         if self.is_open:
             return True
         return self.engine.may(user, spec) if self.engine is not None and self.lanes_open else None

@@ -10,8 +10,8 @@ from azimuth.cluster.raft.messages import Entry
 
 
 class RecentEntries:
-    """A cache of the newest log entries, without gaps, limited to about `bytes_max` payload bytes. The oldest
-    cached entry may exceed the limit, so that even a large entry is cached right after it is written."""
+    """A cache of the newest consecutive log entries, limited to about `bytes_max` payload bytes. The cache
+    may exceed the limit by one entry, so that a very large entry can still be cached."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max

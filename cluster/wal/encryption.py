@@ -50,8 +50,8 @@ class Cipher:
         self._chance = chance
 
     def encrypt(self, place: int, data: bytes, context: bytes = b"") -> bytes:
-        """Encrypt `data` for the position `place`. `context` is authenticated but not stored, so `open` must
-        be given the same value."""
+        """Encrypt one block of a file. `place` is the block's position and becomes part of the nonce.
+        `context` is the AES-GCM associated data. Decryption needs the same two values."""
         salt = self._chance(_SALT_BYTES)
         return salt + self._cipher.encrypt(place.to_bytes(_PLACE_BYTES, "little") + salt, data, context)
 

@@ -187,8 +187,8 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:
     """Decode all WAL records in `data`, which must be valid and start at file offset `position`.
 
-    If `has_room` is true, each payload has space that the C extension reserved for the encryption salt and
-    tag. That space is stripped.
+    Pass `has_room=True` if the payloads are padded with space for the encryption salt and tag. The padding is
+    then removed.
     """
     at = 0
     while at < len(data):
@@ -270,8 +270,11 @@ def decode_header(name: str, data: bytes) -> SegmentHeader:
 
 
 def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> RecordCodec:
-    """Return the codec for a segment's records. Raises ConfigError if the segment is encrypted and `keys` is
-    None, or the reverse. Raises WalCorrupt if the key is wrong."""
+    """Return the codec for a WAL segment's records.
+
+    `keys` must be given for an encrypted segment and None for an unencrypted one; otherwise raises
+    ConfigError. Raises WalCorrupt if the key is wrong.
+    """
     name = segment_name(header.number)
     if header.version == ENCRYPTED_VERSION and keys is None:
         raise ConfigError(f"{name} is encrypted, and no key was given ([encryption] in cluster.toml)")

@@ -77,8 +77,8 @@ class LogOutline:
             starts[0] = up_to + 1
 
     def holds(self, mark: SnapshotMark) -> bool:
-        """Return whether the log can be kept alongside a snapshot whose last entry is `mark`. It can if the
-        log contains that entry or starts after it."""
+        """Return whether the log is consistent with a snapshot that ends at the entry `mark`. That is the
+        case if the log contains that entry or starts after it."""
         if mark.index >= self.first_index:
             return mark.index <= self.last_index and self.term(mark.index) == mark.term
         return mark.index < self.first_index - 1 or self._base_term in (None, mark.term)
@@ -98,8 +98,8 @@ class LogOutline:
         return self._base_term is not None
 
     def learn_base(self, mark: SnapshotMark) -> None:
-        """Take the term of the entry before the log's first entry from the snapshot `mark`. Does nothing if
-        that term is already known, or if the snapshot ends at another entry."""
+        """Fill in the term of the entry just before the start of the log, if it is unknown. The term is taken
+        from the snapshot position `mark`, provided that the snapshot ends at that entry."""
         if self._base_term is None and mark.index == self.first_index - 1:
             self._base_term = mark.term
 
@@ -146,10 +146,10 @@ class LogPositions(LogOutline):
             del self._segment_ends[: runs - len(self._segments)]
 
     def span(self, low: int, high: int, bytes_max: int) -> tuple[int, list[int], int]:
-        """Locate consecutive entries from `low` on within one segment.
+        """Find where the log entries from index `low` on are stored, so that they can be read in one call.
 
-        Returns the segment, the entries' positions, and an upper bound for the end of the last one. Stops at
-        `high`, at the end of the segment, or after about `bytes_max` bytes.
+        Returns (segment number, file offset of each entry, offset at which to stop reading). The range ends
+        at index `high`, at the end of the segment, or after about `bytes_max` bytes, whichever comes first.
         """
         assert self.first_index <= low <= high <= self.last_index
         run = bisect_right(self._segment_starts, low) - 1

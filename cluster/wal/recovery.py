@@ -56,8 +56,11 @@ from azimuth.cluster.wal.index import LogPositions
 
 @dataclass(slots=True)
 class Recovered:
-    """The log state that was read from the WAL at startup. `cut_bytes` is the size of a torn write that
-    follows the offset `end` and is discarded, or 0."""
+    """The log state that was read from the WAL at startup.
+
+    The valid records end at the file offset `end`. `cut_bytes` is the size of the torn write to discard after
+    them, or 0 if there is none.
+    """
 
     hard_state: HardState
     snapshot: SnapshotMark | None

@@ -220,10 +220,9 @@ class WalWriter:
 
     def hand_off(self) -> Place | None:
         """Return the file position and parameters that the C extension needs to take over writing the WAL.
-        Returns None if the active segment holds only its header.
 
-        The caller must pass all of the extension's records to `adopt` before it writes through this object
-        again.
+        Returns None if the active segment has no records yet. Before this writer is used again, the caller
+        must pass everything that the extension wrote to `adopt`.
         """
         if self._fresh():
             return None
@@ -265,22 +264,22 @@ class WalWriter:
         )
 
     def resume(self, zeroed: int, unfinished: int) -> None:
-        """Take WAL writing back from the C extension. `zeroed` is the offset up to which the extension has
-        pre-filled the segment with zeros.
+        """Take WAL writing back from the C extension.
 
-        The extension may have written up to `unfinished` bytes after its last durable record. Those bytes are
-        overwritten with zeros. Otherwise recovery could mistake them for part of the next batch, or find that
-        the segment ends later than the next segment states.
+        `zeroed` is the file offset up to which the extension has zero-filled the segment. `unfinished` is the
+        maximum size in bytes of an incomplete write that it left at the end of the log. That write is erased,
+        so that crash recovery cannot mistake it for log data.
         """
         self._zeroed = max(self._zeroed, zeroed)
         if unfinished:
             self._file.write_durable(self._position, bytes(unfinished))
 
     def mark_snapshot(self, index: int, term: int) -> Written:
-        """Durably record that a verified snapshot up to (index, term) is on this node's disk.
+        """Durably record in the WAL that this node has a verified snapshot that ends at the entry (index,
+        term).
 
-        If the log neither contains that entry nor starts after it, all entries are dropped. Does nothing if
-        this or a newer snapshot is already recorded.
+        Also drops all log entries if the log ends before that entry or has another term there. Does nothing
+        if this or a newer snapshot is already recorded.
         """
         mark = SnapshotMark(Index(index), Term(term))
         if self._snapshot is not None and mark.index <= self._snapshot.index:
@@ -297,15 +296,17 @@ class WalWriter:
         return Written(self._segment, None, [], [], at - batch, mark, is_reset)
 
     def compact(self, up_to: int) -> None:
-        """Delete the segments that hold no live entry after `up_to`, except the active one."""
+        """Delete the WAL segments that are not needed for any log entry after index `up_to`. The active
+        segment is always kept."""
         while self.compact_step(up_to):
             pass
 
     def compact_step(self, up_to: int) -> bool:
-        """Delete the oldest segment if it holds no live entry after `up_to`, and return whether one was
-        deleted.
+        """Delete the oldest WAL segment unless it is needed for a log entry after index `up_to`. Returns
+        whether a segment was deleted.
 
-        A durable snapshot must cover `up_to`, and readers must have stopped reading entries up to there.
+        The caller must ensure that a durable snapshot covers the entries up to `up_to`, and that nothing
+        reads them any more.
         """
         assert self._snapshot is not None and up_to <= self._snapshot.index, "no snapshot covers that"
         self._outline.compact(up_to)
@@ -321,9 +322,11 @@ class WalWriter:
         return True
 
     def _rewrite_state(self) -> None:
-        """Write the hard state and the latest snapshot record to the active segment again, so that older
-        segments can be deleted. This is needed if recovery discarded the segment's first batch, which held
-        them."""
+        """Copy the Raft hard state and the latest snapshot record into the active segment, so that older
+        segments can be deleted.
+
+        A segment normally starts with this copy, but a crash can leave a segment without it.
+        """
         pieces: list[bytes] = []
         batch, at = self._begin_batch(
             pieces, self._batch_bytes([(self._hard_state, [])]) + self._codec.record_bytes
@@ -347,11 +350,11 @@ class WalWriter:
         return True
 
     def idle(self) -> bool:
-        """Do one short piece of background work while no write is waiting. Returns False if nothing is left
-        to do.
+        """Do one short piece of background work that speeds up later WAL writes. Returns False if nothing is
+        left to do.
 
-        The work is to zero-fill blocks ahead of the log and to create the next segment. Syncing a block that
-        was reserved but never written costs the file system a metadata commit: 240 µs instead of 140 µs here.
+        The work is to create the next segment, and to zero-fill the blocks ahead of the log. Syncing a
+        zero-filled block needs no file system metadata update (140 µs instead of 240 µs).
         """
         start = max(self._zeroed, up_to_page(self._position))
         if start < min(self._position + _ZERO_AHEAD_BYTES, self._size):
@@ -397,9 +400,11 @@ class WalWriter:
         self.sizes += size
 
     def _begin_batch(self, pieces: list[bytes], size: int) -> tuple[int, int]:
-        """Start a WAL write batch of about `size` bytes, in a new segment if needed. A new segment's initial
-        records are appended to `pieces`. Returns the file offsets of the batch and of the next record to
-        add."""
+        """Start a WAL write batch of about `size` bytes, switching to a new segment if needed.
+
+        Returns (file offset of the batch, file offset for the caller's first record). The offsets differ in a
+        new segment, whose initial records are first appended to the output buffer `pieces`.
+        """
         if self._position + size > self._size and not self._fresh():
             self._roll()
         batch = self._position

@@ -322,8 +322,8 @@ def _overtaken(store: SnapshotRepository, name: str) -> ConfigError:
 
 
 def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the data files left by other attempts to create snapshot `name`. `attempt` is the attempt that
-    succeeded, and its files are kept."""
+    """Delete the data files that failed or concurrent attempts to create snapshot `name` left in the store.
+    Only the files of the successful `attempt` are kept."""
     with suppress(StoreError):  # an attempt that is still running cleans up after itself
         for key, _ in store.list(f"{name}/"):
             if _is_ours(key) and key != f"{name}/{MANIFEST}" and not key.startswith(f"{name}/{attempt}/"):
@@ -331,8 +331,8 @@ def remove_other_attempts(store: SnapshotRepository, name: str, attempt: str) ->
 
 
 def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
-    """Delete the manifest of snapshot `name` if it was written by `attempt`, a failed attempt to create the
-    snapshot. Otherwise the manifest would refer to deleted data files."""
+    """Delete the manifest that a failed attempt to create snapshot `name` may have written. A manifest that
+    was not written by `attempt` is kept."""
     key = f"{name}/{MANIFEST}"
     with suppress(ObjectMissing):
         if f'"{attempt}/'.encode() in store.read(key):
@@ -341,8 +341,11 @@ def _unpublish(store: SnapshotRepository, name: str, attempt: str) -> None:
 
 @contextmanager
 def undone_on_error(store: SnapshotRepository, name: str, attempt: str) -> Iterator[None]:
-    """Delete the files of this attempt to create snapshot `name` if the `with` block fails or is interrupted.
-    Raises ConfigError if the block failed because another command created that snapshot first."""
+    """Roll back an attempt to create snapshot `name` if the `with` block fails or is interrupted.
+
+    The rollback deletes the attempt's files. Raises ConfigError if the block failed because a concurrent
+    command created a snapshot with the same name.
+    """
     from azimuth.cluster.control.local.processes import uninterrupted
 
     try:
@@ -449,8 +452,8 @@ def _check_sizes(found: SnapshotSet, sizes: dict[str, int]) -> None:
 def check_here(
     store: SnapshotRepository, found: SnapshotSet, report: Report, keys: FileKeys | None = None
 ) -> None:
-    """Verify the data files that are on this machine, and raise SnapshotInvalid on a mismatch. Remote files
-    are verified when they are fetched."""
+    """Verify the checksums of those data files of a snapshot that need no download. Raises SnapshotInvalid on
+    a mismatch."""
     for piece in found.pieces:
         if store.local(f"{found.name}/{piece.file}") is not None:
             with fetched(store, found.name, piece, report, keys):
@@ -468,9 +471,11 @@ def copy_set(
 ) -> SnapshotSet:
     """Copy a snapshot to `new_name` in the same or another store, verifying all its data.
 
-    `provider` is the trusted encryption key provider. If decrypting needs an external command, that command
-    must be `provider`. If `encryption` names a key provider, the copy gets a new key from that provider.
-    Otherwise the copy keeps the original's key.
+    `encryption` names a key provider with which to re-encrypt the copy. By default the copy keeps the
+    original's key.
+
+    `provider` is the trusted key provider for decrypting the original. For security, no other key command is
+    run.
     """
     check_name(new_name)
     found = load_set(source, name)
@@ -517,9 +522,11 @@ def export_set(
 ) -> Sequence[Path]:
     """Export a snapshot as one unencrypted `NAME-SHARD.rdb` per shard in `directory`, and return the paths.
 
-    The directory is created if necessary. `provider` is the trusted encryption key provider. If decrypting
-    needs an external command, that command must be `provider`. `finish` is called with each written file and
-    may rewrite it. Raises ConfigError if one of the files already exists.
+    The directory is created if necessary. Raises ConfigError if one of the files already exists.
+    `finish(path)` is called to post-process each file.
+
+    `provider` is the trusted key provider for decrypting the snapshot. For security, no other key command is
+    run.
     """
     from azimuth.cluster.control.snapshots.store import open_new, write_all
 

@@ -135,8 +135,11 @@ def create_set(
 
 
 def check_whole(found: SnapshotSet) -> None:
-    """Raise SnapshotInvalid unless every slot is in the snapshot of exactly one shard. Shards are captured
-    one after another, so a slot that moved meanwhile may be in two of them or in none."""
+    """Raise SnapshotInvalid unless a new snapshot contains every slot exactly once.
+
+    Shards are captured one after another, so a concurrent slot migration can cause a slot to be duplicated or
+    missed.
+    """
     try:
         check_pieces(found)
     except SnapshotInvalid as error:
@@ -196,8 +199,8 @@ def _ask_committed(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, adm
 def _receiving_directory(directory: Path) -> Iterator[Path]:
     """Yield a temporary directory for downloading a snapshot, inside the cluster's directory.
 
-    Also removes the download directories of killed processes. The location is chosen so that leftovers cannot
-    make a later `azimuth up` fail. Raises AzimuthError if the directory cannot be created.
+    Also deletes the temporary directories that killed processes left behind. Raises AzimuthError if the
+    directory cannot be created.
     """
     parent = directory / SNAPSHOTS_NAME
     try:
@@ -229,9 +232,9 @@ def _locked(directory: Path, how: int = 0) -> Iterator[None]:
 
 
 def _open_locked(directory: Path, how: int) -> int:
-    """Lock `directory` exclusively and return the descriptor, which holds the lock until it is closed.
+    """Take an exclusive `flock` on `directory`, and return the file descriptor that holds the lock.
 
-    With LOCK_NB in `how`, raises BlockingIOError if the directory is already locked.
+    `how` holds extra `flock` flags. With LOCK_NB, raises BlockingIOError if the directory is already locked.
     """
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -348,9 +351,10 @@ def automatic_name(config: ClusterConfig, now: datetime) -> str:
 def create_automatic(
     store: SnapshotRepository, source: Source, admin: AsksNodes, report: Report, now: datetime
 ) -> Automatic:
-    """Take today's automatic snapshot if it is due and missing, then delete expired ones.
+    """Take today's automatic snapshot if it is due and does not exist yet, then delete expired automatic
+    snapshots.
 
-    The call is idempotent. Raises AzimuthError if the snapshot fails, and then deletes nothing.
+    The call is idempotent. If the snapshot fails, raises AzimuthError without deleting any old snapshot.
     """
     config, settings = source.config, source.config.snapshots
     name = automatic_name(config, now)
@@ -374,8 +378,8 @@ def create_automatic(
 
 
 def _retain(store: SnapshotRepository, config: ClusterConfig, there: Listing, now: datetime) -> list[str]:
-    """Delete this cluster's automatic snapshots that are past their retention period, and unfinished ones
-    from earlier days. Return the deleted names."""
+    """Delete this cluster's expired automatic snapshots, and return the deleted names. Also deletes automatic
+    snapshots that were left unfinished before today."""
     oldest = now - timedelta(days=config.snapshots.retention_days)
     old = [
         each.name

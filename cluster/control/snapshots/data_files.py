@@ -96,8 +96,8 @@ def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
 def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys | None:
     """Return the keys that decrypt the files of snapshot `name`, or None if it is not encrypted.
 
-    `trusted` is the key provider in the cluster's configuration. If decrypting needs an external command,
-    that command must be `trusted`. Raises SnapshotInvalid if the key cannot be decrypted.
+    Raises SnapshotInvalid if the snapshot's key cannot be decrypted. `trusted` is the key provider in the
+    cluster's configuration. For security, no other key command is run.
     """
     return None if key is None else _keys(unwrap_key(name, key, [trusted]))
 
@@ -105,8 +105,8 @@ def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys |
 def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
     """Decrypt and return the data key of snapshot `name`. Raises SnapshotInvalid if that fails.
 
-    The snapshot's manifest may name an external command as its key provider. A manifest can come from
-    anywhere, so the command is run only if it is in `trusted`.
+    `trusted` lists the external key commands that may be run. Any other command is refused, because a
+    malicious snapshot could otherwise execute arbitrary code.
     """
     try:
         if key.provider not in trusted and key.provider.startswith("command:"):
@@ -117,7 +117,7 @@ def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
 
 
 def _keys(key: bytes) -> FileKeys:
-    """Return the file encryption keys for the data key `key`. Also disable core dumps, because this process
-    and its engines will hold decrypted data."""
+    """Return the file encryption keys for a snapshot's data key. Also disables core dumps, so that a crash
+    cannot write decrypted data to disk."""
     leave_no_core()
     return FileKeys(key, os.urandom)

@@ -206,8 +206,8 @@ def _fixed(size: int) -> Skip:
 
 
 def _many(*parts: Skip) -> Skip:
-    """Return a function that skips a list in RDB data: a count, followed by that many elements. Each of
-    `parts` skips one field of an element."""
+    """Build a parser function that skips a length-prefixed list in RDB data. `parts` are the functions that
+    skip the fields of one list element, in order."""
 
     def skip(data: bytes, at: int) -> int:
         count, at = _length(data, at)

@@ -45,8 +45,8 @@ def rewrap_set(
 ) -> SnapshotSet:
     """Re-encrypt a snapshot's data key with the current master key of `provider`.
 
-    The new manifest is stored and then read back to verify it. If decrypting the old key needs an external
-    command, that command must be in `trusted`. Raises AzimuthError on failure.
+    The updated manifest is stored and verified. `trusted` lists the external key commands that may be run to
+    decrypt the data key. Raises AzimuthError on failure.
     """
     assert found.key is not None
     key = unwrap_key(found.name, found.key, trusted)

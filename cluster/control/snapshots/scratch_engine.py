@@ -152,7 +152,8 @@ class Scratch:
         }
 
     def expired_count(self) -> int:
-        """Return the number of expired keys in all databases. A replica keeps such keys but hides them."""
+        """Return the number of keys, in all databases, that have expired but are still stored. The temporary
+        engine runs as a replica, so it never deletes expired keys."""
         shown = "redis.call('SELECT', ARGV[1]) return #redis.call('KEYS', '*')"
         counts = self.key_counts().items()
         return sum(keys - self.client.eval(shown, 0, database) for database, (keys, some) in counts if some)
@@ -191,8 +192,8 @@ class Scratch:
 
 
 def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:
-    """Run `command` for each key and return the replies. A pipeline takes half as long as a loop in a
-    script."""
+    """Run `command` for each key in one pipeline, and return the replies. That is twice as fast as looping in
+    a Lua script."""
     return _checked(ask_raw(client, for_each(command, keys)))
 
 

@@ -199,11 +199,10 @@ class DirectoryRepository:
 
 
 def _replace_claimed(temporary: Path, target: Path) -> None:
-    """Rename `temporary` to `target`, but fail if `target` exists. This is for file systems without hard
-    links, such as USB disks and network shares.
+    """Rename `temporary` to `target`, but fail if `target` exists. Works on file systems without hard links.
 
-    An empty `target` is created exclusively first. If the process is killed before the rename, that empty
-    file stays and is reported as a damaged manifest.
+    The name is first claimed by creating an empty file. A crash before the rename leaves that empty file
+    behind.
     """
     with open_new(target):
         os.replace(temporary, target)

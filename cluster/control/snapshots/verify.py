@@ -22,13 +22,14 @@ class Verified:
 def verify_set(
     store: SnapshotRepository, name: str, engine: str | None, report: Report, provider: str = ""
 ) -> list[Verified]:
-    """Verify every data file of snapshot `name` against the manifest.
+    """Verify every data file of snapshot `name` against the manifest. Raises SnapshotInvalid at the first
+    mismatch.
 
-    The size, the SHA-256 and the DEBUG DIGEST after loading into an engine must all match. Raises
-    SnapshotInvalid at the first mismatch.
+    The check compares the size, the SHA-256, and the DEBUG DIGEST of the loaded data. `engine` is the engine
+    binary that loads the data, or None for the bundled one.
 
-    `engine` is the engine binary, or None for the bundled one. `provider` is the trusted encryption key
-    provider. If decrypting needs an external command, that command must be `provider`.
+    `provider` is the trusted key provider for decrypting the snapshot. For security, no other key command is
+    run.
     """
     found = load_set(store, name)
     keys = open_key(name, found.key, provider)

@@ -30,8 +30,11 @@ SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once w
 
 
 class Passing:
-    """The state with which a follower forwards client commands to the leader when cluster mode is disabled.
-    It tracks the current leader, and the sessions that still forward to a former leader."""
+    """A follower's state for forwarding client commands to the leader, used when Redis cluster mode is
+    disabled.
+
+    The state includes the current leader, and the sessions that are still connected to a former leader.
+    """
 
     def __init__(self, context: NodeContext, sessions: Mapping[int, Session], connect: Connect) -> None:
         self.token = token_of(context.topology.cluster_id)

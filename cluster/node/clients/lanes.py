@@ -46,9 +46,11 @@ class Lanes:
         self._engine_links = 0  # an upper bound on the sessions' own engine connections
 
     def shared(self, route: Route, protocol: int, user: str | None, database: int = 0) -> ClientLane:
-        """Return the shared engine connection for this route, protocol, user and database, opening it if
-        needed. `user` is the user name on the engine. It is None for the node's own commands and when
-        authentication is off."""
+        """Return a connection to the engine that many clients share, opening it if needed.
+
+        There is one connection per combination of the arguments. `user` is the engine user to log in as. It
+        is None for the node's own commands, and when authentication is off.
+        """
         lane = self._shared.get((route, protocol, user, database))
         if lane is None:
             on_lost = partial(self.on_shared_lost, protocol)
@@ -112,8 +114,11 @@ class Lanes:
         engine: OpensLanes | None = None,
         database: int = 0,
     ) -> ClientLane:
-        """Open a connection that carries client commands to an engine. `engine` is the target of a connection
-        dedicated to one client. Pass None for a shared connection, which goes to this node's own engine."""
+        """Open a connection that carries client commands to an engine.
+
+        For a connection dedicated to one client, pass its destination as `engine`. With `engine=None`, the
+        connection is shared between clients and goes to the local engine.
+        """
         replica = self._context.replica
         serves = engine or replica.engine
         assert serves is not None and route is not Route.WAIT
@@ -166,10 +171,11 @@ class Lanes:
             lane.refuse_gathered(busy_reply)
 
     def ask_boundaries(self) -> None:
-        """Ask the engine for its replication offset (with ROLE), to learn where the next log entry may end.
+        """Ask the engine for its replication offset, so that pending writes can be cut into a log entry at
+        that offset.
 
-        The request is sent only if a write that no client caused, such as an expiry, is waiting to be logged.
-        Also retries the ROLE commands that the engine refused.
+        The request is a ROLE command. It is needed only for writes that the engine makes by itself, such as
+        expiring a key. Also retries ROLE commands that the engine refused earlier.
         """
         if self._context.replica.batcher.wants_boundary:
             lane = self.shared(Route.PRIMARY, 2, None)
@@ -181,8 +187,8 @@ class Lanes:
                 lane.ask_role()
 
     def keep_only(self, users: set[str]) -> None:
-        """Close the shared engine connections of all users that are not in `users`. The node's own
-        connections stay open, because a slot migration may be waiting for a reply on them."""
+        """Close the shared engine connections of all ACL users that are not in `users`. Connections for the
+        node's internal commands stay open."""
         for key in [key for key in self._shared if key[2] is not None and key[2] not in users]:
             self._shared.pop(key).close()
 

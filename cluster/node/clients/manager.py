@@ -154,8 +154,8 @@ class Clients:
         """Check the connection limits for a new client from `host`. Returns an error message, or "" if the
         client may connect.
 
-        `arriving` is the number of connections that have no session yet. `arriving_from_there` is how many of
-        those come from `host`.
+        Connections that are still being set up count towards the limits. `arriving` is their total number,
+        and `arriving_from_there` is the number from `host`.
         """
         sessions_max = self._context.settings.sessions_max
         if len(self.sessions) + arriving >= sessions_max:
@@ -206,10 +206,10 @@ class Clients:
             self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
     def disconnect_unauthorized(self, *, all_clients: bool) -> None:
-        """Disconnect the clients whose user may no longer log in.
+        """Disconnect the clients whose ACL user may no longer log in.
 
-        With `all_clients`, disconnect every client. That is needed when authentication is turned on or off,
-        because existing engine connections keep their old permissions.
+        `all_clients=True` disconnects every client. Use it when authentication is turned on or off, because
+        existing connections would keep their old permissions.
         """
         users = self._context.users
         for session_id in sorted(self.sessions):
@@ -252,10 +252,11 @@ class Clients:
             self.monitors.follow(None)
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Handle the handshake of a node that forwards one of its clients to this node.
+        """Handle the handshake of another node that forwards a client's commands to this node.
 
-        `words` holds a token and the original client's id, address and names, which `session` takes over.
-        Returns False if the token is wrong. Also returns False in cluster mode, where nodes do not forward.
+        `words` are the handshake's arguments: a token and the client's identity (id, address and names).
+        `session` adopts that identity. Returns False if the token is wrong, or if Redis cluster mode is
+        enabled.
         """
         token, number, address, name, library, version = words
         if self.passing is None or not hmac.compare_digest(token, self.passing.token):
@@ -353,11 +354,15 @@ class Clients:
     # -- routing ---------------------------------------------------------------------------------------------
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
-        """Decide where a command for `slot` runs.
+        """Decide where a client command for `slot` runs.
 
-        Returns PRIMARY (the local engine; the reply waits for the commit), REPLICA (the local engine, which
-        has only committed data), LEADER (forward it) or WAIT (retry later). Commands without a key run on
-        this node's own engine, as in Redis Cluster. Raises Moved, ReadOnly, Loading or ClusterDown.
+        * PRIMARY: on the local engine, with the reply delayed until the Raft commit.
+        * REPLICA: on the local engine, which has only committed data.
+        * LEADER: on the leader, to which this node forwards the command.
+        * WAIT: nowhere yet; the caller must retry later.
+
+        `slot` is None for a command without a key; such a command is never redirected. Raises Moved,
+        ReadOnly, Loading or ClusterDown if the client must get that error instead.
         """
         context = self._context
         if self.passing is not None and not self.is_primary:
@@ -403,8 +408,8 @@ class Clients:
 
     @property
     def is_moving_blocked(self) -> bool:
-        """Whether a bulk operation on blocked clients is in progress: unblocking them, or forwarding their
-        commands. That can take seconds."""
+        """Whether the node is still unblocking or forwarding a large number of clients that wait in commands
+        such as BLPOP. That can take seconds."""
         return self._unblock_queue.is_busy or bool(self.lane_queue)
 
     def _is_unblocking(self) -> bool:
@@ -576,8 +581,11 @@ class Clients:
             self._unblock_queue.start(lambda session: session.blocks_in(slots))
 
     def _on_unblocked(self) -> None:
-        """Extend timeouts after a batch of blocked clients was unblocked, because unblocking many clients
-        takes time. This applies to the planned failover in progress and to delayed client commands."""
+        """Extend the timeouts of a planned failover and of delayed client commands.
+
+        Called after each batch of clients is unblocked. Unblocking many clients is slow, and must not cause
+        those timeouts to expire.
+        """
         self._no_timeout_until_us = self.now_us() + self._context.settings.unavailable_wait_us
         self._context.replica.extend_drain()
 
@@ -606,10 +614,11 @@ class Clients:
         self.lanes.on_shared_lost(2)
 
     def update_native_path(self) -> None:
-        """Copy this primary's current state to the C fast path for client commands. That state is the served
-        slots, the commit offset, the leader lease, and whether commands must wait.
+        """Copy this primary's current state to the C fast path for client commands.
 
-        The caller must do this before sending any Raft message, because the message may end the lease.
+        The state is the served slots, the commit offset, the leader lease, and whether commands must wait.
+        The caller must call this before sending any Raft message. A message may give up the lease, and the
+        fast path must not serve reads under the old lease.
         """
         native_path, context = self.native_path, self._context
         if native_path is None or not self.is_primary:

@@ -30,7 +30,7 @@ class Replicas:
 
     def replication(self) -> Replication:
         """Return the replication state for INFO. A replica reports its primary's address, and a primary
-        reports its live replicas."""
+        reports its responsive replicas."""
         context = self._context
         context.refresh()
         raft, stream = context.raft, context.replica.stream
@@ -63,11 +63,10 @@ class Replicas:
         return sum(node != self._context.node_id and match >= raft.commit_index for node, match in matched)
 
     def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Start a WAIT command whose arguments are `words`. `on_done` gets the reply when enough replicas
-        have the committed log, or when the timeout expires.
+        """Start a client's WAIT command. `words` holds the command's arguments.
 
-        Acknowledged writes are already on a majority, so WAIT blocks only if it asks for more replicas than
-        that.
+        `on_done` gets the reply once the requested number of replicas have all committed entries, or when the
+        timeout expires.
         """
         how_many = wanted(words)
         until_us = self._context.host.now_us() + how_many.timeout_ms * 1000 if how_many.timeout_ms else None

@@ -24,11 +24,12 @@ def unblock(
     words: list[bytes],
     on_done: Callable[[bytes], None],
 ) -> None:
-    """Run CLIENT UNBLOCK on the engine connection `lane`, and pass the reply to `on_done`. `words` holds the
-    command's arguments.
+    """Run a CLIENT UNBLOCK command, and pass its reply to `on_done`.
 
-    The node itself unblocks a client that is blocked in WAIT. `replicas()` supplies the result of that WAIT:
-    the number of replicas that have all committed entries.
+    `words` holds the command's arguments, and `lane` is the engine connection to run it on.
+
+    A client that is blocked in WAIT is unblocked here, because the node implements WAIT without the engine.
+    That client's reply is `replicas()`, the number of up-to-date replicas.
     """
     number = strict_integer(words[2])
     target = sessions.get(number or 0)

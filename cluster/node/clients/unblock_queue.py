@@ -35,8 +35,8 @@ class UnblockQueue:
         """Start unblocking the blocked clients for which `is_wanted(session)` is true. Does nothing while an
         earlier run is in progress.
 
-        The caller must repeat this on every tick, because a blocking command can be interrupted only after it
-        has reached the engine.
+        A run misses blocking commands that have not reached the engine yet, so the caller must call this
+        again on every tick.
         """
         if not self._queue:
             self._is_wanted = is_wanted

@@ -27,11 +27,10 @@ class HeldClients:
             client.retry()  # a client that must keep waiting adds itself again
 
     def retry_due(self, now_us: int, *, may_time_out: bool) -> None:
-        """Retry delayed client commands that may now succeed or have timed out.
+        """Retry the delayed client commands that may now succeed or have timed out.
 
-        All commands are retried if the node state that delayed them has changed. Otherwise only timed-out
-        commands are retried, because retrying thousands on every tick would overload a node that has no
-        primary.
+        If the node state that delays commands has changed, all commands are retried. Otherwise only timed-out
+        commands are retried, to save CPU. `may_time_out=False` suspends the timeouts.
         """
         if self._held_under != self._conditions():
             self.retry()

@@ -63,8 +63,8 @@ class Batch:
         return [(b"MSETNX", *words[2 * some.start : 2 * some.stop]) for some in self._together]
 
     def places_of(self, write: int) -> range:
-        """Return the indexes in `keys` that the batch's write command number `write` covers. Commands are
-        numbered as in `writes()`. A command sets all of its keys or none."""
+        """Return the indexes of the batch's keys that one write command sets. `write` is the command's index
+        in the list that `writes()` returns."""
         return range(write, write + 1) if self.is_dumped or self.expiries else self._together[write]
 
     def reads(self) -> Sequence[Command]:
@@ -106,9 +106,11 @@ def in_turn(sources: Sequence[Iterator[Batch]]) -> Iterator[Batch]:
 
 
 class Reading:
-    """A reader that produces the batches of keys for a snapshot restore. It reads the selected database of a
-    temporary engine that has loaded the snapshot. Reading may modify that engine's data and so change its
-    DEBUG DIGEST."""
+    """A reader that produces the batches of keys for a snapshot restore.
+
+    The keys come from a temporary engine that has loaded the snapshot. The reader removes the expiry of large
+    keys in that engine, so the engine's DEBUG DIGEST may change.
+    """
 
     def __init__(self, scratch: Scratch, shard_of: Sequence[ShardId], command_bytes_max: int) -> None:
         self.scratch = scratch
@@ -170,8 +172,8 @@ def _split(batch: Batch, bytes_max: int) -> tuple[Batch, Batch]:
 
 
 def _bounded(batch: Batch) -> Iterator[Batch]:
-    """Yield the batch in parts that each fit into `BATCH_BYTES` or have only one key. This is needed because
-    batches are sized for average values, and some values are far larger."""
+    """Split a batch of keys into smaller batches of at most `BATCH_BYTES` each. A key that alone exceeds the
+    limit gets its own batch."""
     count = len(batch.keys)
     if count > 1 and batch.size > BATCH_BYTES:
         yield from _bounded(batch.only(range(count // 2)))

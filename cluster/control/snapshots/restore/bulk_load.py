@@ -56,11 +56,10 @@ POLL_S: Final = 0.2  # frequent status requests slow down nodes that are loading
 
 
 def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
-    """Decide whether a restore of `size` bytes should use a bulk load, which sends each shard a whole data
-    file.
+    """Decide whether to restore `size` bytes by bulk load, which sends each shard a whole data file.
 
-    Returns the status of each shard's primary if it should. Returns an empty dict if a bulk load is
-    impossible or not worthwhile. After this call, the caller must check that the cluster is empty.
+    Returns each shard's primary status if so, and an empty dict if not. The caller must check afterwards that
+    the cluster is empty.
     """
     if size < LOAD_BYTES_MIN or not can_seed(launcher) or not _has_space(launcher, size):
         return {}
@@ -88,10 +87,10 @@ def _has_space(launcher: Launcher, size: int) -> bool:
 
 
 class Loading:
-    """A restore that sends each shard of a running cluster a whole data file.
+    """A bulk load: a restore that sends each shard of a running cluster a whole data file.
 
-    Afterwards `taken` holds the shards that loaded their file. `left` holds the files of the other shards,
-    which must be written key by key.
+    After `run`, `taken` holds the shards that loaded their file. `left` holds the files that were not loaded,
+    which the caller must restore key by key.
     """
 
     def __init__(
@@ -100,7 +99,7 @@ class Loading:
         """Prepare a restore that sends each shard a whole data file.
 
         The files are built in `directory`. The caller must keep that directory until the restore ends,
-        because a file that fails to load is restored key by key from there.
+        because the fallback to a key-by-key restore reads the same files.
         """
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
@@ -147,12 +146,8 @@ class Loading:
         return True
 
     def _nodes_have_space(self, admin: AdminClient) -> bool:
-        """Return whether every node has the disk space to store its uploaded restore file as a snapshot. A
-        node without that space would stop.
-
-        A node's reported limit, `load_bytes_max`, is half of its usable space, because the Raft log needs a
-        second copy. The log already has its copy by now, so this check doubles the limit.
-        """
+        """Return whether every node has the disk space to save the uploaded restore file as a snapshot. A
+        node without that space would stop."""
         answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
         sizes = {shard: made.manifest.size for shard, made in self._files.items()}
         return all(2 * one.counters["load_bytes_max"] >= sizes[ShardId(one.shard)] for one in answers)

@@ -53,5 +53,6 @@ class DiskSpace:
             )
 
     def note_written(self, keys: Collection[bytes]) -> None:
-        """Reserve the log space needed to delete `keys` again if the restore fails."""
+        """Reserve disk space for rolling back the restore of `keys`. A rollback needs space because its
+        deletions are written to the Raft log."""
         self._undo += sum(map(len, keys)) + UNDO_BYTES * len(keys)

@@ -83,8 +83,8 @@ class Target:
     per shard."""
 
     def __init__(self, launcher: Launcher, login: Login | None = None, *, undoes: bool = True) -> None:
-        """Prepare a restore's connections to all shards. If `undoes` is True, a failed restore deletes its
-        keys again, and disk space is reserved for those deletions."""
+        """Prepare a restore's connections to all shards. `undoes` is whether a failed restore is rolled back
+        by deleting its keys. If so, disk space is reserved for the rollback."""
         config = self.config = launcher.config
         self.disk_space = DiskSpace(launcher)
         self.shard_of = shards_of_slots(ShardMap(config.topology))
@@ -138,8 +138,11 @@ class Target:
         self.shard_of = shards_of_slots(known_owners(launcher))
 
     def check_empty(self) -> None:
-        """Raise ConfigError if the cluster holds any key. Also record each shard's number of executed write
-        commands, so that later writes by clients can be detected."""
+        """Raise ConfigError if the restore's target cluster holds any key.
+
+        Also records how many write commands each shard has executed so far. That baseline is used later to
+        detect writes by clients.
+        """
         for shard in self._links:
             # Read first, so that it cannot include a write that created a key
             count = self._read_count(shard)
@@ -155,11 +158,10 @@ class Target:
             self._libraries_before |= functions
 
     def check_libraries(self, functions: dict[str, bytes]) -> None:
-        """Raise ConfigError if the target cluster already had a function library that is not part of this
-        restore.
+        """Raise ConfigError if the target cluster already had a function library that is not being restored.
 
-        `functions` holds the libraries to restore. An identical existing library is accepted, because an
-        earlier attempt may have left it.
+        `functions` holds the libraries to restore. Identical copies of them are accepted, because an earlier
+        restore attempt may have left them.
         """
         if others := sorted(self._libraries_before.items() - functions.items()):
             raise ConfigError(
@@ -239,13 +241,12 @@ class Target:
             )
 
     def _resolve(self, batch: Batch, outcomes: Sequence[Any]) -> None:
-        """Retry the writes of a restore batch whose replies were lost, unless they took effect.
+        """Retry the writes of a restore batch that timed out or lost their connection.
 
-        `outcomes` has one reply per write. Raises RestoreFailed if a write was refused or its key already
-        existed.
+        `outcomes` holds the result of each write. Writes that turn out to have been executed are not
+        repeated, because that could recreate a key that a client has since deleted.
 
-        A shard executes the writes in order. So if the key of one write exists, all earlier writes were
-        executed too. They are not sent again, because a client may have deleted their keys since.
+        Raises RestoreFailed if a write was refused or its key already existed.
         """
         link, writes = self._links[batch.shard], batch.writes()
         replies = dict(enumerate(outcomes))
@@ -265,8 +266,8 @@ class Target:
         raise ShardSilent(f"shard {batch.shard} does not take writes: their replies keep getting lost")
 
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
-        """Build the error for a failed write of a restore. `reply` shows whether the shard refused the write
-        or a key already existed. `batch` holds only the keys of that write."""
+        """Build the exception for a failed write of a restore. The message names the key that was refused or
+        already existed. `batch` holds the keys of the write, and `reply` is the shard's reply."""
         if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
             return RestoreFailed(f"key {printable(batch.keys[0])} was refused: {reply}")
         found = self._links[batch.shard].run([("EXISTS", key) for key in batch.keys])
@@ -323,8 +324,12 @@ class Target:
         return size
 
     def _write_part(self, shard: ShardId, writes: Sequence[Words]) -> None:
-        """Send the commands that write one part of a large value. Each must be idempotent and execute exactly
-        one write. Raises RestoreFailed if one is refused."""
+        """Send the commands that write one part of a large value to `shard`. Raises RestoreFailed if a
+        command is refused.
+
+        The commands must be idempotent, because they may be retried. Each must count as exactly one write in
+        the engine's statistics, which the restore uses to detect writes by clients.
+        """
         doubtful: set[int] = set()
         replies = self._links[shard].run(writes, doubtful, raw=True) if writes else []
         certain = [(writes[at], reply) for at, reply in enumerate(replies) if at not in doubtful]
@@ -362,9 +367,9 @@ class Target:
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
         """Record that `shard` was restored from a whole data file.
 
-        Also resets the shard's expected number of write commands, which is used to detect writes by clients.
-        Pass `counts_from_file=True` if the primary's engine started from that file; the expected number is
-        then 0. Otherwise the restore assumes that clients may have written.
+        `counts_from_file` is whether the primary's engine was started from that file. If so, every write
+        command in the engine's statistics came from a client. If not, client writes cannot be detected, and
+        the restore assumes that there were some.
         """
         self._changed.add(shard)
         self._counts.pop(shard, None)
@@ -378,8 +383,8 @@ class Target:
         return found is None or found != self._counts.get(shard)
 
     def may_have_client_writes(self) -> bool:
-        """Cancel the queued writes, and return whether a client may have written to any shard during the
-        restore. Returns True if that cannot be determined."""
+        """Stop the restore's queued writes, then return whether a client may have written to the cluster
+        during the restore. Returns True if a shard cannot be queried."""
         self.cancel_writes()
         try:
             return any(map(self.has_client_writes, self._links))
@@ -413,10 +418,10 @@ class Target:
             pending.clear()
 
     def take_back(self, report: Report) -> list[ShardId]:
-        """Undo a failed restore by removing its keys from each shard that no client has written to. Return
-        the shards on which restored keys may remain.
+        """Roll back a failed restore by deleting its keys, and return the shards that still hold keys.
 
-        Raises ShardSilent if a shard does not answer, and RestoreFailed if it refuses a command.
+        A shard that a client may have written to keeps its keys. Raises ShardSilent if a shard does not
+        answer, and RestoreFailed if it refuses a command.
         """
         self.undoes = False  # the undo is attempted only once
         self.cancel_writes()
@@ -435,7 +440,8 @@ class Target:
             self._write_part(shard, [("UNLINK", self._unfinished.pop(shard))])
 
     def _remove_keys(self, shard: ShardId, report: Report) -> None:
-        """Empty the selected database of a shard, but stop as soon as a client has written."""
+        """Delete all keys in the selected database of `shard`, to roll back a restore. Stops early if a
+        client has written to the shard, so that the client's data is not deleted."""
         key, cursor, done = self._key_of(shard), b"0", 0
         total = self.given.permanent[shard] + self.given.passing[shard]
         while True:
@@ -462,8 +468,8 @@ class Target:
         given.permanent[shard], given.passing[shard] = keys - expiring, expiring
 
     def check_counts(self, but: Container[ShardId] = ()) -> None:
-        """Raise RestoreFailed unless every shard holds as many keys as were restored to it, allowing for keys
-        that expire. The shards in `but` are not checked."""
+        """Raise RestoreFailed if a shard's key count differs from the number of keys restored to it. Keys
+        with an expiry may be missing. `but` lists the shards to skip."""
         for database in sorted(self._given):
             self.select(database)
             self._check_count([shard for shard in self._links if shard not in but])

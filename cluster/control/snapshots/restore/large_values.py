@@ -36,10 +36,11 @@ class Part(NamedTuple):
 
 
 def parts(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
-    """Yield the commands that restore one large value, split into parts.
+    """Yield the commands that restore one large value, in several parts.
 
-    The value is read from `key` through `client`. Each part has write commands for the temporary key `name`,
-    and read commands for verifying `key` afterwards.
+    The value is read from `key` through `client`. Each part has write commands, which build the value under
+    the temporary key `name`. It also has read commands, which verify the value once it has been renamed to
+    `key`.
     """
     kind = client.type(key).decode()
     make = {"string": _string, "list": _list, "set": _set, "zset": _sorted_set, "hash": _hash}

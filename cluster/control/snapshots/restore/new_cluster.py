@@ -116,11 +116,12 @@ class Seeding:
         places: Mapping[ShardId, Sequence[DataFile]],
         inspect: Inspect,
     ) -> None:
-        """Prepare to build one RDB file per shard for a restore. `places` maps each shard to its output
-        files, which all get the same data.
+        """Prepare to build one RDB file per shard for a restore.
 
-        `inspect(engine, label, functions)` is called whenever a temporary engine has loaded a file. It must
-        check the data and add the file's function libraries to `functions`.
+        `places` maps each shard to the files that receive identical copies of its data.
+
+        `inspect(engine, label, functions)` is called for each file that is loaded into a temporary engine.
+        The callback must validate the data, and add the file's function libraries to `functions`.
         """
         self.functions: dict[str, bytes] = {}
         self._launcher = launcher
@@ -194,8 +195,8 @@ class Seeding:
             threads.shutdown(cancel_futures=True)
 
     def _take(self, source: Source, shard: ShardId, report: Report) -> None:
-        """Use an unchanged copy of a source file as the shard's data file, and verify the copy. The source
-        must cover exactly the shard's slots."""
+        """Copy a restore's source file unchanged to become the data file of `shard`, and verify the copy. The
+        caller must ensure that the source covers exactly the shard's slots."""
         manifest = source.manifest
         assert manifest is not None
         known = manifest.digest if self._has_rehearsed(source) else ""
@@ -268,8 +269,8 @@ class Seeding:
         return digest
 
     def _distribute(self, batches: Iterable[Records], number: int) -> None:
-        """Split RDB records by slot into one temporary file per shard. `number` identifies the source file
-        that the records come from. Files from an earlier attempt for that source are replaced."""
+        """Split the RDB records of a restore's source file into one temporary file per shard. `number` is the
+        index of the source file. Existing temporary files for that source are overwritten."""
         disk_space, shard_of = DiskSpace(self._launcher), self._shard_of
         writers, shares = dict[ShardId, Callable[[bytes], None]](), defaultdict[ShardId, _Share](_Share)
         for shard in self._places:
@@ -317,10 +318,10 @@ class Seeding:
     def _seed(
         self, shard: ShardId, pieces: Iterable[bytes], label: str, report: Report, digest: str
     ) -> ShardFile:
-        """Write a shard's data file from `pieces`, and verify that an engine can load it. Returns the file
-        with a new manifest.
+        """Write a shard's data file from the byte chunks `pieces`, and verify that an engine can load it.
 
-        `digest` is the data's DEBUG DIGEST for the manifest. If it is empty, the engine computes it.
+        Returns the file with a new manifest. Pass the data's DEBUG DIGEST as `digest` if it is known, or ""
+        to have it computed.
         """
         files = self._places[shard]
         size, sha256, crc = _write(pieces, files, DiskSpace(self._launcher))
@@ -403,11 +404,10 @@ def _record(key: bytes, expire_ms: int, dump: bytes) -> bytes:
 
 
 def _of_keys(digest: str) -> int:
-    """Remove the contribution of the database number from a DEBUG DIGEST. The result depends only on the
-    keys, so the results of several shards can be combined with XOR.
+    """Convert a DEBUG DIGEST to a number that depends only on the keys and values.
 
-    Only database 0 is handled, because a cluster that uses other databases has a single shard both before and
-    after a restore.
+    DEBUG DIGEST also hashes the database number, which is removed here so that the digests of several shards
+    can be combined with XOR. The data must be in database 0.
     """
     number = int(digest, 16)
     return number ^ _DATABASE_0 if number else 0

@@ -207,11 +207,13 @@ def new_cluster(
     begin: Seed = lambda: None,
     has_writes: Callable[[], bool] | None = None,
 ) -> Iterator[None]:
-    """Start a new cluster for a restore. If the `with` block fails, stop and delete the cluster, unless a
-    client has written to it.
+    """Start a new cluster for a restore, and delete it again if the `with` block fails.
 
-    `begin` writes the nodes' initial data before they start. `has_writes` returns whether a client has
-    written. Until the block ends the cluster is marked as incomplete, in case this process is killed.
+    `begin` is called to write the nodes' initial data before they start. `has_writes()` returns whether a
+    client has written to the cluster; such a cluster is never deleted.
+
+    A marker file flags the restore as incomplete until the block succeeds, so that a killed restore can be
+    detected.
     """
     check_vacant(launcher)
     made_directory = not launcher.directory.exists()
@@ -231,12 +233,13 @@ def restore_set(
     *,
     may_pause: bool = True,
 ) -> Restored:
-    """Restore snapshot `name` into a new cluster that is created with `options`. If `options` is None,
-    restore into the launcher's running cluster, which must be empty.
+    """Restore snapshot `name` into a new or an existing cluster.
 
-    `may_pause` allows sending the shards whole files, which is faster but makes clients wait. Raises
-    AzimuthError on failure. A new cluster is then removed and an existing one is emptied again, unless a
-    client has written to it.
+    With `options`, a new cluster is created. Without, the launcher's running cluster is used and must be
+    empty. `may_pause` allows a bulk load of whole files, which is faster but makes clients wait.
+
+    Raises AzimuthError on failure. The restore is then rolled back, unless a client has already written to
+    the cluster.
     """
     begin = time.monotonic()
     if options is None:
@@ -332,8 +335,8 @@ def _check_seeded(
 ) -> None:
     """Verify a new cluster that was started from restored data files.
 
-    Each shard must have the key counts and function libraries of its file. A wrong key count is accepted if a
-    client may have written to that shard.
+    Each shard must have the same key counts and function libraries as its file. The key count is not enforced
+    on a shard that clients may already have written to.
     """
     begin = time.monotonic()
     for shard, file in files.items():

@@ -54,8 +54,11 @@ class ShardLink:
         login: Login | None = None,
         authority: Path | None = None,
     ) -> None:
-        """Prepare the link. Setting `stopped` aborts the wait for a primary. `authority` is the CA
-        certificate of a cluster with TLS."""
+        """Prepare a retrying connection to the primary of `shard`.
+
+        Retries end after `retry_s` seconds without progress, or when the event `stopped` is set. `authority`
+        is the CA certificate if the cluster uses TLS.
+        """
         self.shard = shard
         self._addresses = [(node.host, node.port) for node in shard.nodes if not node.journal_only]
         self._address = self._addresses[0]
@@ -79,12 +82,14 @@ class ShardLink:
         raw: bool = False,
         resend: bool = True,
     ) -> list[Any]:
-        """Run commands on the primary, retrying across failovers, and return the replies. Error replies are
-        returned as ResponseError objects.
+        """Run commands on the shard's primary, retrying across failovers, and return the replies.
 
-        A command is in doubt if a failed attempt may have executed it. Its index is then added to `doubtful`.
-        If `resend` is False, it is not retried and its reply is IN_DOUBT. `raw` skips redis-py's slow reply
-        processing. Raises ShardSilent after a timeout, and ConfigError if the login fails.
+        Error replies are returned as ResponseError objects. Raises ShardSilent after a timeout, and
+        ConfigError if the login fails.
+
+        * `doubtful` collects the indexes of commands whose outcome was unknown after a failed attempt.
+        * `resend=False` disables retries for such commands, and returns IN_DOUBT as their reply.
+        * `raw=True` skips redis-py's slow reply processing.
         """
         replies: list[Any] = [IN_DOUBT] * len(commands)
         left = list(range(len(commands)))

@@ -54,10 +54,12 @@ def read_count(key: bytes) -> Words:
 
 
 def remove_batch(key: bytes, expected: WriteCount, cursor: bytes, keys_max: int) -> Words:
-    """Build an EVAL command that deletes one batch of keys, to undo a failed restore.
+    """Build an EVAL command that deletes one batch of keys, to roll back a failed restore.
 
-    The command continues a SCAN at `cursor`, and replies with the next cursor and the number of deletions.
-    `key` only routes it to a shard. It first compares the engine's count of write commands with `expected`.
-    If they differ, a client may have written, so the command deletes nothing and replies with an empty list.
+    The script scans from `cursor`, and replies with the next cursor and the number of deleted keys. `key` is
+    used only to route the command to a shard.
+
+    `expected` is the number of writes that the engine should have executed if no client has written. If the
+    actual number differs, the script deletes nothing and replies with an empty list.
     """
     return ("EVAL", _REMOVE, 1, key, expected.primary, expected.writes, cursor, keys_max)
