@@ -116,8 +116,9 @@ class HandoffLog(Guarded):
     def log_needs_fetch(self) -> bool:
         """Return whether Python should fetch the C extension's Raft replication progress now (`fetch_log`).
 
-        Any new commit makes this true, because Python may be about to serve a read on this replica. The check
-        takes no lock and may return a stale False. The extension then wakes Python again.
+        On a follower, a new committed entry makes this true as soon as it is on the local disk, because
+        Python may be about to serve a read on this replica. The check takes no lock and may return a stale
+        False. The extension then wakes Python again.
         """
         return bool(lib.thread_log_needs_fetch(self._thread, LAST_US))
 

@@ -99,8 +99,9 @@ class Bootstrap:
 
     @property
     def may_be_new(self) -> bool:
-        """Whether this member has seen no sign that the Raft group has already started. A sign is a log entry
-        or the bootstrap phase STARTED, on this member or on a voter that has answered."""
+        """Whether the Raft group may still need to be bootstrapped. This is so if this member and all voters
+        that have answered are in the phase EMPTY, PREPARED or LOST. So it can also be true for a group that
+        has lost all its logs."""
         return {self.phase, *map(_phase_of, self._answers.values())} <= NOT_STARTED
 
     def missing(self) -> list[NodeId]:

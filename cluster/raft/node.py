@@ -201,8 +201,8 @@ class RaftNode(RaftState):
         contacting a quorum. Check this *after* executing the read.
 
         Once a leadership transfer has sent TimeoutNow, the result is False for the rest of the term, even if
-        the transfer is aborted. On False, confirm the read with ReadIndex (`read_round`), which always works
-        on a leader and also renews the lease if possible.
+        the transfer is aborted. On False, confirm the read with ReadIndex (`read_round`), which still works
+        after such a transfer and also renews the lease if possible.
         """
         return self.lease_until_us() > now_us
 

@@ -91,7 +91,8 @@ class PersistQueue:
 
     def pop(self, token: PersistToken) -> tuple[HardState | None, Index]:
         """Remove the writes up to `token` from the queue, because they are now durable. Returns their newest
-        hard state (or None) and their highest log index (or 0)."""
+        hard state (or None) and the highest index up to which they make the current log durable (or 0).
+        Entries that were truncated meanwhile do not count."""
         hard_state, stable_index = None, Index(0)
         while self._writes and self._writes[0].sequence <= token.sequence:
             write = self._writes.popleft()

@@ -276,7 +276,9 @@ class NodeProcess:
                 except OSError as error:  # no epoll
                     self.log.info("no_client_thread", reason=str(error))
             else:
-                self.log.warning("no_client_thread", reason="the C core cannot use this Python's OpenSSL")
+                self.log.warning(
+                    "no_client_thread", reason="the C extension cannot use this Python's OpenSSL"
+                )
             return NativePath(core, host)
 
         self.node = Node(

@@ -138,7 +138,8 @@ def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
 
 
 def checked_access(text: str) -> str:
-    """Validate a user's ACL rules, such as "on ~app:* +@read", and return them separated by single spaces.
+    """Validate a user's ACL rules, such as "on ~app:* +@read", and return them separated by single spaces. A
+    leading `on` is dropped from the result.
 
     Raises ConfigError if the text is too long, is not printable, sets credentials, or changes the user's
     state with anything but a leading `on` or `off`. Unknown rules are not detected here; only the engine

@@ -195,7 +195,8 @@ class EffectBatcher:
         entries.
 
         If a single command or transaction is too large for an entry, none of the backlog is proposed. All
-        writes since the start of the backlog will then be undone, so their clients can get a definite error.
+        writes since the start of the backlog will then be undone. So a command that was sent to the engine
+        after that point can get a definite error.
         """
         scanner = self._scanner
         if scanner is None:

@@ -76,8 +76,8 @@ class CrossShardWrites:
     def on_committed(self, payload: bytes) -> None:
         """Check newly committed Lua scripts for writes to keys of other shards.
 
-        `payload` is the log entry that has just committed. A script is checked once all its writes are
-        committed. The caller must call this before sending the entry's replies to clients.
+        `payload` is the payload of the EFFECTS entry that has just committed. A script is checked once all
+        its writes are committed. The caller must call this before sending the entry's replies to clients.
         """
         start, _, until = decode_header(payload)
         recent = self._recent

@@ -76,16 +76,18 @@ class ReplyGate:
 
     def shows_committed(self, key: bytes, offset: Offset) -> bool:
         """Return whether a read of `key` can be answered without waiting for a commit. This requires a valid
-        leader lease. All changes to `key` before replication offset `offset` must also be committed."""
+        leader lease. All changes to `key` before replication offset `offset` must also be committed. The
+        engine must have executed the read at or before that offset."""
         leased = self._use_lease and self._proof.lease_valid(self._clock.now_us())
         return leased and self.is_clean(key, offset)
 
     def submit(self, offset: Offset, deliver: Callable[[], None], size: int = 0) -> None:
         """Queue a client's reply until the data that it depends on is committed.
 
-        The reply waits until replication offset `offset` is committed and this node's leadership is
-        confirmed. `deliver` is then called once to send it, possibly before this method returns. It is never
-        called after `abandon`. `size` is the reply's size in bytes.
+        `offset` is the engine's replication offset when it produced the reply. The reply waits until that
+        offset is committed and this node's leadership is confirmed. `deliver` is then called once to send it,
+        possibly before this method returns. It is never called after `abandon`. `size` is the reply's size in
+        bytes.
         """
         now_us = self._clock.now_us()
         leased = self._use_lease and self._proof.lease_valid(now_us)

@@ -85,9 +85,10 @@ class ShardReplica:
     ) -> None:
         """Create the replica, which connects a Raft member to its engine.
 
-        `engine` is None on a log-only member, and `journals` lists the shard's log-only members. `keys_of`
-        returns the keys that a replicated command may change. `start` is the snapshot to start from, and Raft
-        delivers the entries after it. `has_databases` means that clients may select databases other than 0.
+        `engine` is None on a journal-only member, and `journals` lists the shard's journal-only members.
+        `keys_of` returns the keys that a replicated command may change. `start` is the snapshot to start
+        from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
+        other than 0.
         """
         self.raft = raft
         self.engine = engine

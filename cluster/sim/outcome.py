@@ -33,7 +33,7 @@ class Outcome:
     proof: list[Op] = field(default_factory=list)  # the operations that the violations name
     history: list[Op] = field(default_factory=list)
     topology: Topology | None = None
-    path: str = "python"  # "native" if the nodes ran the C core
+    path: str = "python"  # "native" if the nodes ran the C extension
 
     @property
     def ok(self) -> bool:

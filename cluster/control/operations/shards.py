@@ -119,7 +119,7 @@ def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
 def _plan(launcher: Launcher, admin: AdminClient) -> ShardSpec:
     """Return the spec of a new shard with an unused id.
 
-    The new shard has as many full nodes and log-only nodes as the first shard.
+    The new shard has as many full nodes and journal-only nodes as the first shard.
     """
     topology = launcher.topology
     for shard in topology.shards:

@@ -118,8 +118,9 @@ class ScriptCache:
         self.on_local_change()
 
     def merge(self, script: Script) -> None:
-        """Cache a Lua script received from another member of the shard. The script is ignored if the cached
-        copy is at least as recent. It is also ignored if it predates this cache's last flush or eviction."""
+        """Cache a Lua script received from another member of the shard. A cached copy is replaced only if
+        `script` is newer, or if `script` came from SCRIPT LOAD and the copy did not. An unknown script is
+        ignored unless it is newer than the last flush and than all scripts evicted from its pool."""
         digest = digest_of(script.text)
         known = self.find(digest)
         if known is None:

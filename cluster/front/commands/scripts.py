@@ -84,7 +84,8 @@ class Scripts:
         return spec.is_write and b"no-writes" not in flags
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
-        """Translate a client's EVAL, EVALSHA or SCRIPT command for the engine.
+        """Translate a client's command that contains a script or a digest, such as EVAL or SCRIPT EXISTS, for
+        the engine. The command must be in `ABOUT_SCRIPTS`.
 
         Returns the encoded command, and a function that rewrites the reply (or None). `mark` identifies the
         engine process; it is embedded in the SCAN cursors that the script receives.

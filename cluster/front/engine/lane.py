@@ -44,8 +44,8 @@ class Blocking(Receiver, Protocol):
 class LoneRead:
     """A reply recipient for a single-key read that may skip the wait for a commit.
 
-    It is used only if the client has no other command in flight. If the key has no uncommitted changes, the
-    reply is sent at once.
+    It is used only if the client has no other command in flight. If the key has no uncommitted changes and
+    the leader lease is valid, the reply is sent at once, ahead of other clients' earlier replies.
     """
 
     __slots__ = ("key", "receiver")
@@ -75,7 +75,8 @@ class ScriptReply:
     stream.
 
     The reported range of offsets is used to trace cross-shard writes back to the script. If `apart` is set,
-    the range contains no other command's writes.
+    the offset is fetched directly before and after the script, so that its writes can be distinguished from
+    those of other scripts in the batch.
     """
 
     __slots__ = ("_on_executed", "apart", "receiver", "refusal")
@@ -685,8 +686,8 @@ class ClientLane:
             self._undelivered.pop()
 
     def _release_reads(self, gate: GateLike, runs: list[_Run], offset: Offset) -> list[_Run]:
-        """Deliver the replies to single-key reads at once if their key has no uncommitted change. Returns the
-        remaining replies, which must wait until `offset` is committed."""
+        """Deliver the replies to single-key reads at once if their key has no uncommitted change and the
+        leader lease is valid. Returns the remaining replies, which must wait until `offset` is committed."""
         waiting = []
         for run in runs:
             receiver, data, count = run

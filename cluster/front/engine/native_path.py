@@ -1,6 +1,6 @@
 """Drives the native path (cluster/native), which handles simple client commands in C.
 
-For simple commands the C core does the work of session, lane and gate, by the same rules, on its own
+For simple commands the C extension does the work of session, lane and gate, by the same rules, on its own
 connection to the engine. This module passes the node's state to the core and handles the core's output. A
 session without special state hands its client's bytes to the core, and gets them back at the first command
 that the core cannot handle.

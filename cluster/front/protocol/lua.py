@@ -81,8 +81,9 @@ end
 
 
 def place_text(place: Mapping[str, object]) -> str:
-    """Encode the node's INFO fields as `azimuth;name=value;…`, for embedding in a Lua script. When the script
-    calls INFO, it then sees these values instead of the engine's."""
+    """Encode the node's INFO fields as `azimuth;name=value;…`, to embed in a Lua script, or to store in the
+    engine setting from which function libraries read them. Lua code that calls INFO then sees these values
+    instead of the engine's."""
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 

@@ -258,8 +258,9 @@ def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
 
 
 def _identity(session: Session) -> object:
-    """Return a key for counting distinct clients in CLIENT KILL. The key is normally the session ID. For a
-    client forwarded by another node it is the address, because such a client may have two sessions here."""
+    """Return a key that identifies a client, for the filter SKIPME and for the count in the reply to CLIENT
+    KILL. The key is normally the session ID. For a client forwarded by another node it is the address,
+    because such a client may have two sessions here."""
     return session.address if session.farewell else session.id
 
 

@@ -23,7 +23,7 @@ from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_
 # Well below the 72 MB of an entry, because the size of SPOP's effects is an estimate.
 EFFECT_BYTES_MAX: Final = 48 << 20
 CLAIM_BYTES: Final = 240  # of the longest XCLAIM effect, without the names of key, group and consumer
-# The C core takes no command that is long enough to exceed this, so it need not check.
+# The C extension takes no command that is long enough to exceed this, so it need not check.
 EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
 _AUTOCLAIM_DEFAULT_COUNT: Final = 100
 _EXPIRY_OPTIONS: Final = frozenset({b"ex", b"px", b"exat", b"pxat"})
@@ -47,10 +47,10 @@ return bytes / sampled * count + count / 1024 * (#KEYS[1] + 32) > bytes_max and 
 
 
 def limit_effects(command: Command) -> Command:
-    """Lower a command's COUNT if needed, so that its replicated writes fit into one Raft log entry.
+    """Lower or add a command's COUNT if needed, so that its replicated writes fit into one Raft log entry.
 
-    Returns the command to execute. Raises Err if the command is too large and has no COUNT to lower. Invalid
-    arguments are left for the engine to report.
+    Returns the command to execute. Raises Err if no COUNT can make the writes fit, for example with too many
+    streams or IDs. Invalid arguments are left for the engine to report.
     """
     limit = _LIMITS.get(command.args[0].lower())
     args = None if limit is None else limit(command.args)
@@ -154,4 +154,4 @@ _LIMITS: Final[dict[bytes, Callable[[list[bytes]], list[bytes] | None]]] = {
 }
 LIMITED_COMMANDS: Final = frozenset(
     {"xreadgroup", "xautoclaim", "xclaim"}
-)  # the C core leaves them to Python
+)  # the C extension leaves them to Python

@@ -84,7 +84,7 @@ class EngineClient(Connection):
         """Forward a client's command to the leader, and return whether it was sent.
 
         A command is not sent if it has to wait. A blocking command is also not sent if another node forwarded
-        it here; that node is asked to resend it to the current leader.
+        it here and accepts returned commands; that node is asked to resend it to the current leader.
         """
         if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
             self._wait_until_us, self._has_returned = None, True

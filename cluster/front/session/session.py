@@ -497,7 +497,8 @@ class Session(EngineClient):
         """Encode a transaction's queued commands for EXEC.
 
         Returns the encoded commands, and the functions that rewrite their replies, keyed by position. `here`
-        is True if the local engine runs the transaction, and False if it is forwarded to the leader.
+        is True if the local engine runs the transaction, and False if it is forwarded to the leader, which
+        translates the commands itself.
         """
         commands, rewritten = [], dict[int, Rewrite]()
         # The leader checks ROLE against the user's own rules. A queued UNWATCH is allowed and has no effect.

@@ -133,7 +133,7 @@ class Wire(asyncio.Protocol):
         tls = self.transport.tls.for_core if isinstance(self.transport, TlsLayer) else None
         if self._resumes or not self.has_room or (tls is not None and not native.HAS_TLS):
             return None
-        self._stream.return_credit(BUFFER_BYTES)  # the C core starts counting at zero
+        self._stream.return_credit(BUFFER_BYTES)  # the C extension starts counting at zero
         self._write()
         state = None if self.transport.get_write_buffer_size() else self._stream.hand_off()
         if state is None:

@@ -149,7 +149,7 @@ class MessageStream:
             self._connection_window -= size
             self._out += (_HEAD.pack(size >> 8, size & 0xFF, _DATA, 0, self._call), *pieces)
             return
-        if size <= FRAME_BYTES_MAX:  # the C core reads only messages that fit in one frame
+        if size <= FRAME_BYTES_MAX:  # the C extension reads only messages that fit in one frame
             pieces = (b"".join(pieces),)
         self._waiting.extend(memoryview(piece) for piece in pieces if piece)
         self._send_waiting()

@@ -100,7 +100,9 @@ class Link:
         self._sequence_out = 0
         self._sequence_in = 0
         self._is_woken = False
-        self._send_native: Callable[[bytes], None] | None = None  # sends through the C core during a handoff
+        self._send_native: Callable[[bytes], None] | None = (
+            None  # sends through the C extension during a handoff
+        )
         self._call_soon = asyncio.get_running_loop().call_soon
 
     def push(self, *pieces: bytes) -> bool:

@@ -30,7 +30,7 @@ class Tls:
             server_hostname=server_name,
         )
         self.object: ssl.SSLObject
-        self.for_core: object  # the argument for the C core, which accepts it if `native.HAS_TLS`
+        self.for_core: object  # the argument for the C extension, which accepts it if `native.HAS_TLS`
         if native.core is None:
             self.object = self.for_core = wrap_bio()
         else:

@@ -101,7 +101,7 @@ class Wal:
         # Items dequeued: in total, and when the thread last began to wait
         self._dequeued = self._idle_after = 0
         self._seen_idle = Index(0)  # the last index when a sync marker was last requested
-        self.reclaim: Callable[[], None] | None = None  # ends the handoff; set while the C core writes
+        self.reclaim: Callable[[], None] | None = None  # ends the handoff; set while the C extension writes
         self.counters = {
             "appends": 0,
             "batches": 0,  # groups made durable, one sync each

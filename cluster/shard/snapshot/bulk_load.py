@@ -117,8 +117,9 @@ class Upload:
         """Verify the uploaded RDB file and start replacing the shard's data with it.
 
         New client commands are paused. Once the in-flight ones have finished, a LOAD entry is proposed to
-        Raft and `is_proposed` becomes True. The data is replaced only if that entry commits. The file then
-        becomes the next primary's snapshot.
+        Raft and `is_proposed` becomes True. If they write data or do not finish in time, or this node stops
+        being primary, nothing is proposed, so the caller must check `is_proposed`. The data is replaced only
+        if the LOAD entry commits. The file then becomes the next primary's snapshot.
         """
         self._check()
         wanted = self._manifest

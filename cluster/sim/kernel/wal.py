@@ -63,7 +63,7 @@ class SimWal(DurableLog):
         self._queue: list[Append | _Mark | _Compact | partial[None]] = []
         self._busy = True
         self._failed = False
-        self.reclaim: Callable[[], None] | None = None  # set while the log is handed off to the C core
+        self.reclaim: Callable[[], None] | None = None  # set while the log is handed off to the C extension
         disk.begin()
         try:
             super().__init__(disk, identity, segment_bytes, cache_bytes, keys)
