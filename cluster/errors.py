@@ -47,7 +47,8 @@ class EngineError(AzimuthError):
 
 
 class WalCorrupt(AzimuthError):
-    """The WAL is damaged beyond a torn last write. It cannot be trusted, so the node must not vote."""
+    """The write-ahead log (WAL) has damage that an interrupted last write cannot explain. The log cannot be
+    trusted, so the node must not vote."""
 
 
 class WalFailed(AzimuthError):

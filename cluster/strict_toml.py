@@ -107,7 +107,8 @@ class TomlError(ConfigError):
 
 
 class Table:
-    """One TOML table with validating accessors. A default of None makes a key required."""
+    """A TOML table whose accessors validate the values that they return. A key is required unless the
+    accessor is given a default."""
 
     def __init__(self, source: _Source, path: Path, values: dict[str, Any]) -> None:
         self._source = source
@@ -119,16 +120,21 @@ class Table:
         return self._source.line(self._path)
 
     def fail(self, text: str, key: str | None = None, index: int | None = None) -> NoReturn:
-        """Raise ConfigError with the message `text` and a line number in the TOML file. By default the line
-        is this table's. `key` selects a key of the table instead, and `index` selects an element of that
-        key's array."""
+        """Raise ConfigError with the message `text`, prefixed with the TOML file name and a line number.
+
+        The line is that of `key` if given, else that of this table. If the key holds an array, `index`
+        selects the line of one element.
+        """
         path = self._path if key is None else (*self._path, key)
         where = f"{clipped(key)}: " if key is not None else ""
         self._fail_at(path if index is None else (*path, index), where + text)
 
     def blame(self, error: ConfigError) -> NoReturn:
-        """Raise the ConfigError `error` again with a file and line number added. The line is that of the key
-        named in the message, as in `raft: lease_ms must …` or `limits.sessions_max: …`."""
+        """Re-raise a validation error with the TOML file name and the line of the offending key.
+
+        The key is parsed from the start of the error message. For example, `raft: lease_ms must …` refers to
+        `lease_ms`, and `limits.sessions_max: …` refers to `limits.sessions_max`.
+        """
         name, _, rest = str(error).partition(": ")
         keys = name.split(".")
         within = keys if keys[0] in self.values else []
@@ -176,7 +182,8 @@ class Table:
         return self._known(key, value, words)
 
     def words(self, key: str, words: Sequence[_Word], default: list[str]) -> list[_Word]:
-        """Return the list at `key`, whose elements must be distinct and among `words`."""
+        """Return the list of strings at `key`. Raises ConfigError if an element is repeated or is not one of
+        the allowed values in `words`."""
         found: list[_Word] = []
         for index, value in enumerate(self.take_list(key, str, default)):
             word = self._known(key, value, words, index)
@@ -274,8 +281,11 @@ class _Scanner:
         return path
 
     def _key(self, path: Path) -> Path:
-        """Consume a dotted TOML key, and return `path` extended by the key's parts. If a part names an array
-        of tables, the index of that array's last element is inserted after it."""
+        """Consume a dotted TOML key such as `a.b`, and return `path` with the key's parts appended.
+
+        If `a` is an array of tables, the key refers to its last table. The appended parts are then `a`, that
+        table's index, and `b`.
+        """
         nested = tomllib.loads(self._tokens[0][0] + "= {}")  # tomllib handles quotes and escapes
         while nested:
             [(key, nested)] = nested.items()

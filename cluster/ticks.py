@@ -3,7 +3,7 @@ when idle.
 
 A tick is cheap, but a hundred per second on every node would be most of an idle cluster's CPU use. Quiescence
 ends on any event that the node would otherwise handle too late: a message, a write to persist, a client that
-starts to wait, or the native path returning the log.
+starts to wait, or the C extension returning the log.
 """
 
 from collections.abc import Callable
@@ -54,9 +54,12 @@ class Ticks:
         self._wait(self._quiesce_us)
 
     def before_message(self) -> None:
-        """Bring an idle node's timers up to date by ticking now, if ticks were being skipped. Call this
-        before delivering a message. Otherwise the idle time would be counted as having passed after the
-        message."""
+        """Tick now if the node has been skipping ticks while idle. Call this before delivering a Raft
+        message.
+
+        The message may reset the election timer. A later tick would then add the idle time to the timer that
+        was just reset, and could trigger an election.
+        """
         if self._is_quiescent and self._now_us() - self._last_us >= self._tick_us:
             self.tick()
 

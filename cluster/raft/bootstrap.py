@@ -36,8 +36,11 @@ _NO_TERM = Term(0)
 
 @dataclass(slots=True)
 class ShardHistory:
-    """Evidence of whether a Raft group has existed before, collected outside the Raft logs. It prevents a
-    group that lost all its logs from restarting empty. The caller may update it at any time."""
+    """Evidence from outside the Raft logs that shows whether a Raft group has existed before.
+
+    A group that has lost all its logs looks like a new group. This evidence prevents it from restarting with
+    no data. The caller may update the fields at any time.
+    """
 
     formed_before: bool = False  # the group has had a leader
     needs_seed: bool = False  # the group was restored from a snapshot, so it must not start empty
@@ -99,9 +102,11 @@ class Bootstrap:
 
     @property
     def may_be_new(self) -> bool:
-        """Whether the Raft group may still need to be bootstrapped. This is so if this member and all voters
-        that have answered are in the phase EMPTY, PREPARED or LOST. So it can also be true for a group that
-        has lost all its logs."""
+        """Whether the Raft group may be new, because no voter is known to have started it.
+
+        True if this member and every voter that has answered are in the bootstrap phase EMPTY, PREPARED or
+        LOST. A group that has lost all its logs can meet this condition too.
+        """
         return {self.phase, *map(_phase_of, self._answers.values())} <= NOT_STARTED
 
     def missing(self) -> list[NodeId]:
@@ -123,8 +128,13 @@ class Bootstrap:
         self._advance()
 
     def on_request_vote(self, request: RequestVote) -> None:
-        """Treat a vote request as proof that all voters have finished bootstrapping. No candidate campaigns
-        before that point. This member may then campaign too, even if a voter has since gone down."""
+        """Allow this member to campaign, because another member's vote request proves that the bootstrap is
+        complete.
+
+        A candidate requests votes only after every voter has finished bootstrapping. So this member need not
+        wait for a voter that has since gone down. The request counts only if the candidate's last log index
+        equals this member's.
+        """
         if request.last_index == self._node.log.last_index:
             self._all_started = True
 

@@ -22,10 +22,11 @@ _MISSED_HEARTBEATS_MAX = (
 
 
 class ElectionClock:
-    """A member's election timer and leader stickiness timer, in microseconds. Leader stickiness means
-    refusing votes for some time after contact with a leader.
+    """The timers that decide when a Raft member starts an election and when it may vote.
 
-    `ticked_us` is a second clock that advances by a limited amount per tick, so it excludes process pauses.
+    A member refuses votes for some time after each message from a leader (leader stickiness). Times are in
+    microseconds. `now_us` is the monotonic time. `ticked_us` counts only a limited time per tick, so it
+    excludes process pauses.
     """
 
     def __init__(self, config: RaftConfig, rng: random.Random, now_us: int, *, is_new: bool) -> None:
@@ -54,10 +55,10 @@ class ElectionClock:
             self.now_us = now_us
 
     def tick(self, now_us: int, quiesced_us: int) -> int:
-        """Advance `ticked_us`, the clock that excludes process pauses, and return the microseconds added.
+        """Add the time since the last tick to the `ticked_us` clock, and return the microseconds added.
 
-        The step is the time since the last tick, capped so that a pause does not cause an election. The cap
-        is two tick intervals plus `quiesced_us`, the time for which ticks were skipped on purpose.
+        The added time is capped, so that a process pause does not trigger an election. The cap is two tick
+        intervals plus `quiesced_us`, the idle time during which the caller deliberately skipped ticks.
         """
         self.advance_to(now_us)
         ticked_us = min(self.now_us - self._last_tick_us, 2 * self.tick_us + quiesced_us * self._may_quiesce)
@@ -67,8 +68,8 @@ class ElectionClock:
         return ticked_us
 
     def grace_us(self) -> int:
-        """Return the microseconds left in the grace period, or 0. During that period, a member that has
-        announced a long operation is not treated as failed."""
+        """Return the microseconds for which failure detection remains suspended, or 0. It is suspended when a
+        member announces a long operation, during which that member may not respond."""
         return max(0, self.grace_until_us - self.now_us)
 
     def restart(self, *, is_new: bool = False) -> None:
@@ -92,19 +93,24 @@ class ElectionClock:
         self.timeout_us = self._rng.randint(self.stickiness_us // 2, self.stickiness_us)
 
     def skip_to_now(self) -> None:
-        """Discard the time since the last tick, so that the next tick does not count it.
+        """Prevent the next tick from counting the time that has passed so far, including deliberately skipped
+        ticks.
 
-        Call this when Python takes log replication back from the C extension, which has already accounted for
-        that time. The next tick also ignores its `quiesced_us` argument.
+        Call this when Python takes log replication back from the C extension. The extension has already
+        accounted for that time, so the tick would count it twice.
         """
         self._last_tick_us, self._may_quiesce = self.now_us, False
 
     def on_leader_contact(self, leader_contact_us: int, min_elapsed_us: int) -> None:
-        """Restart the election timer and the leader stickiness timer after a message from the leader.
+        """Restart the election timer, and extend the period in which votes are refused, after a message from
+        the leader.
 
-        `leader_contact_us` is when the message arrived. A process pause or a clock jump can make that seem
-        long ago, so the elapsed time is capped. For the election timer, the cap is a few heartbeat intervals.
-        For the tick-based stickiness timer, the cap is `min_elapsed_us`, the time that has certainly passed.
+        Both count from `leader_contact_us`, the message's arrival time. A process pause or a clock jump can
+        put that time far in the past, so the elapsed time is capped:
+
+        * The election timer counts at most a few heartbeat intervals as elapsed.
+        * The tick-based timer for refusing votes counts at most `min_elapsed_us`, the time that has certainly
+          passed since the message.
         """
         ago_us = self.now_us - leader_contact_us
         self.elapsed_us = min(ago_us, _MISSED_HEARTBEATS_MAX * self._config.heartbeat_ms * 1000)

@@ -135,8 +135,11 @@ class Elections:
                 self._yield_once()
 
     def _yield_once(self) -> None:
-        """Abandon this member's pre-vote in favor of a concurrent one, to avoid a split vote. A member yields
-        only once until a leader is known, because its rival may be unable to receive messages."""
+        """Abandon this member's pre-vote campaign in favor of a rival candidate, to avoid a split vote.
+
+        A member does this only once until it next hears from a leader. The rival may be unable to receive
+        votes, and yielding to it every time would prevent any election.
+        """
         node = self._node
         self._has_yielded = True
         self._become_follower(RoleEvent.VOTE_GRANTED, node.term, None)

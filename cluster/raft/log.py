@@ -79,8 +79,9 @@ class RaftLog:
         return found
 
     def slice_to_send(self, low: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Return the entries from `low` on that fit into one message. Peers at the same position share a
-        cached tuple."""
+        """Return the entries for one AppendEntries message, starting at index `low` and limited to
+        `bytes_max` payload bytes. The result is cached, because several peers usually need the same
+        entries."""
         key = (low, self.last_index, self._offset)
         if key != self._slice_key:
             self._slice = tuple(self.entries(low, Index(low + SLICE_ENTRIES_MAX - 1), bytes_max))
@@ -105,8 +106,11 @@ class RaftLog:
         self.stable_to(self.last_index)
 
     def matches(self, index: Index, term: Term) -> bool:
-        """Return whether the log has the leader's entry (index, term). Compacted entries always match,
-        because every later leader has all committed entries (Raft thesis 3.6.3)."""
+        """Return whether this log contains an entry with the given index and term, as AppendEntries requires.
+
+        A compacted index always counts as a match. Only committed entries are compacted, and every later
+        leader has the same committed entries (Raft thesis 3.6.3).
+        """
         if index > self.last_index:
             return False
         if index < self.first_index - 1:
@@ -116,10 +120,11 @@ class RaftLog:
         return matched
 
     def append_matching(self, entries: Sequence[Entry]) -> Index | None:
-        """Append the leader's entries that this log lacks, truncating at the first conflict.
+        """Write the leader's `entries` into this log, replacing a conflicting entry and all entries after it.
 
-        The entry before `entries` must match. Without a conflict nothing is removed, because a delayed
-        message says nothing about later entries. Returns the index of the first truncated entry, or None.
+        Returns the index of the first removed entry, or None if there was no conflict. Without a conflict,
+        entries beyond `entries` are kept, because the message may be an old, delayed one. The caller must
+        have checked that the entry before `entries` matches the leader's.
         """
         truncated: Index | None = None
         for place, entry in enumerate(entries):
@@ -134,9 +139,12 @@ class RaftLog:
         return truncated
 
     def hint(self, prev_index: Index, prev_term: Term) -> tuple[Index, Term]:
-        """Return the last (index, term) at which this log may still match the leader's. A follower sends this
-        hint when it rejects an AppendEntries because it lacks the entry (prev_index, prev_term). The hint
-        allows fast backtracking (Raft thesis 3.5)."""
+        """Return the (index, term) of the last entry at which this log may still match the leader's.
+
+        (`prev_index`, `prev_term`) is the leader's entry that this log lacks. The follower includes the
+        result in its AppendEntries rejection, so that the leader can skip back many entries at once (Raft
+        thesis 3.5).
+        """
         index = self.newest_of_term(min(Index(prev_index - 1), self.last_index), prev_term)
         return index, self.term(index)
 
@@ -166,7 +174,8 @@ class RaftLog:
         return new
 
     def stable_to(self, index: Index) -> None:
-        """Record that the current log is durable up to `index`, and trim the cache if it is too large."""
+        """Record that the log is durable up to `index`. Also evicts durable entries from memory if the cache
+        is too large."""
         assert index <= self.handed_index, "durable before it was handed out"
         if index > self.stable_index:
             self.stable_index = index

@@ -63,8 +63,8 @@ def _names(values: list[str]) -> frozenset[NodeId]:
 
 
 def joint(old: Membership, new: Membership) -> Membership:
-    """Return the joint membership for the change from `old` to `new`. A departing voter remains a voter in
-    it."""
+    """Return the joint consensus membership for the change from `old` to `new`. A voter that `new` removes or
+    demotes to learner still votes in the joint membership."""
     return replace(new, outgoing=old.voters, learners=new.learners - old.voters)
 
 

@@ -112,9 +112,9 @@ class AppendEntries(NamedTuple):
 class AppendResponse(NamedTuple):
     """A follower's response to AppendEntries.
 
-    With `success`, its log is durable and matches the leader's up to `match_index`, whose entry has
-    `match_term`. Otherwise `hint_index` and `hint_term` show where the logs may still match (Raft thesis
-    3.5).
+    If `success` is true, the follower's log is durable and matches the leader's up to `match_index`.
+    `match_term` is the term of that entry. If `success` is false, `hint_index` and `hint_term` identify the
+    last entry at which the logs may still match (Raft thesis 3.5).
     """
 
     term: Term
@@ -149,12 +149,15 @@ class RecoveryRequest:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryResponse:
-    """A member's report of its state to a member that lost its disk or is bootstrapping.
+    """The reply to a RecoveryRequest. It reports the sender's Raft state to a member that lost its disk or is
+    bootstrapping.
 
-    `leads_to` is the sender's last log index if it is the leader, else None. `recovering` means that the
-    sender has lost its disk too, so its term proves nothing. `voters` and `outgoing` are the sender's current
-    membership, `since` is the index of that entry, and `decided` is whether it is committed. `phase` is the
-    sender's bootstrap step, and `seeded` is whether it starts from a restored snapshot.
+    * `leads_to`: the sender's last log index if it is the leader, else None.
+    * `recovering`: the sender has lost its disk too, so its `term` may be too low.
+    * `voters`, `outgoing`: the sender's current membership.
+    * `since`, `decided`: the log index of that membership, and whether it is committed.
+    * `phase`: the sender's bootstrap phase.
+    * `seeded`: whether the sender starts from a restored snapshot.
     """
 
     term: Term

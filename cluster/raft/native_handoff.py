@@ -1,12 +1,12 @@
-"""Hand the log off to the native path (cluster/native/c/log.c) during a stable term, and reclaim it.
+"""Hand the log off to the C extension (cluster/native/c/log.c) during a stable term, and reclaim it.
 
-The native path handles only the steady state: EFFECTS entries that continue the log in the same term, their
+The C extension handles only the steady state: EFFECTS entries that continue the log in the same term, their
 acknowledgements, and the commit index and lease that follow from them. Everything else stays in `RaftNode`,
 whose state lags during a handoff and is updated periodically by `merge_progress`. Before the node does
 anything else with the log it calls `reclaim`, which must end in a `merge_progress` with `is_over`. So votes,
 proposals and messages from other leaders always see the complete state.
 
-The native path's results are checked like a peer's messages. A state that the Raft rules could not have
+The C extension's results are checked like a peer's messages. A state that the Raft rules could not have
 produced raises AssertionError.
 """
 
@@ -64,11 +64,14 @@ class HandoffProgress(NamedTuple):
 def hand_off(
     node: RaftNode, present: Sequence[NodeId], reclaim: Callable[[], None], lease_until_us: Callable[[], int]
 ) -> Handoff | None:
-    """Let the C extension take over log replication from `node`, and return the Raft state that it needs.
-    Returns None if the node has pending work or its term is not stable.
+    """Let the C extension take over log replication from `node`, and return the Raft state that the extension
+    needs.
 
-    `present` lists the reachable peers; the others keep their match index. The node calls `reclaim()` to take
-    replication back. It calls `lease_until_us()` to read when the extension's leader lease expires.
+    Returns None if the node is not in a steady state, for example during an election, a membership change or
+    a disk write. `present` lists the reachable peers. Unreachable followers keep their match index.
+
+    The node stores both callbacks. `reclaim` must return log replication to Python. `lease_until_us` must
+    return the expiry time of the leader lease that the extension maintains.
     """
     log, membership = node.log, node.membership
     is_quiescent = (
@@ -109,8 +112,12 @@ def hand_off(
 
 
 def _followers(node: RaftNode, present: Sequence[NodeId]) -> dict[NodeId, PeerProgress] | None:
-    """Return each follower's replication progress, so that the C extension can continue from there. Returns
-    None if the leader has pending work other than new appends, because the extension handles only those."""
+    """Return each follower's replication progress, so that the C extension can take over replication from the
+    leader.
+
+    The extension only replicates new entries. So the result is None if the leader has other work, such as
+    confirming a read or catching up one of the reachable followers (`present`).
+    """
     log, leadership = node.log, node._leadership
     assert leadership is not None
     if (

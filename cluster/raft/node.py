@@ -82,16 +82,15 @@ class RaftNode(RaftState):
         recovering: bool = False,
         history: ShardHistory | None = None,
     ) -> None:
-        """Start as a follower with the state in `storage`.
+        """Start as a follower with the state in `storage`. Raises ValueError if `membership` has no voter.
 
-        Entries up to `applied` are in a snapshot and are not delivered again. `membership` applies unless the
-        log has a newer one after `applied`; `membership_index` is the index of its entry, if known. Raises
-        ValueError if `membership` has no voter.
-
-        `recovering` means that the member may have lost its disk, so it does not vote until that is safe
-        (recovery.py). `history` is evidence of whether the group existed before, and enables automatic
-        bootstrap (bootstrap.py). Without it, the caller creates a group by starting its members as not
-        recovering.
+        * `applied`: the last index that a snapshot covers. Entries up to it are not delivered again.
+        * `membership`: the initial membership. A newer one in the log after `applied` overrides it.
+        * `membership_index`: the log index of `membership`, if known.
+        * `recovering`: the member may have lost its disk, so it does not vote until that is safe
+          (recovery.py).
+        * `history`: evidence of whether the group existed before. Passing it enables automatic bootstrap
+          (bootstrap.py). Without it, the members of a new group must start with `recovering=False`.
         """
         memberships = MembershipLog(membership, membership_index)
         super().__init__(node_id, memberships, config, storage, applied, rng, now_us, log)
@@ -122,10 +121,11 @@ class RaftNode(RaftState):
         return self.role is Role.LEADER
 
     def membership_at(self, index: Index) -> tuple[Index, Membership]:
-        """Return the membership in effect at `index`, as (index of its entry, membership).
+        """Discard the memberships that were superseded by log index `index`, and return the one in effect
+        there.
 
-        Discards older memberships, so `index` must not decrease between calls or precede the initial
-        snapshot.
+        The result is (index of the membership's entry, membership). `index` must not decrease between calls,
+        and must not precede the snapshot from which the node started.
         """
         self.memberships.forget(index)
         return self.memberships.at(index)
@@ -198,11 +198,13 @@ class RaftNode(RaftState):
 
     def lease_valid(self, now_us: int) -> bool:
         """Return whether this member holds the leader lease at `now_us`, and so may answer reads without
-        contacting a quorum. Check this *after* executing the read.
+        contacting a quorum.
 
-        Once a leadership transfer has sent TimeoutNow, the result is False for the rest of the term, even if
-        the transfer is aborted. On False, confirm the read with ReadIndex (`read_round`), which still works
-        after such a transfer and also renews the lease if possible.
+        The caller must check this *after* executing the read. If the result is False, the caller must confirm
+        the read with a ReadIndex check (`read_round`), which also renews the lease if possible.
+
+        Sending TimeoutNow for a leadership transfer disables the lease for the rest of the term, even if the
+        transfer is aborted. ReadIndex checks still work then.
         """
         return self.lease_until_us() > now_us
 
@@ -214,21 +216,23 @@ class RaftNode(RaftState):
         return self._leadership.lease_until_us() if self.reclaim is None else self.native_lease_until_us()
 
     def read_round(self) -> int:
-        """Start a ReadIndex check (Raft thesis 6.4), and return the heartbeat sequence number (round) to pass
-        to `read_confirmed`.
+        """Start a ReadIndex check, in which a quorum confirms that this member is still the leader (Raft
+        thesis 6.4).
 
-        Heartbeats are sent immediately, unless an earlier check is in flight. In that case they are sent when
-        that check completes, so that many reads share one round trip. Raises NotLeader if this member is not
-        the leader.
+        Returns a heartbeat sequence number to pass to `read_confirmed`. Only one check is in flight at a
+        time. Reads that arrive meanwhile share the next one. Raises NotLeader if this member is not the
+        leader.
         """
         leadership = self._require_leadership()
         self.reclaim_log()
         return leadership.read_round()
 
     def read_confirmed(self, round_: int) -> bool:
-        """Return whether the ReadIndex check for which `read_round` returned `round_` has succeeded. That
-        requires a quorum's answers and a committed entry of this term. Always False for a check from an
-        earlier term."""
+        """Return whether a ReadIndex check has confirmed that this member is still the leader.
+
+        `round_` is the number that `read_round` returned. A quorum must have answered the check's heartbeats,
+        and an entry of this term must be committed. A check from an earlier term never succeeds.
+        """
         return self._leadership is not None and self._leadership.read_confirmed(round_)
 
     def check_invariants(self) -> None:
@@ -238,8 +242,11 @@ class RaftNode(RaftState):
     # ── inputs and outputs ──────────────────────────────────────────────────────────────────────────────────
 
     def quiesce_us(self) -> int:
-        """Return how many microseconds the caller may skip ticks while no message or proposal arrives, or 0
-        to tick as usual. If a message does arrive, the caller must call `tick` before `step`."""
+        """Return for how many microseconds an idle node needs no ticks, or 0 if it needs them as usual.
+
+        A message or a proposal ends the idle period. The caller must then call `tick` before it passes the
+        message to `step`.
+        """
         if self._leadership is not None:
             return self._leadership.quiesce_us()
         if self.role is Role.FOLLOWER and self.leader is not None and self.recovery is None:
@@ -249,8 +256,11 @@ class RaftNode(RaftState):
         return 0
 
     def tick(self, now_us: int, quiesced_us: int = 0) -> None:
-        """Advance the election and heartbeat timers. Call this about every `tick_ms`. After skipping ticks
-        while idle, pass the time that `quiesce_us()` allowed as `quiesced_us`."""
+        """Advance the election and heartbeat timers. Call this about every `tick_ms`.
+
+        A caller that skipped ticks because the node was idle must pass the permitted idle time as
+        `quiesced_us`. Otherwise the gap is treated as a process pause, and most of it is not counted.
+        """
         clock = self.clock
         ticked_us = clock.tick(now_us, quiesced_us)
         if self.reclaim is not None:
@@ -274,8 +284,9 @@ class RaftNode(RaftState):
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
         """Handle a Raft message from `from_node`.
 
-        `now_us` must not be earlier than the message's arrival time. Leader leases rely on that, because a
-        follower refuses votes for a fixed time from `now_us` on.
+        `now_us` must not be earlier than the message's arrival time. After a leader's message, a follower
+        refuses votes for a fixed time from `now_us`. With too early a value, it could vote while the leader
+        still holds its lease.
         """
         self.reclaim_log()
         self.clock.advance_to(now_us)
@@ -311,10 +322,12 @@ class RaftNode(RaftState):
                 assert_never(message)
 
     def propose(self, kind: EntryKind, payload: bytes) -> Index:
-        """Append an entry, to be replicated with the next Ready, and return its index.
+        """Append an entry to the leader's log, and return its index. The next `ready` call starts replicating
+        it.
 
-        The entry is committed when `commit_index` reaches that index *and* `term_at` still returns this term
-        for it. Raises NotLeader if this member is not the leader or is transferring leadership.
+        A later leader may overwrite the entry. So it is committed only if `commit_index` reaches its index
+        *and* the entry at that index still has the term in which it was proposed. Raises NotLeader if this
+        member is not the leader or is transferring leadership.
         """
         assert kind is not EntryKind.MEMBERSHIP, "see change_membership"
         leadership = self._require_leadership()
@@ -344,8 +357,11 @@ class RaftNode(RaftState):
         return self._leadership.change_membership(wanted)
 
     def learn_membership(self, membership: Membership, index: Index) -> None:
-        """Update which voters this member queries while it recovers from disk loss. A peer has reported that
-        the non-joint `membership` was committed at `index`. Does nothing outside recovery."""
+        """Give disk loss recovery a newer membership, so that it queries the current voters.
+
+        `membership` must be committed at log index `index`, as reported by a peer, and must not be a joint
+        membership. Does nothing unless this member is recovering.
+        """
         if self.recovery is not None:
             self.recovery.learn(membership, index)
 
@@ -385,21 +401,21 @@ class RaftNode(RaftState):
             self.clock.elapsed_us = 0
 
     def grant_grace(self, member: NodeId, grace_us: int, now_us: int) -> None:
-        """Suspend failure detection for `grace_us`, because `member` has announced a long operation. `member`
-        may be this node itself.
+        """Suspend failure detection for `grace_us`, because `member` has announced a long operation and may
+        not respond.
 
-        A follower does this only for its leader, and delays its election. A leader waits that much longer for
-        responses and for its own disk.
+        A follower postpones its election, but only if `member` is its leader. A leader waits longer for
+        responses and for its own disk before it steps down. On a leader, `member` may be a peer or the leader
+        itself.
         """
         if member == self.leader or (self.is_leader and member in self.peers):
             self.clock.grace_until_us = max(self.clock.grace_until_us, now_us + min(grace_us, GRACE_US_MAX))
 
     def end_grace(self, member: NodeId) -> None:
-        """Resume the election timer that was suspended because the leader announced a long operation. Does
-        nothing unless `member` is the leader.
+        """Resume the election timer, which was suspended while the leader ran a long operation.
 
-        Call this when `member` asks for pre-votes or its connection closes. Either shows that it is not
-        merely busy.
+        Call this when `member` requests pre-votes or its connection closes. Both show that `member` has
+        stopped leading or is unreachable, rather than busy. Does nothing unless `member` is the known leader.
         """
         if member == self.leader:
             self.clock.grace_until_us = 0
@@ -422,8 +438,8 @@ class RaftNode(RaftState):
             self._elections.record_vote(self.node_id, granted=True)
 
     def has_ready(self) -> bool:
-        """Return whether `ready` has work for the caller. False positives are possible, false negatives are
-        not."""
+        """Return whether `ready()` may have work for the caller. If the result is False, there is certainly
+        none."""
         log = self.log
         return bool(
             self.messages
@@ -590,8 +606,11 @@ class RaftNode(RaftState):
     # ── membership ──────────────────────────────────────────────────────────────────────────────────────────
 
     def _follow_memberships(self, entries: Sequence[Entry], truncated: Index | None) -> None:
-        """Update the membership after `entries` were appended. `truncated` is the first index that they
-        overwrote, if any."""
+        """Apply the membership changes in the newly appended `entries`.
+
+        If the append overwrote old entries, `truncated` is the first overwritten index. Membership changes in
+        the overwritten entries are undone.
+        """
         changed = truncated is not None and self.memberships.truncate(truncated)
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP and entry.index > self.memberships.newest_index:
@@ -615,16 +634,19 @@ class RaftNode(RaftState):
             self.messages.extend((peer, request) for peer in recovery.others())
 
     def _stop_recovering(self, vote: NodeId | None) -> None:
-        """End recovery from disk loss, and record `vote` as this term's vote so that the member cannot vote
-        twice in it. `has_recovered` becomes true when that vote is durable."""
+        """End recovery from disk loss, and record `vote` as this member's vote in the current term.
+
+        The lost disk may have held a vote in this term, and the recorded vote prevents a second one.
+        `has_recovered` becomes true once the vote is durable.
+        """
         self.recovery = None
         self.vote = vote
         self._recovery_hard_state = HardState(self.term, vote)
         self.handed_hard_state = HardState(self.handed_hard_state.term, None)  # write it even if unchanged
 
     def _become_founder(self) -> None:
-        """End recovery from disk loss, because the bootstrap has shown that the group is new and this member
-        has lost nothing."""
+        """Leave the recovering state, because the bootstrap has shown that the Raft group is new. A member
+        without a log starts in that state, since it cannot distinguish a first start from a lost disk."""
         self._accepts_messages = True
         self._stop_recovering(vote=self.node_id)
 
@@ -632,8 +654,12 @@ class RaftNode(RaftState):
         self._become_follower(RoleEvent.HIGHER_TERM, term, None)
 
     def _maybe_accept_messages(self, recovery: DiskLossRecovery) -> None:
-        """Stop ignoring Raft messages during recovery from disk loss, once enough voters have reported their
-        terms. Adopt the highest of those terms, so that deposed leaders are rejected."""
+        """Let a member that lost its disk process Raft messages again, once enough voters have reported their
+        terms.
+
+        The member adopts the highest reported term. It has forgotten its own term, and could otherwise accept
+        entries from a deposed leader.
+        """
         term = recovery.term_known()
         if (
             self._accepts_messages

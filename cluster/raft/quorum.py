@@ -30,8 +30,8 @@ class Quorum:
         self._halves: Final = tuple(tuple(sorted(half)) for half in halves)
 
     def value(self, values: Mapping[NodeId, int]) -> int:
-        """Return the largest value that a quorum has reached or exceeded. `values` must include every
-        voter."""
+        """Return the largest value that a quorum of voters has reached or exceeded. `values` maps every voter
+        to a number, such as its match index."""
         lowest: int | None = None
         for half in self._halves:
             reached = sorted([values[voter] for voter in half])

@@ -28,20 +28,20 @@ class PersistToken:
 
 
 class Ready(NamedTuple):
-    """The work that the caller must do now. Each item is handed out once, and the core assumes that it will
-    be done.
+    """A batch of work that the Raft state machine gives to its caller: entries to write, messages to send and
+    entries to apply. Each item is given out only once, so the caller must not drop any.
 
-    The caller must
-    1. queue `entries` and `hard_state` for writing, after those of all earlier Readies. Entries are ordered
-       and have no gaps. If the first index is already in the log, the entries replace that entry and all
-       later ones.
-    2. send `messages` immediately, without waiting for step 1 (a leader may send AppendEntries before its own
-       fsync, 10.2.1). Messages may be lost, duplicated or reordered.
-    3. when step 1 *and the writes of all earlier Readies* are durable and readable through `LogStorage`, send
-       `messages_after_persist` and then call `persisted(persist, now_us)`. Do both whenever `persist` is not
-       None, even if this Ready has nothing to write, because its messages wait for the earlier writes. One
-       call with the newest token covers all earlier tokens, so writes can share an fsync.
-    4. apply `committed` in order. These entries need not be durable locally yet, because a quorum has them.
+    The caller must:
+    1. Queue `entries` and `hard_state` for writing, after the writes of all earlier batches. Entries are
+       ordered and have no gaps. If the first index is already in the log, the entries replace that entry and
+       all later ones.
+    2. Send `messages` immediately, without waiting for the write. A leader may send AppendEntries before its
+       own fsync (Raft thesis 10.2.1). Messages may be lost, duplicated or reordered.
+    3. If `persist` is not None, wait until this write *and all earlier writes* are durable and readable
+       through `LogStorage`. Then send `messages_after_persist`, and then call `persisted(persist, now_us)`.
+       This also applies to a batch with nothing to write, because its messages depend on the earlier writes.
+       One call with the newest token covers all earlier tokens, so writes can share an fsync.
+    4. Apply `committed` in order. These entries need not be durable locally yet, because a quorum has them.
 
     Only durable state survives a crash. Committed entries are then delivered again from the start of the log.
     """
@@ -83,16 +83,19 @@ class PersistQueue:
         return PersistToken(self._sequence)
 
     def truncated(self, index: Index) -> None:
-        """Record that the log was truncated from `index` on, so that pending writes no longer mark those
-        indexes as durable."""
+        """Record that the log entries from `index` on were removed. A pending write may still contain the
+        removed entries, and its completion must not mark their replacements as durable."""
         for write in self._writes:
             if write.stable_index >= index:
                 write.stable_index = Index(index - 1)
 
     def pop(self, token: PersistToken) -> tuple[HardState | None, Index]:
-        """Remove the writes up to `token` from the queue, because they are now durable. Returns their newest
-        hard state (or None) and the highest index up to which they make the current log durable (or 0).
-        Entries that were truncated meanwhile do not count."""
+        """Remove the completed writes, up to and including `token`, and return what they made durable.
+
+        The result is (newest hard state, highest durable log index). The hard state is None if the writes
+        contained none. The index is 0 if they contained no entries. Entries that were truncated while being
+        written do not count.
+        """
         hard_state, stable_index = None, Index(0)
         while self._writes and self._writes[0].sequence <= token.sequence:
             write = self._writes.popleft()
@@ -102,9 +105,11 @@ class PersistQueue:
 
 
 def add_reply(queue: list[tuple[NodeId, Message]], to: NodeId, reply: AppendResponse) -> None:
-    """Append the AppendEntries response `reply` for peer `to` to `queue`, coalescing acknowledgements.
-    `reply` replaces the last queued message if that is an older acknowledgement to the same peer in the same
-    term."""
+    """Add the AppendEntries response `reply`, addressed to the peer `to`, to the outgoing `queue`.
+
+    Consecutive acknowledgements are coalesced: `reply` replaces the last queued message if that is an older
+    acknowledgement to the same peer in the same term.
+    """
     if queue:
         last_to, last = queue[-1]
         if (

@@ -55,8 +55,8 @@ class DiskLossRecovery:
     when it may safely vote again. `incarnation` identifies this run of its process."""
 
     def __init__(self, node_id: NodeId, incarnation: int, membership: Membership) -> None:
-        """Start recovery from disk loss. `membership` is the last membership known from outside the lost log,
-        and may be long out of date."""
+        """Start recovery from disk loss. `membership` determines which voters are queried first. It comes
+        from outside the lost log, so it may be long out of date."""
         self.incarnation = incarnation
         self._node_id = node_id
         self._membership = membership
@@ -78,11 +78,11 @@ class DiskLossRecovery:
         return self.others() == [candidate] and candidate in self._answers
 
     def learn(self, membership: Membership, since: Index) -> None:
-        """Update which voters are queried during disk loss recovery, because the known ones may all have been
+        """Adopt a newer membership, so that disk loss recovery does not wait for voters that have been
         replaced.
 
-        A peer has reported that `membership` was committed at index `since`. It must not be a joint
-        membership. It is ignored unless it is newer than the known one.
+        `membership` must be committed at log index `since`, as reported by a peer, and must not be a joint
+        membership. Does nothing if the known membership is at least as new.
         """
         assert not membership.outgoing, "joint"
         if since > self._since:
@@ -98,8 +98,11 @@ class DiskLossRecovery:
         return [node for node in self.others() if node not in self._answers]
 
     def term_known(self) -> Term | None:
-        """Return an upper bound on the terms in which this member acknowledged entries before its disk loss.
-        Returns None until enough voters have reported their terms."""
+        """Return the highest term that the other voters have reported, or None until enough of them have
+        responded.
+
+        Before it lost its disk, this member cannot have acknowledged entries in a higher term.
+        """
         if self._never_voted:
             return max(answer.term for answer in self._answers.values())
         if self._joins and not any(map(self._lists_as_voter, self._answers.values())):
@@ -112,10 +115,10 @@ class DiskLossRecovery:
         return max((answer.term for answer in self._answers.values()), default=None)
 
     def suffices(self, term: Term, leader: NodeId | None, held: Index) -> bool:
-        """Return whether recovery is complete, so that this member may vote in terms above `term`.
+        """Return whether recovery from disk loss is complete, so that this member may vote in future terms.
 
-        `term` and `leader` are the current ones. `held` is the highest index that is both committed and
-        locally durable.
+        `term` and `leader` are this member's current term and leader. `held` is the highest log index that is
+        both committed and durable on this member.
         """
         if leader is not None and self._never_voted:
             return True

@@ -64,8 +64,8 @@ class RaftState:
 
     @property
     def is_learner(self) -> bool:
-        """Whether this member replicates without campaigning or counting towards a quorum (Raft thesis
-        4.2.1). Also true for a node outside the membership."""
+        """Whether this member is a non-voting learner, which receives the log but never campaigns or counts
+        towards a quorum (Raft thesis 4.2.1). Also true for a node outside the membership."""
         return self.node_id not in self.quorum.voters
 
     @property

@@ -23,12 +23,14 @@ class SnapshotMark:
 
 
 class LogStorage(Protocol):
-    """The durable entries `first_index … last_index`, without gaps, and the durable hard state.
+    """Read-only access to a member's durable Raft log, term and vote.
 
-    Compaction may raise `first_index` at any time, but never beyond `snapshot.index + 1`; after a restart it
-    may be lower again. Installing a snapshot discards the whole log, unless the log contains the snapshot's
-    last entry. After such a discard, `first_index == snapshot.index + 1`, and `last_index` is
-    `snapshot.index` until more is appended.
+    The log holds the entries `first_index` to `last_index`, without gaps.
+
+    * Compaction may raise `first_index` at any time, but never beyond `snapshot.index + 1`. After a restart,
+      `first_index` may be lower again.
+    * Installing a snapshot discards the whole log, unless the log contains the snapshot's last entry. The
+      empty log then has `first_index == snapshot.index + 1` and `last_index == snapshot.index`.
     """
 
     @property
@@ -66,7 +68,7 @@ class LogStorage(Protocol):
 
 
 class MemoryStorage:
-    """A `LogStorage` in memory, for tests. Entry i is _entries[i - _base.index - 1]."""
+    """An in-memory `LogStorage` for tests."""
 
     def __init__(self, hard_state: HardState | None = None, entries: Sequence[Entry] = ()) -> None:
         self._hard_state = hard_state or HardState(Term(0), None)

@@ -120,12 +120,11 @@ class Leadership:
         return self._node.quorum.value(responded) < cutoff_us
 
     def _is_stalled_by_disk(self) -> bool:
-        """Return whether the leader should step down because its own disk blocks commits. That is so if
-        nothing was committed for several election timeouts, and no pending entry is durable locally.
+        """Return whether the leader should step down because its own stalled disk blocks commits.
 
-        Enough followers could commit without the leader's disk, so this stall means that too few are
-        reachable. Another member might reach a quorum, but cannot be elected while this leader sends
-        heartbeats.
+        True if entries have waited several election timeouts without any commit, and none of them is durable
+        on the leader. In that state, too few followers respond to form a quorum without the leader. Another
+        member might reach a quorum, but it cannot be elected until this leader stops sending heartbeats.
         """
         log, ticked_us = self._log, self._clock.ticked_us
         if log.commit_index == log.last_index or log.commit_index > self._commit_seen or not self.progress:
@@ -145,8 +144,8 @@ class Leadership:
         return max(0, self.lease.until_us)
 
     def read_round(self) -> int:
-        """Request heartbeats for a ReadIndex check, and return the heartbeat sequence number (round) that a
-        quorum must answer."""
+        """Schedule heartbeats that confirm leadership for a linearizable read (ReadIndex). Returns the
+        heartbeat sequence number that a quorum must acknowledge."""
         self.read_wanted = True
         self.send_wanted = True
         return self.lease.round + 1
@@ -191,8 +190,11 @@ class Leadership:
         return index
 
     def _maybe_leave_joint(self) -> None:
-        """Finish a joint consensus change by appending the final membership, once the joint membership is
-        committed. Does nothing during a leadership transfer, or if this leader is itself being removed."""
+        """Finish a joint consensus change by appending the final membership to the log.
+
+        Does nothing until the joint membership and an entry of this term are committed. Also does nothing
+        during a leadership transfer, or if the change removes this leader.
+        """
         node, commit_index = self._node, self._log.commit_index
         if (
             node.membership.outgoing
@@ -227,8 +229,8 @@ class Leadership:
             self.send_wanted = True
 
     def _ignore_foreign_ack(self, from_node: NodeId, message: AppendResponse) -> bool:
-        """Return whether a peer acknowledges an entry (index, term) that is not in the leader's log. Such an
-        acknowledgement must be ignored. Also logs a warning for it."""
+        """Return whether an AppendEntries response must be ignored because it acknowledges an entry that the
+        leader's log does not contain. Logs a warning in that case."""
         log = self._log
         if not message.success or log.first_index - 1 > message.match_index:
             return False
@@ -258,9 +260,11 @@ class Leadership:
             progress.probe_sent = True
 
     def on_recovery_request(self, from_node: NodeId, incarnation: int) -> None:
-        """Reset the replication progress of a peer that reports having lost its disk. `incarnation`
-        identifies one run of the peer's process, so repeated requests from that run reset the progress only
-        once."""
+        """Reset the replication progress of a peer that reports the loss of its disk.
+
+        The peer repeats its request, but the progress is reset only once per `incarnation`, a random id that
+        the peer chooses at each process start.
+        """
         progress = self.progress.get(from_node)
         if progress is not None and progress.incarnation != incarnation:
             self._events.warning("peer_lost_its_memory", peer=from_node, match_index=progress.match_index)
@@ -288,8 +292,8 @@ class Leadership:
     # ── sending ─────────────────────────────────────────────────────────────────────────────────────────────
 
     def send_appends(self) -> None:
-        """Send each peer new entries until its limit of unacknowledged messages is reached. Send a heartbeat
-        to each peer that is due for one and got no entries."""
+        """Send pending log entries to each peer, as far as flow control allows. A peer that gets no entries
+        gets a heartbeat if one is due."""
         self.send_wanted = False
         node = self._node
         if self.read_wanted and (
@@ -347,12 +351,8 @@ class Leadership:
     # ── leadership transfer ─────────────────────────────────────────────────────────────────────────────────
 
     def is_responsive(self, peer: NodeId) -> bool:
-        """Return whether `peer` answered within the minimum election timeout.
-
-        Either of two timestamps can show that: the tick at which Python saw the answer, or the send time of
-        the answered message. The first alone can be too old, because the C extension receives answers while
-        Python skips ticks.
-        """
+        """Return whether `peer` has responded within the minimum election timeout. This includes responses
+        that the C extension received while Python was skipping ticks."""
         progress, clock = self.progress.get(peer), self._clock
         if progress is None:
             return False

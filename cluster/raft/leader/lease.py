@@ -27,9 +27,11 @@ _UNANSWERED_MAX = 1024  # per peer; older rounds are dropped, which can only sho
 
 
 class LeaderLease:
-    """A leader's record of the AppendEntries that its peers have answered in one term. The leader lease and
-    ReadIndex are computed from it. Each message has a sequence number, and `round` is the latest such
-    number."""
+    """A leader's record of which AppendEntries messages each peer has answered in the current term.
+
+    It determines when the leader lease expires and whether a ReadIndex check has succeeded. Messages are
+    identified by an increasing sequence number. `round` is the last number assigned.
+    """
 
     __slots__ = ("_first_round", "_lease_us", "_quorum", "_round_of", "_sent", "_sent_at_of", "quorum_round",
                  "quorum_sent_at_us", "round", "void")  # fmt: skip
@@ -51,8 +53,11 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def change_quorum(self, peers: tuple[NodeId, ...], quorum: Quorum) -> None:
-        """Recompute the leader lease after a membership change. New members count as not having answered yet.
-        The lease stays safe, because a change of voters needs both the old and the new majority."""
+        """Recompute the leader lease for the new `peers` and `quorum` after a membership change.
+
+        New peers count as not having answered yet. Answers from before the change still count. That is safe
+        because, under joint consensus, a new leader needs a majority of both the old and the new voters.
+        """
         self._quorum = quorum
         for peer in peers:
             if peer not in self._sent:
@@ -62,8 +67,11 @@ class LeaderLease:
         self.quorum_sent_at_us = quorum.value(self._sent_at_of)
 
     def draw(self, peer: NodeId, now_us: int) -> int:
-        """Allocate and return the sequence number for the next AppendEntries to `peer`. The lease uses
-        `now_us` as the send time, so the caller must not send the message earlier."""
+        """Allocate and return the sequence number for the next AppendEntries to `peer`.
+
+        Also records `now_us` as the message's send time, from which the leader lease is computed. `now_us`
+        must not be later than the actual send time, or the lease would last too long.
+        """
         self.round += 1
         self._sent[peer].append((self.round, now_us))
         return self.round
@@ -88,9 +96,9 @@ class LeaderLease:
     def adopt(self, round_: int, answers: Mapping[NodeId, tuple[int, int, int]]) -> None:
         """Update the leader lease with the AppendEntries responses that the C extension received.
 
-        `round_` is the sequence number of the extension's latest AppendEntries. `answers` maps each peer to
-        (match index, sequence number, send time). The last two describe the newest message that the peer
-        answered.
+        `round_` is the sequence number of the last AppendEntries that the extension sent. `answers` has one
+        tuple per peer: the peer's match index, then the sequence number and send time of the newest message
+        that the peer answered.
         """
         self.round = max(self.round, round_)
         for peer, (_, answered, sent_at_us) in answers.items():

@@ -96,8 +96,9 @@ class Progress:
         return rose
 
     def ignore_rejection(self, round_: int) -> bool:
-        """Return whether the peer's rejection of the AppendEntries with sequence number `round_` is stale. It
-        is stale if the peer's progress was reset after that message was sent."""
+        """Return whether the peer's rejection of an AppendEntries is stale and must be ignored. `round_` is
+        the sequence number of the rejected message. The rejection is stale if the leader sent that message
+        before it last reset the peer's progress."""
         return round_ <= self.reset_round
 
     def become_replicate(self) -> None:
@@ -106,9 +107,11 @@ class Progress:
         self.inflight.clear()
 
     def become_probe(self, next_index: Index, round_: int) -> None:
-        """Switch the peer to the PROBE state, which sends one message at a time to find the last matching
-        entry. Probing starts at `next_index`. Responses with sequence numbers up to `round_` are stale from
-        now on."""
+        """Start searching for the last entry at which the peer's log matches the leader's (the PROBE state).
+
+        The leader sends one message at a time, starting at `next_index`. `round_` is the sequence number of
+        the last message sent so far. Rejections of that message and earlier ones are ignored from now on.
+        """
         self.state = ProgressState.PROBE
         self.next_index = Index(max(next_index, self.match_index + 1))
         self.probe_sent = False
@@ -116,8 +119,12 @@ class Progress:
         self.reset_round = round_
 
     def forget(self, incarnation: int, next_index: Index, round_: int) -> None:
-        """Reset the progress of a peer that lost its disk. Its acknowledgements of messages with sequence
-        numbers up to `round_` are ignored from now on, because they may refer to the lost disk."""
+        """Reset the replication progress of a peer that lost its disk, and probe its log from `next_index`.
+
+        `incarnation` identifies the peer's new process. `round_` is the sequence number of the last message
+        sent so far. Acknowledgements of that message and earlier ones are ignored from now on, because the
+        acknowledged entries may have been on the lost disk.
+        """
         self.incarnation, self.incarnation_round = incarnation, round_
         self.match_index = Index(0)
         self.become_probe(next_index, round_)
