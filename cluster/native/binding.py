@@ -39,8 +39,11 @@ PLACE_BITS = 32  # the low bits of a client id are its index in the client table
 
 
 def _take_unread(client: Pointer) -> bytes | None:
-    """Remove and return a client's unprocessed input, so that Python can continue parsing it. Returns None
-    unless the C extension has just passed this client to Python."""
+    """Remove and return the unprocessed input of a client connection that is moving from the C extension to
+    Python.
+
+    Python continues parsing that input. Returns None if the connection has not just moved.
+    """
     if client.holder != lib.HANDED_OFF or client.python_notified:
         return None
     client.python_notified = True
@@ -185,8 +188,11 @@ class Front(HandoffLog):
 
     @locked
     def adopt(self, socket: int = -1, tls: object = None) -> int:
-        """Register a new client connection with the C extension and return the client's id. The extension
-        takes ownership of `socket`. Python still handles the client's commands at first."""
+        """Register a new client connection with the C extension and return the client's id.
+
+        The extension takes ownership of `socket`. Python handles the client's commands until it passes the
+        client's input to `receive`.
+        """
         client = ffi.new(
             "Client *", {"wire": as_wire(socket, tls), "holder": lib.HANDED_OFF, "python_notified": True}
         )
@@ -290,11 +296,12 @@ class Front(HandoffLog):
             self._front.broken = True
 
     def turn(self, now_us: int) -> tuple[bytes, list[tuple[int, bytes, bytes | None]]]:
-        """Run one iteration of the C extension's client handling. Used when the extension has no thread of
-        its own.
+        """Run one iteration of the C extension's client handling, when the extension has no thread of its
+        own.
 
-        Returns the bytes to send to the engine, and (client id, replies, unread input) for each client with
-        events. The unread input is None unless the extension has just passed that client to Python.
+        Returns `(bytes to send to the engine, events)`. Each event is `(client id, replies, unread input)`.
+        The unread input is set only if Python must now take over that client's connection, and is None
+        otherwise.
         """
         front, for_engine, events = self._front, self._thread.for_engine, []
         lib.front_release(front, now_us)
@@ -364,8 +371,11 @@ class Front(HandoffLog):
         return events
 
     def end_events(self) -> None:
-        """Notify the C extension that Python has handled the client events from `take_events`. If a blocked
-        client has disconnected, the extension sends no commands to the engine until this call."""
+        """Notify the C extension that Python has handled the client events from `take_events`.
+
+        When a client disconnects during a blocking command such as BLPOP, the extension stops sending
+        commands to the engine until Python has handled the disconnect. This call lets it resume.
+        """
         if self._thread.hangups_reported != self._hangups:  # no lock needed: only Python writes these
             self._report_hangups()
 

@@ -40,9 +40,9 @@ def _find_openssl() -> bool:
 class TlsConnection(NamedTuple):
     """A TLS connection that Python and the C extension both use, one at a time.
 
-    `owner` is the Python object, and `pointer` points to its OpenSSL struct. Python shuts the connection
-    down, and frees the struct together with `owner`. So the caller must keep this tuple for as long as C uses
-    `pointer`.
+    `owner` is the Python SSL object, and `pointer` points to its OpenSSL struct. Garbage collection of
+    `owner` frees that struct, so the caller must keep this tuple alive while C uses `pointer`. Python is
+    responsible for shutting the connection down.
     """
 
     owner: ssl.SSLObject
@@ -85,8 +85,9 @@ def inject_faults(
 ) -> None:
     """Install fault injection hooks in the C extension for the rest of this process.
 
-    `write_at(file, data, position, syncs)` replaces the extension's disk writes. `ring` is a shared-memory
-    ring buffer of injected clock changes, and `count` holds the number of those changes.
+    `write_at(file, data, position, syncs)` replaces the extension's disk writes. Its `syncs` argument is True
+    if the write must also be synced to disk. `ring` and `count` are shared memory for clock faults: a ring
+    buffer of injected clock changes, and the number of those changes.
     """
 
     def write(file: int, data: Pointer, size: int, position: int, syncs: bool) -> int:
@@ -102,8 +103,12 @@ def inject_faults(
 
 
 def as_wire(socket: int, tls: object) -> tuple[int, Pointer]:
-    """Return (socket, OpenSSL pointer or NULL) to initialize a `Wire`, the C struct for a connection. The
-    caller must keep `tls` alive for as long as C uses that struct."""
+    """Convert a socket and its optional TLS connection to the pair that the C extension stores for a
+    connection.
+
+    Returns `(socket, OpenSSL pointer)`. The pointer is NULL if `tls` is None. The caller must keep `tls`
+    alive while C uses the pointer.
+    """
     if tls is None:
         return socket, ffi.NULL
     if not (HAS_TLS and isinstance(tls, TlsConnection) and tls.pointer):

@@ -75,11 +75,11 @@ class HandoffLog(Guarded):
 
     @locked
     def fetch_log(self, is_over: bool, now_us: int) -> tuple[Any, ...]:
-        """Return the C extension's Raft replication progress, and the WAL records that became durable since
-        the last call.
+        """Collect the Raft replication progress that the C extension has made while managing the Raft log.
 
-        If `is_over` is true, the extension also returns control of the log to Python. The result then
-        includes the unwritten records and buffered bytes.
+        The result includes the WAL records that became durable since the last call. Pass `is_over=True` to
+        also take control of the log back to Python. The result then also includes the records that are not
+        written yet and the extension's buffered data.
         """
         log, others = self._log, b""
         if is_over:
@@ -114,11 +114,12 @@ class HandoffLog(Guarded):
         return report
 
     def log_needs_fetch(self) -> bool:
-        """Return whether Python should fetch the C extension's Raft replication progress now (`fetch_log`).
+        """Return whether the C extension has Raft replication progress that Python should collect now with
+        `fetch_log`.
 
-        On a follower, a new committed entry makes this true as soon as it is on the local disk, because
-        Python may be about to serve a read on this replica. The check takes no lock and may return a stale
-        False. The extension then wakes Python again.
+        A follower should collect each committed entry as soon as it is on the local disk, because a replica
+        read may need it. The check takes no lock, so it may miss very recent progress. That is harmless,
+        because the extension wakes Python again.
         """
         return bool(lib.thread_log_needs_fetch(self._thread, LAST_US))
 
@@ -150,11 +151,12 @@ class HandoffLog(Guarded):
             lib.front_effects(self._front, *as_slice(data))
 
     def turn_log(self, written: bool, now_us: int) -> tuple[int, bytes, list[bytes], int]:
-        """Run one iteration of the C extension's Raft log replication. Used when the extension runs without a
-        thread. `written` is whether the previous WAL batch has become durable.
+        """Run one iteration of the C extension's Raft log replication, when the extension has no thread of
+        its own.
 
-        Returns the file position and bytes of the next batch to write, the bytes to send to each peer, and
-        the time at which to call again.
+        The caller does the I/O, and passes `written=True` once the previous batch of WAL records is durable.
+        Returns `(WAL file position, bytes to write there, bytes to send to each peer, time of the next
+        call)`.
         """
         log, batch, position = self._log, ffi.new("Slice *"), ffi.new("uint64_t *")
         if written:
@@ -171,7 +173,10 @@ class HandoffLog(Guarded):
 
     def held_bytes(self) -> int:
         """Return how many bytes of engine replies and replicated commands the C extension has buffered.
-        Copying that much at once may delay heartbeats. Takes no lock."""
+
+        The size matters because copying large buffers to Python can delay Raft heartbeats. This call takes no
+        lock.
+        """
         return size_of(self._front.received) + size_of(self._log.effects)
 
     @locked

@@ -138,12 +138,11 @@ def change(access: Access, action: str, fields: Mapping[str, Any]) -> Access:
 
 
 def checked_access(text: str) -> str:
-    """Validate a user's ACL rules, such as "on ~app:* +@read", and return them separated by single spaces. A
-    leading `on` is dropped from the result.
+    """Validate and normalize a user's ACL rules, such as "on ~app:* +@read".
 
-    Raises ConfigError if the text is too long, is not printable, sets credentials, or changes the user's
-    state with anything but a leading `on` or `off`. Unknown rules are not detected here; only the engine
-    checks those.
+    The result has single spaces between rules, and no leading `on`. Raises ConfigError if the text is too
+    long, is not printable, or sets credentials. It is also raised if a rule changes the user's state, except
+    for a leading `on` or `off`. Unknown rules are left for the engine to reject.
     """
     rules = text.split()
     state = rules.pop(0).lower() if rules and rules[0].lower() in ("on", "off") else "on"

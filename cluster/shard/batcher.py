@@ -43,12 +43,14 @@ class StreamEnd(NamedTuple):
 
 
 class EffectBatcher:
-    """A buffer that groups the primary engine's replication stream into Raft entries, and tracks each entry
-    until it commits.
+    """A buffer that groups the primary engine's replication stream into Raft entries.
 
-    Its stream offsets satisfy committed ≤ `proposed` ≤ `tapped`, where `tapped` is the end of the received
-    data. It also queues the offsets at which commands end. These are strictly increasing and greater than
-    `proposed`.
+    It tracks each entry until it commits. `tapped` is the stream offset up to which data has been received,
+    and `proposed` is the offset up to which it has been proposed to Raft. The invariant is: committed offset
+    ≤ `proposed` ≤ `tapped`.
+
+    An entry must not end inside a command, so the batcher also queues the offsets at which commands end.
+    These offsets are strictly increasing and greater than `proposed`.
     """
 
     def __init__(
@@ -66,12 +68,13 @@ class EffectBatcher:
         """Create a batcher that groups replicated commands into Raft entries. It uses these callbacks:
 
         * `propose` appends a payload to the Raft log and returns its index, or None if that is refused.
-        * `hold` must schedule a call of `flush` in about a millisecond. Without it, entries are never
-          delayed.
-        * `hand_off` offers control of the Raft log to the C extension, and returns True if the extension will
-          take it. The batcher then proposes nothing until the next commit or tick. It is called before
-          proposing an entry, if all earlier entries are committed.
-        * `request_scan` must schedule a call of `scan` in a later turn of the event loop.
+        * `hold` is called when the batcher delays an entry to collect more commands. It must schedule `flush`
+          in about a millisecond. If `hold` is None, there is no such delay.
+        * `hand_off` is called before each proposal if all earlier entries are committed. It returns True if
+          the C extension will take over the Raft log. The batcher then skips the proposal, and tries again on
+          the next commit or tick.
+        * `request_scan` must schedule `scan` in a later turn of the event loop, to split a large backlog into
+          entries.
         """
         self._propose = propose
         self._hand_off = hand_off
@@ -123,9 +126,11 @@ class EffectBatcher:
 
     @property
     def wants_boundary(self) -> bool:
-        """Whether the caller must ask the engine for its replication offset, to learn where the next log
-        entry may end. This is the case when replication data has arrived after the last known end of a
-        command, for example because a key expired."""
+        """Whether the caller must ask the engine for its current replication offset.
+
+        A log entry may only end between two commands, and the engine's offset is always such a position. It
+        is needed when data has arrived beyond the last known position, for example because a key expired.
+        """
         return not self.is_handed_off and self.tapped > (
             self._boundaries[-1] if self._boundaries else self.proposed
         )
@@ -191,12 +196,12 @@ class EffectBatcher:
         return True
 
     def scan(self, term: Term) -> None:
-        """Continue parsing a large backlog of replication data, to find where it can be split into log
+        """Parse the next part of a large backlog of replication data, to find where to split it into log
         entries.
 
-        If a single command or transaction is too large for an entry, none of the backlog is proposed. All
-        writes since the start of the backlog will then be undone. So a command that was sent to the engine
-        after that point can get a definite error.
+        Sets `oversized` if a single command or transaction is too large for an entry. None of the backlog is
+        then proposed, and the replica discards all of it by restarting the engine. Commands sent to the
+        engine after the backlog began are thus certain to have no effect, and can get a definite error.
         """
         scanner = self._scanner
         if scanner is None:
@@ -263,11 +268,11 @@ class EffectBatcher:
             self._flushing = self._holding = False
 
     def _take_boundary(self) -> Offset | None:
-        """Return the replication offset at which the next log entry should end.
+        """Choose the replication offset at which the next log entry ends.
 
-        The entry gets as many complete commands as fit its target size. It always extends at least to the
-        first known end of a command. Returns None if the received data does not reach such an end yet. Also
-        removes the used offsets from the queue of command ends.
+        The candidates are the queued offsets at which commands end, as far as their data has been received.
+        Returns the last candidate within the target entry size, or the first candidate if even that is too
+        large. Returns None if there is no candidate. Offsets up to the chosen one are removed from the queue.
         """
         boundaries = self._boundaries
         end: Offset | None = None

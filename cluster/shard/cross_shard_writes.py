@@ -63,10 +63,10 @@ class CrossShardWrites:
         self.found = False  # a stray key was found before, so more are likely
 
     def on_executed(self, script: WaitingScript, begin: Offset, end: Offset) -> None:
-        """Register an executed Lua script for the cross-shard write check, which runs once its writes commit.
+        """Register an executed Lua script, so that it is checked for writes to keys of other shards.
 
-        The script's writes lie in `[begin, end)` of the replication stream. A complete command must end at
-        `end`.
+        The check runs once the script's writes commit. They lie between the offsets `begin` and `end` of the
+        replication stream. `end` is exclusive, and must not be in the middle of a command.
         """
         if begin < end:
             self._scripts.setdefault((begin, end), []).append(script)
@@ -74,10 +74,11 @@ class CrossShardWrites:
                 self._check_scripts(begin, end)
 
     def on_committed(self, payload: bytes) -> None:
-        """Check newly committed Lua scripts for writes to keys of other shards.
+        """Process a committed log entry, and check whether Lua scripts wrote keys of other shards.
 
-        `payload` is the payload of the EFFECTS entry that has just committed. A script is checked once all
-        its writes are committed. The caller must call this before sending the entry's replies to clients.
+        `payload` is the entry's payload of replicated commands. Each registered script is checked once all
+        its writes are committed. The caller must call this before sending the entry's replies, because the
+        check may replace a reply with an error.
         """
         start, _, until = decode_header(payload)
         recent = self._recent

@@ -69,8 +69,11 @@ class FunctionsHost(Protocol):
         ...
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
-        """Return a callable that rewrites the Lua source of a function library into the form that engines
-        load. Returns None if the engine does not support Redis functions."""
+        """Return a callable that patches the Lua source of a Redis function library before the engine loads
+        it.
+
+        Returns None if the engine does not support Redis functions.
+        """
         ...
 
 
@@ -90,8 +93,8 @@ class _PendingRequest:
 class _Task:
     """A queued operation on the cluster's Redis function libraries.
 
-    It either runs a client's FUNCTION command, or reloads the libraries whose Lua source Azimuth has yet to
-    rewrite. The first shard's primary runs these operations one at a time.
+    Most tasks run a client's FUNCTION command. The others check that each library contains Azimuth's patches
+    to its Lua source, and reload it with them if not. The first shard's primary runs one task at a time.
     """
 
     asker: NodeId | None  # the requesting node; None for a review
@@ -347,8 +350,8 @@ class ClusterFunctions:
     def on_tick(self) -> None:
         """Run the periodic maintenance of Redis function libraries. Call this about twice a second.
 
-        It reloads libraries whose Lua source Azimuth has yet to rewrite, and resends the libraries to shards
-        that missed a change.
+        It resends the libraries to shards that missed a change. When due, it also applies Azimuth's Lua
+        source patches to libraries that lack them.
         """
         self._review_if_due()
         self._propagate_in_background()

@@ -75,9 +75,12 @@ class ReplyGate:
         return self._uncommitted.tapped
 
     def shows_committed(self, key: bytes, offset: Offset) -> bool:
-        """Return whether a read of `key` can be answered without waiting for a commit. This requires a valid
-        leader lease. All changes to `key` before replication offset `offset` must also be committed. The
-        engine must have executed the read at or before that offset."""
+        """Return whether the reply to a read of `key` can be sent without waiting for a commit.
+
+        The caller must pass a replication `offset` at or after the point at which the engine executed the
+        read. The result is True if the leader lease is valid and all changes to `key` before `offset` are
+        committed.
+        """
         leased = self._use_lease and self._proof.lease_valid(self._clock.now_us())
         return leased and self.is_clean(key, offset)
 
@@ -129,11 +132,11 @@ class ReplyGate:
             deliver()
 
     def _take_rounds(self) -> None:
-        """Start one shared ReadIndex round for the waiting replies, because the leader lease has expired.
+        """Start one ReadIndex round to confirm leadership for all waiting replies that have no round yet.
 
-        Replies that already have a round keep it. Separate rounds would release only one reply per round trip
-        until the lease is renewed. On a link whose round trip is longer than the lease, that renewal never
-        happens.
+        This is needed when the leader lease expires while replies are queued. The replies share the round,
+        because consecutive rounds would release only one reply per network round trip. Waiting for a new
+        lease is not enough: a lease is never renewed if the round trip takes longer than the lease lasts.
         """
         shared_round = self._ask_round()
         self._parked = deque(
@@ -150,8 +153,11 @@ class ReplyGate:
             return None
 
     def abandon(self) -> None:
-        """Drop all waiting replies after the loss of leadership or of the engine. The sessions answer their
-        clients with errors; every waiting write is in doubt."""
+        """Drop all client replies that wait for a commit, because this node has lost its leadership or its
+        engine.
+
+        The client sessions send errors instead. The outcome of each affected write is unknown (in doubt).
+        """
         self._parked.clear()
         self.parked_bytes = 0
         self._uncommitted.reset(self.committed)

@@ -52,11 +52,12 @@ class LeaderTransfer:
         self._stays_until_us, self._stay_us = 0, STAY_US
 
     def hand_over(self, to: NodeId | None, *, will_serve: bool, loads: bool) -> bool:
-        """Start a leadership transfer to `to`, or to the best candidate if `to` is None. Return whether it
-        started.
+        """Try to start a leadership transfer, and return whether it started.
 
-        `will_serve` means that the local engine will be able to serve eventually. `loads` means that it is
-        loading data now.
+        The target is `to`, or the best candidate if `to` is None. In the latter case, the node may keep its
+        leadership if no candidate is likely to serve clients sooner. That decision uses two facts about the
+        local engine: whether it will eventually be able to serve (`will_serve`), and whether it is loading
+        data now (`loads`).
         """
         if to is None and self._raft.is_leader and not self._may_hand_over(will_serve, loads):
             return False
@@ -100,10 +101,11 @@ class LeaderTransfer:
         return True
 
     def _all_load(self, successors: Sequence[NodeId]) -> bool:
-        """Return whether every candidate for leadership is either loading data or has no engine. This is
-        typical after a restart of the whole cluster.
+        """Return whether to keep leadership because every possible successor is loading data or has no
+        engine.
 
-        Returns False once this node has led for `LOADING_TURN_US`, so that other members get to lead too.
+        This is typical after a restart of the whole cluster. The result is always False once this node has
+        led for `LOADING_TURN_US`, so that it does not keep leadership indefinitely.
         """
         if not all(peer in self.journals or self._is_loading(peer) for peer in successors):
             return False
@@ -112,8 +114,13 @@ class LeaderTransfer:
     def _avoided(self) -> Collection[NodeId]:
         """Return the members to exclude as targets of a leadership transfer.
 
-        These are members that have no engine, are loading data, or were already tried. If that would exclude
-        everyone, the tried members are allowed again first, then the loading ones, then all.
+        The result is the first of these sets that leaves at least one candidate:
+
+        1. Members that have no engine, are loading data, or were already tried.
+        2. Members that have no engine or are loading data.
+        3. Members that have no engine.
+
+        If none of them leaves a candidate, nobody is excluded.
         """
         successors = self._raft.successors()
         unable = self.journals | {peer for peer in successors if self._is_loading(peer)}

@@ -221,8 +221,11 @@ class ShardReplica:
 
     @property
     def awaits_progress(self) -> bool:
-        """Whether the caller needs to call `on_progress`. This is True while client replies are queued, or
-        while the primary is draining in-flight commands."""
+        """Whether the primary is waiting to send client replies or for in-flight commands to finish
+        (draining).
+
+        While this is True, the caller must call `on_progress` after each follower response and tick.
+        """
         return len(self.gate) > 0 or self.draining_to is not None
 
     def on_progress(self) -> None:
@@ -267,7 +270,10 @@ class ShardReplica:
         self._maybe_promote()
 
     def on_step_down(self) -> None:
-        """Stop serving as primary after the loss of leadership. Every waiting write is in doubt."""
+        """Stop serving as primary after the loss of leadership.
+
+        Client writes that have not been answered yet may or may not commit (they are in doubt).
+        """
         self._leader_term = None
         self.draining_to = None
         if self.serving is Serving.PRIMARY or (self.serving is Serving.PROMOTING and self._promote_sent):
@@ -281,8 +287,9 @@ class ShardReplica:
     def _maybe_promote(self) -> None:
         """Promote the local engine to primary if this node is the Raft leader and the engine has caught up.
 
-        All writes of earlier primaries must be committed and applied, including the writes of this node's
-        previous engine process. After promotion, replies are held until the no-op entry of this term commits.
+        The engine has caught up when all writes of earlier primaries are committed and applied. If this node
+        was primary before its engine restarted, its own earlier writes count too. The promoted node sends no
+        client replies until the no-op entry of its term commits.
         """
         if self._leader_term is None or self.engine is None:
             return
@@ -332,8 +339,11 @@ class ShardReplica:
             self._hand_over(None)
 
     def _is_stuck(self, now_us: int) -> bool:
-        """Return whether the engine has applied nothing for `STUCK_US`. For example, a client's script can
-        block it for half a minute."""
+        """Return whether the engine has made no progress in applying the replication stream for `STUCK_US`
+        microseconds.
+
+        This can happen while a client's long-running script blocks the engine.
+        """
         if self.applied_offset != self._moved_offset:
             self._moved_offset, self._moved_us = self.applied_offset, now_us
         return now_us - self._moved_us >= STUCK_US
@@ -361,11 +371,13 @@ class ShardReplica:
         self.drain(to, partial(self._hand_over, to))
 
     def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
-        """Pause new client commands, wait for the in-flight ones to commit and be answered, and call `then`.
+        """Pause new client commands, and call `then` once the in-flight ones are committed and answered.
 
-        On a timeout, the node resumes serving without calling `then`. `then` returns whether it started a
-        leadership transfer. `to` is the next primary, and may be this node. The caller must ensure that this
-        node is primary and not already draining.
+        `to` is the node that will be primary afterwards, which may be this node. The callback `then` must
+        return True if it started a leadership transfer. If it returns False, the pause ends. If the wait
+        times out, the pause ends and `then` is not called.
+
+        The caller must ensure that this node is primary and not already draining.
         """
         self.raft.reclaim_log()
         self.draining_to, self._when_drained = to, then
@@ -417,10 +429,10 @@ class ShardReplica:
         self.engine.demote()
 
     def _decide_demotion(self) -> None:
-        """Decide whether the engine of a former primary can keep its data. If all writes that it executed are
-        committed, it continues as a replica; otherwise its data is rebuilt.
+        """Decide whether the engine of a former primary can keep its data.
 
-        The decision is postponed while the entry with its last writes is in the log but not committed.
+        If all writes that the engine executed are committed, it continues as a replica. Otherwise its data is
+        rebuilt. If its last writes are in the log and may still commit, the decision is left to a later call.
         """
         offset = self._demoted_at
         assert offset is not None and self.engine is not None
@@ -599,13 +611,15 @@ class ShardReplica:
             self.batcher.on_effects(data, self._leader_term)
 
     def hand_off_stream(self, is_clean: Callable[[bytes, Offset], bool]) -> StreamEnd | None:
-        """Hand the unproposed replication data over to the C extension, which then manages the Raft log.
+        """Give the unproposed replication data to the C extension, so that the extension can take over the
+        Raft log.
 
-        Returns that data. Returns None if this node is not primary, is draining commands, has queued replies,
-        or has too much unproposed data.
+        Returns that data for the caller to pass on. Returns None if the takeover is impossible now: this node
+        is not primary, is draining commands, has queued replies, or has too much unproposed data.
 
-        Until `resume_stream` is called, reads use the callback `is_clean(key, offset)`. It must return
-        whether all changes to `key` before `offset` are committed.
+        Python stops tracking uncommitted keys until `resume_stream` is called. Meanwhile, reads ask the
+        callback `is_clean(key, offset)`, which must return whether all changes to `key` before `offset` are
+        committed.
         """
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
@@ -631,8 +645,9 @@ class ShardReplica:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
         end there.
 
-        `is_awaited` means that client replies wait for this offset to commit. If the C extension manages the
-        log, only awaited offsets are passed on, because the extension already knows where commands end.
+        `is_awaited` is True if client replies are waiting for this offset to commit. While the C extension
+        manages the Raft log, it finds the ends of commands itself. It is then notified only of awaited
+        offsets, so that it wakes Python when they commit.
         """
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
             if self.batcher.is_handed_off:
@@ -693,8 +708,12 @@ class ShardReplica:
         self._replace_engine()
 
     def _check_engine_version(self, major_minor: bytes) -> bool:
-        """Return whether the local engine can apply replication data written by engine version `major_minor`.
-        If it cannot, stop the engine and mark it as outdated."""
+        """Check that the local engine can apply replication data of engine version `major_minor`, and stop it
+        if not.
+
+        Returns True if the engine is compatible. Otherwise also marks the engine as outdated and returns
+        False.
+        """
         if can_apply(self._major_minor, major_minor):
             return True
         self._log.error("engine_too_old", engine=self.engine_version, stream=major_minor_text(major_minor))

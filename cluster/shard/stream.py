@@ -55,8 +55,8 @@ def decode_header(payload: bytes) -> tuple[Offset, int, Offset]:
     """Decode the header of a log entry that holds replicated commands.
 
     Returns `(start, crc, end)`. `start` and `end` are the entry's offsets in the replication stream, and
-    `crc` is the stream's checksum before `start`. Raises StreamDiverged if the entry has no commands or an
-    unknown format. This stops a node whose version is too old.
+    `crc` is the stream's checksum before `start`. Raises StreamDiverged, which stops the node, if the entry
+    has no commands or uses a format that this version cannot read.
     """
     if len(payload) <= HEADER_BYTES:
         raise StreamDiverged("an EFFECTS entry carries no effects")
@@ -74,11 +74,12 @@ def check_passable(entry: Entry) -> None:
 
 
 class CommittedStream:
-    """An index of the committed part of a shard's replication stream.
+    """A mapping between committed Raft log indexes and offsets in a shard's replication stream.
 
-    It tracks the stream's end `offset`, its checksum, and the strictly increasing end offsets of its log
-    entries. Tracking begins at a snapshot or at the start of the log. `index` is the last committed log
-    index. `whole_index` is the last one that is not a chunk of an uploaded RDB file.
+    It begins at a snapshot or at the start of the log. The entries' end offsets are strictly increasing.
+    `offset` and `crc` are the end offset and checksum of the committed stream, and `index` is the last
+    committed log index. `whole_index` is the last index at which a snapshot may be taken. It lags behind
+    `index` while the newest entries are chunks of an uploaded RDB file.
     """
 
     def __init__(self, start: StreamPoint | None = None) -> None:
@@ -118,10 +119,10 @@ class CommittedStream:
         return Offset(self._entry_ends[position - 1]) if position else self._start[0]
 
     def last_index_within(self, offset: Offset) -> Index | None:
-        """Return the index of the last entry that ends at or before `offset`. An engine at that offset needs
-        the entries after it.
+        """Return the index of the last log entry that ends at or before replication offset `offset`.
 
-        Returns None if `offset` is older than the known part of the stream.
+        An engine that has applied the stream up to `offset` resumes with the next entry. Returns None if
+        `offset` is older than the tracked part of the stream.
         """
         position = bisect_right(self._entry_ends, offset)
         if position:

@@ -31,8 +31,10 @@ class Settling(Protocol):
 class SlotsHost(Protocol):
     @property
     def orphans(self) -> frozenset[Slot]:
-        """The slots whose original owner was a shard that has since been removed. Other shards own all of
-        them now (routing/member_directory.py)."""
+        """The slots that were initially assigned to shards that have since been removed from the cluster.
+
+        All of these slots have been migrated to other shards.
+        """
         ...
 
     def now_us(self) -> int: ...
@@ -64,11 +66,11 @@ class SlotsHost(Protocol):
         ...
 
     def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
-        """Start waiting until the in-flight commands for `slots` have finished and committed. Commands that
-        may change any key, such as FLUSHALL, are awaited too.
+        """Start waiting until the in-flight client commands for `slots` have finished and committed.
 
-        `on_settled` is called later, never synchronously. It gets True on success, and False if the engine
-        refuses to answer.
+        The wait includes commands that may change any key, such as FLUSHALL. `on_settled` gets True when they
+        are done, or False if the wait fails because a script keeps the engine busy. It is never called
+        synchronously.
         """
         ...
 

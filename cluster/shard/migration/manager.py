@@ -94,10 +94,11 @@ class SlotMoves(SlotLedger):
         return owner == self.own
 
     def on_committed(self, *, leads: bool) -> None:
-        """Advance the slot migrations after a Raft entry about slot ownership has committed. If `leads` is
-        True, also broadcast the slot owners.
+        """Advance the slot migrations after a Raft entry about slot ownership has committed.
 
-        The caller must first pass the entry to `learn` and process the other entries that committed with it.
+        `leads` is whether this node is the Raft leader, which also broadcasts the new slot owners. Before
+        this call, the caller must apply the entry with `learn` and process all other entries of the same
+        commit.
         """
         if self._behind is not None:
             self._catch_up()
@@ -148,8 +149,11 @@ class SlotMoves(SlotLedger):
 
     @property
     def shard_numbers_named(self) -> int:
-        """The highest shard number that appears as the owner of a migrated slot. This includes removed
-        shards, which the local log may still mention long after their removal."""
+        """The highest shard number in the ownership records of migrated slots, or 0 if there are none.
+
+        The number may belong to a removed shard, because the local log can still list that shard as an owner
+        long after its removal.
+        """
         runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
         return max((int(run.since.shard) for run in runs), default=0)
 
@@ -207,8 +211,8 @@ class SlotMoves(SlotLedger):
     def forget(self, *, is_primary: bool) -> None:
         """Abort this node's slot migration work after its engine has stopped serving or become disconnected.
 
-        There is one exception. If this node is still primary, an outgoing migration continues while its
-        proposed ownership change may still commit.
+        An outgoing migration is not aborted if this node is still primary and has already proposed the
+        ownership change to Raft, because that change may still commit.
         """
         self._sweeping = None
         self.incoming.forget()
@@ -241,10 +245,11 @@ class SlotMoves(SlotLedger):
             self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
 
     def _on_question(self, sender: NodeId, move: MoveId) -> None:
-        """Answer a target shard that asks whether a slot migration has ended.
+        """Answer the target shard's question whether the slot migration `move` has ended.
 
-        Sends `MoveOver` if it has, and nothing otherwise. Only a primary in the migration's term or a later
-        one answers, because no other node knows the outcome.
+        Sends `MoveOver` if it has ended, and nothing otherwise. This node answers only if it is primary and
+        its term is at least the migration's term. Only then is its log certain to contain the migration's
+        outcome.
         """
         term = self.host.served_term()
         if term is None or term < move.term or (self.export is not None and self.export.move == move):
@@ -271,10 +276,10 @@ class SlotMoves(SlotLedger):
     # -- leftovers -------------------------------------------------------------------------------------
 
     def _sweep(self, slots: frozenset[Slot]) -> None:
-        """Delete the keys that a slot migration left behind in `slots`, which this shard does not own. Then
-        record the cleanup in the Raft log.
+        """Delete the keys that a slot migration left behind in `slots`, which this shard does not own.
 
-        One SCAN pass finds every key, because no client command for these slots reaches the engine.
+        The finished cleanup is recorded in the Raft log. One SCAN pass is enough, because clients cannot
+        create new keys in slots that the shard does not own.
         """
         sweep = self._sweeping = object()
 

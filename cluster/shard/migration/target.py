@@ -49,9 +49,11 @@ class Import:
         self.forget()
 
     def forget(self) -> None:
-        """Reset the state of the incoming slot migration, because the engine has stopped serving. Afterwards
-        the node conservatively assumes that some migrated keys have already arrived, just as a new primary
-        does."""
+        """Reset the state of the incoming slot migration, because the engine has stopped serving.
+
+        The node then no longer knows whether the engine holds migrated keys. To be safe, it assumes that the
+        engine does.
+        """
         self._done: tuple[MoveId, int] | None = None  # the last piece that was committed here
         self._last: tuple[NodeId, MoveRequest] | None = None  # the unanswered request and its sender
         self._ask_us = self._host.now_us() + QUESTION_INTERVAL_US
@@ -90,8 +92,13 @@ class Import:
                 self._on_over(request, request.body)
 
     def _is_newest(self, request: MoveRequest) -> bool:
-        """Return whether the slot migration message `request` is newer than every batch of keys received from
-        the source shard. If so, this shard now owns the slots of all received keys."""
+        """Return whether the ownership transfer message `request` covers all keys received so far in a slot
+        migration.
+
+        If so, this shard owns the slots of all those keys. The result is False if a later batch of keys has
+        arrived or a batch is still being processed. It is also False if this primary has not seen the
+        migration from its start.
+        """
         late = self._done is not None and self._done[0] == request.move and self._done[1] > request.number
         return self._saw_offer and not late and not self.executing and self._settling is None
 

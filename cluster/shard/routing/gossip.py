@@ -25,19 +25,22 @@ class ParameterChange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Gossip:
-    """A node's view of the cluster, pushed on a change and exchanged with one random peer twice a second.
+    """A gossip message with a node's view of the cluster.
+
+    A node sends it whenever its view changes, and exchanges it with one random peer twice a second.
 
     * `leaderships`: the known `(shard, term, leader)`, at most one per shard, sorted by shard.
-    * `access_version`: the version of the sender's access record. A peer with a newer record replies with it.
-    * `members`: `(shard, version)` of each shard whose members have changed. A peer with a newer record
-      replies with it, and a peer with an older one replies with its own Gossip to get the update.
-    * `slots_digest`: the digest of the moved slots (slot_ownership.py). A peer with another digest sends its
-      own slots.
-    * `loading`: whether the sender's engine is loading.
+    * `access_version`: the version of the sender's users and ACLs. A receiver with a newer version sends it
+      back.
+    * `members`: `(shard, version)` of each member list that has ever changed. A receiver with a newer list
+      sends it back. A receiver with an older list requests the update by replying with its own Gossip.
+    * `slots_digest`: a checksum of the owners of migrated slots (slot_ownership.py). A receiver with a
+      different checksum sends back the owners that it knows.
+    * `loading`: whether the sender's engine is loading data.
     * `silent`: the unresponsive nodes of the shard that the sender leads (health.py).
-    * `parameters`: all parameters that clients have set.
-    * `grace_us`: the grace period for which the sender may be silent (node/grace.py).
-    * `scripts`: an encoded update of the script cache, between members of one shard
+    * `parameters`: all configuration parameters that clients have set.
+    * `grace_us`: the grace period for which the sender may be unresponsive (node/grace.py).
+    * `scripts`: an encoded update of the Lua script cache, sent only within a shard
       (node/script_replication.py).
     """
 

@@ -44,10 +44,11 @@ class Roster:
         return Membership(voters=frozenset(node.id for node in self._configured if not node.joining))
 
     def members(self, membership: Membership) -> Members:
-        """Return the member nodes, with their addresses, of a Raft membership.
+        """Return the member nodes of a Raft membership, with their addresses.
 
-        If the membership stores no addresses, the shard's configured nodes are returned instead. That
-        fallback omits nodes configured as joining, so that they do not appear to join twice.
+        If the membership stores no addresses, the result is the shard's initial members from the cluster
+        configuration. Nodes configured as `joining` are left out, because a later membership change adds
+        them.
         """
         if membership.details:
             return decode_nodes(membership.details)
@@ -141,10 +142,10 @@ class Roster:
                 self._log.warning("members_contradict", reason=str(error))
 
     def _is_without_us(self, members: Members) -> bool:
-        """Return whether this node has been removed from its shard, according to the member list `members`.
+        """Return whether the member list `members` shows that this node has been removed from its shard.
 
-        Node numbers are assigned in increasing order. So an unlisted node with a number that was never
-        assigned has not joined yet, and does not count as removed.
+        A node that has not joined yet is also missing from the list, but does not count as removed. Such a
+        node is recognized by its node number, which is higher than any that the shard has assigned so far.
         """
         known = members_of(members.nodes, members.numbers_used).numbers_used
         is_to_come = bool(members.nodes) and number_of(self._me.id) > known

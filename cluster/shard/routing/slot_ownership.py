@@ -98,8 +98,10 @@ class Ownership:
         return self.runs[place].since if place >= 0 and slot <= self.runs[place].last else None
 
     def news(self, before: "Ownership") -> list[Change]:
-        """Return the slot ownership changes that this map has and the map `before` lacks. A slot counts as
-        changed if it is missing from `before` or has a lower epoch there."""
+        """Return the slot ownership changes from the map `before` to this map.
+
+        A slot counts as changed if it is missing from `before` or has a lower epoch there.
+        """
         if self.runs == before.runs:
             return []
         return [

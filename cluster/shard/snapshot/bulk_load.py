@@ -64,9 +64,10 @@ class Upload:
     def __init__(self, raft: RaftNode, replica: ShardReplica, manifest: Snapshot, seen: Offset) -> None:
         """Begin uploading an RDB file that will replace the shard's data.
 
-        `manifest` describes the file; its replication offset and stream checksum are filled in here. `seen`
-        is the shard's committed offset as the caller last saw it. Raises ValueError if a client has written
-        since.
+        `manifest` describes the file. Its replication offset and stream checksum are ignored and computed
+        here. `seen` is the shard's committed replication offset when the caller last inspected the shard.
+        Raises ValueError if that offset has changed, because the upload would overwrite client writes that
+        the caller has not seen.
         """
         raft.reclaim_log()
         self.is_proposed = False  # whether the LOAD entry has been proposed
@@ -116,10 +117,12 @@ class Upload:
     def finish(self) -> None:
         """Verify the uploaded RDB file and start replacing the shard's data with it.
 
-        New client commands are paused. Once the in-flight ones have finished, a LOAD entry is proposed to
-        Raft and `is_proposed` becomes True. If they write data or do not finish in time, or this node stops
-        being primary, nothing is proposed, so the caller must check `is_proposed`. The data is replaced only
-        if the LOAD entry commits. The file then becomes the next primary's snapshot.
+        This pauses new client commands and waits for the in-flight ones. It then proposes a LOAD entry to
+        Raft. If that entry commits, the file replaces the shard's data and becomes the next primary's
+        snapshot.
+
+        The caller must check `is_proposed` afterwards. It stays False if the in-flight commands write data or
+        time out, or if this node stops being primary.
         """
         self._check()
         wanted = self._manifest

@@ -373,11 +373,12 @@ class ShardSnapshots:
             self._replica.start_from(usable[-1] if usable else None)
 
     def _prune(self) -> None:
-        """Delete old snapshots that are not in use, and compact the log up to the oldest snapshot that is
-        still needed.
+        """Delete old snapshots that are not in use, and compact the Raft log up to the oldest one still
+        needed.
 
-        The two newest are kept, or only one if disk space is low and this node could recover from its peers.
-        A snapshot counts only once the log durably records it.
+        Normally the two newest snapshots are kept. Only one is kept if disk space is low and the shard has
+        enough voters to restore this node. Snapshots that are not yet durably recorded in the log are neither
+        counted nor deleted.
         """
         settled = [one for one in self.kept if one.index <= self._marked]
         can_recover = len(self._raft.membership.voters) >= VOTERS_MIN
@@ -401,7 +402,7 @@ class ShardSnapshots:
         """Return whether `snapshot` is in use and must not be deleted.
 
         It is in use while a new snapshot is being built from it or a follower is downloading it. A download
-        no longer counts once the log after the snapshot has grown too large.
+        blocks log compaction, so it protects the snapshot only until the log has grown too large.
         """
         if self.job is not None and self.job.base == snapshot:
             return True
@@ -420,11 +421,14 @@ class ShardSnapshots:
             self._files.run(partial(_check, snapshot), partial(self._on_checked, snapshot))
 
     def on_engine_died(self) -> None:
-        """Re-verify the snapshot that the engine was loading when it died, in case the file is damaged.
+        """Check that the engine can be rebuilt from local data after its process has died.
 
-        The caller must call this before notifying `ShardReplica` of the death. Raises WalCorrupt if the
-        engine can no longer be rebuilt from local data, so that the node recovers from its peers. Nothing is
-        raised in a shard that is too small for such a recovery.
+        If the engine was loading a snapshot, that file is verified again, because it may be damaged. Raises
+        WalCorrupt if the log is compacted and no remaining snapshot covers the missing entries. The node then
+        recovers from its peers. If the shard has too few voters for such a recovery, the error is only
+        logged.
+
+        The caller must call this before notifying `ShardReplica` that the engine died.
         """
         filled_from = self._replica.filled_from
         if filled_from in self.kept:

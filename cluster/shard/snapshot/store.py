@@ -114,9 +114,9 @@ def sweep(directory: Directory) -> None:
 class Opened:
     """The snapshots that a node finds at startup.
 
-    `start` is the snapshot to start from, or None to replay the whole log. `install` is True if the Raft log
-    does not contain that snapshot's last entry. The caller must then record the snapshot in the log before
-    starting.
+    `start` is the snapshot to start from, or None to replay the whole Raft log. `install` is True if that
+    snapshot must replace the log, because the log lacks the last entry that the snapshot covers. In that
+    case, the caller must record the snapshot in the log before starting the node.
     """
 
     snapshots: list[Snapshot]  # oldest first; `start` is the last
@@ -129,10 +129,12 @@ def open_store(
 ) -> Opened:
     """Choose the snapshot that a node starts from: the newest one that passes verification.
 
-    The local log may lack that snapshot's last entry, after an interrupted installation or the loss of the
-    log. The snapshot then replaces the log, which is safe because snapshots hold only committed data.
-    Unusable snapshots are renamed to *.bad and logged to `events`. Raises WalCorrupt if no snapshot covers
-    the entries before the start of the log.
+    Unusable snapshots are renamed to *.bad and logged to `events`. Raises WalCorrupt if the Raft log is
+    compacted and no snapshot covers the missing entries.
+
+    The chosen snapshot may be ahead of the log, after an interrupted snapshot installation or the loss of the
+    log. If the log lacks the snapshot's last entry, the result tells the caller to replace the log with the
+    snapshot. That is safe because snapshots hold only committed data.
     """
     snapshots = []
     for snapshot in load(directory, events):
@@ -173,8 +175,9 @@ def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
     """Complete a snapshot by giving its data file the final name and writing its manifest.
 
-    `temporary` is the data file, which must already be synced. Also deletes partial downloads of this and
-    older snapshots. After a failure the snapshot may or may not exist, so the caller must `remove` it.
+    `temporary` is the current name of the data file, which must already be synced. Also deletes partial
+    downloads of this and older snapshots. If this call fails, the caller must `remove` the snapshot, because
+    some or all of its files may exist.
     """
     if snapshot.name + MANIFEST_SUFFIX in directory.list():  # same index, but different content
         directory.unlink(snapshot.name + MANIFEST_SUFFIX)
@@ -232,8 +235,10 @@ def quarantine(directory: Directory, stem: str) -> None:
 
 
 def set_aside(directory: Directory, *names: str) -> None:
-    """Quarantine the given files by adding the suffix `.bad`, in the given order. Missing files are skipped.
-    Previously quarantined files are deleted first."""
+    """Delete all previously quarantined files, and quarantine the given files by adding the suffix `.bad`.
+
+    The files are renamed in the given order. Missing files are skipped.
+    """
     there = directory.list()
     for name in there:
         if name.endswith(BAD_SUFFIX):

@@ -279,7 +279,11 @@ class SnapshotReceiver:
 
     def _fits(self, snapshot: Snapshot, chunk: SnapshotChunk) -> bool:
         """Return whether a received snapshot chunk has the position and size that the current download
-        expects. A late reply to a request from before a restart may not match."""
+        expects.
+
+        A mismatch can occur if the download was restarted and the chunk answers a request of the earlier
+        attempt.
+        """
         if chunk.position >= snapshot.size or (chunk.position - self._begun_at) % self._chunk_bytes:
             return False
         return len(chunk.data) == self._piece_size(snapshot, chunk.position)
