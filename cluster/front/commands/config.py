@@ -55,8 +55,11 @@ def _name(word: bytes) -> str:
 
 
 def engine_value(name: str, value: str) -> str:
-    """Return the value to set in the engine for a configuration parameter. The maximum lengths of SLOWLOG and
-    COMMANDLOG are quadrupled, so that the node's own commands do not push out the entries of clients."""
+    """Return the value to set in the engine for a configuration parameter.
+
+    The maximum lengths of SLOWLOG and COMMANDLOG are quadrupled. The engine also logs the node's own commands
+    there, and without the extra room these would evict the entries of clients.
+    """
     length = strict_integer(value.encode()) if name in LOG_LENGTHS.values() else None
     return str(4 * length) if length is not None and 0 < length < 1 << 32 else value
 
@@ -113,8 +116,8 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
 def _validation_error(name: str, value: str, fact: str | None) -> str:
     """Validate one value of a CONFIG SET, and return the error text, or "" if the value is acceptable.
 
-    The engine validates the value further. If the node manages the setting itself, `fact` is its current
-    value; otherwise `fact` is None.
+    `fact` is the current value of a setting that the node manages, and None for any other setting. Clients
+    cannot change a managed setting, except `timeout`. The engine validates accepted values further.
     """
     seconds = strict_integer(value.encode())
     if len(value) > VALUE_CHARS_MAX:

@@ -332,10 +332,13 @@ ACL_RULES: Final = tuple(f"+eval|{script.decode()}" for script in _SCRIPTS.value
 
 
 def safe_arity(name: str, table: CommandTable) -> int | None:
-    """Return the number of arguments with which the command `name` is certain to be deterministic.
+    """Return the argument count that makes a call of the command `name` deterministic.
 
-    For example, HDEL is deterministic with 3 arguments, counting its name. Returns None if the command is
-    always deterministic, and 0 if no number of arguments guarantees that.
+    For example, HDEL with a single field is deterministic, so its count is 3, including the command name.
+    There are two special results:
+
+    * None: every call of the command is deterministic.
+    * 0: a call may be nondeterministic with any number of arguments.
     """
     rule = _rule(name, table)
     return None if rule is None else rule.safe_arity
@@ -360,9 +363,9 @@ def as_typed(args: list[bytes]) -> list[bytes]:
 def probe(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> bytes | None:
     """Encode a no-op variant of a nondeterministic command, to trigger the engine's ACL and memory checks.
 
-    The node replaces such a command with an EVAL. Inside MULTI, the engine then cannot check the original
-    command when it is queued. The no-op variant is queued as well, so that a failed check still aborts the
-    transaction. Returns None if the command needs no replacement.
+    Inside MULTI, the engine checks each command when it is queued. But the node replaces a nondeterministic
+    command with an EVAL, which hides the command from those checks. So the no-op variant is queued too, and
+    aborts the transaction if a check fails. Returns None if the command is deterministic.
     """
     rule = _rule(spec.name, table)
     if rule is None or not rule.applies(args):

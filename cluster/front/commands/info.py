@@ -136,8 +136,8 @@ class Answered:
 
 
 class Rates:
-    """A calculator for the per-second rates in INFO's `instantaneous_*` fields. Rates are averaged over the
-    time since an earlier INFO call that is at least a second old."""
+    """A calculator for the per-second rates in INFO's `instantaneous_*` fields. INFO calls sample the
+    counters, at most once a second. Each rate is the average since the second-newest sample."""
 
     def __init__(self, now_us: int) -> None:
         self._before = self._last = now_us, 0, 0, 0
@@ -176,9 +176,12 @@ def as_node(
     errors: Mapping[str, int],
     answered: Answered,
 ) -> bytes:
-    """Rewrite the engine's INFO reply so that it describes this node and its shard. `facts` holds the INFO
-    fields that the node supplies. `errors` (by error code) and `answered` count the errors and replies that
-    the node has sent without the engine."""
+    """Rewrite the engine's INFO reply so that it describes this node and its shard.
+
+    `facts` holds the INFO fields that the node supplies. The engine's statistics miss the commands that the
+    node handles alone, so two counts are added: `errors` has the node's error replies by error code, and
+    `answered` has its command statistics.
+    """
 
     def change(body: bytes) -> bytes:
         body = _REPLICAS.sub(lambda found: _replica_lines(replication), body)

@@ -233,10 +233,10 @@ def slots_text(slots: Iterable[SlotRange]) -> str:
 
 
 def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bool = True) -> bytes:
-    """Add run-time wrappers to the `redis.call` calls of a Lua script or library, and return the new source.
+    """Wrap the `redis.call` calls of a Lua script or library in run-time checks, and return the new source.
 
-    The wrappers keep SCAN cursors valid across a failover and make writes deterministic. With `keys`, they
-    also reject keys of other shards. Calls that need none of this stay unwrapped.
+    The wrappers make writes deterministic, and restart a SCAN whose cursor dates from before a failover. If
+    `keys` is True, they also reject keys of other shards. A call that needs no check stays unwrapped.
     """
     head, code = lua.split(text)
     if text.startswith(b"#!") and not head:
@@ -302,9 +302,12 @@ def _wrappers(
 ) -> bytes:
     """Generate the Lua helper functions that wrap and check a script's `redis.call` calls.
 
-    Unneeded helpers are left out, because the script defines them again on every run. `commands` names the
-    commands that the script may call, except single-key ones. `rewritten` names the commands that may have to
-    be made deterministic.
+    The helpers are defined again on every run of the script, so only the necessary ones are generated:
+
+    * `commands` names the commands that need a check of their key positions or SCAN cursor. Single-key
+      commands need not be listed.
+    * `rewritten` names the commands that may have to be made deterministic.
+    * `keys` enables the check that rejects keys of other shards.
     """
     parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
     if keys:
@@ -364,8 +367,9 @@ def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
     """Yield the start and end position of each possible `redis.call` or `redis.pcall` in the Lua source
     `bare`.
 
-    A script may define an alias, such as `local rcall = redis.call`. If the script does nothing with the
-    alias but call it, those calls are yielded instead of the definition.
+    `api` is a regular expression for the names of the `redis` table. Aliases such as `local rcall =
+    redis.call` are followed: if `rcall` is only ever called, each `rcall(…)` is yielded, and its definition
+    is skipped.
     """
     call = rb"(?:%b)\s*\.\s*p?call" % api
     skipped = {found.end() for found in re.finditer(rb"\bfunction\s+", bare)}
@@ -383,19 +387,19 @@ def _callers(bare: bytes, api: bytes) -> Iterator[tuple[int, int]]:
 
 
 def _is_only_read(name: bytes, bare: bytes, definitions: int = 0) -> bool:
-    """Return whether the Lua source `bare` uses the table `name` (such as KEYS) only for reading. If so, the
-    table always holds what the client sent. `definitions` is the number of declarations of `name`, which do
-    not count as uses."""
+    """Return whether the Lua source `bare` only reads the table `name` (such as KEYS), and so cannot modify
+    it. `definitions` is the number of times that `name` is declared in the source; those occurrences are
+    ignored."""
     reads = rb"(?:#|\b(?:unpack|i?pairs)\s*\()\s*%b\b|%b%b\s*\[[^\[\]]*\](?!%b)"
     harmless = re.findall(reads % (name, _NO_FIELD, name, _ASSIGNED.pattern), bare)
     return len(list(_uses(name, bare))) == len(harmless) + definitions
 
 
 def _key_parameters(bare: bytes) -> set[bytes]:
-    """Return the names of the `keys` parameters of a Lua library's registered functions.
+    """Return the names under which a Lua library's registered functions receive the keys of FCALL.
 
-    Only parameters that certainly hold the keys of FCALL are included. So a parameter is left out if it is
-    modified, or if the library may call the function itself.
+    Each name is a function's first parameter, usually `keys`. A name is left out if it might hold other
+    values: if the library modifies the parameter, or may call the function directly.
     """
     names = Counter(re.findall(_CALLBACK + rb"function\s*\(\s*(\w+)", bare))
     registered, words = Counter(re.findall(_CALLBACK + rb"(\w+)", bare)), Counter(re.findall(rb'"?\w+', bare))
@@ -408,8 +412,9 @@ def _key_parameters(bare: bytes) -> set[bytes]:
 def _takes_declared(spec: CommandSpec, bare: bytes, at: int, declared: set[bytes]) -> bool:
     """Return whether a `redis.call` in a Lua script takes all its keys from the KEYS table.
 
-    Such a call needs no run-time check for keys of other shards. `declared` holds the script's names for that
-    table. `at` is the position after the command's name in the source `bare`.
+    The node has already checked those keys, so such a call needs no run-time check for keys of other shards.
+    `declared` holds the script's names for the KEYS table. `at` is the position after the command's name in
+    the Lua source `bare`.
     """
     count = 0
     while (element := _ELEMENT.match(bare, at)) and element[1] in declared:

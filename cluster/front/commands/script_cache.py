@@ -86,8 +86,9 @@ class ScriptCache:
     def add_forwarded(self, text: bytes, *, is_loaded: bool) -> None:
         """Cache a Lua script that this node is forwarding to the leader.
 
-        This keeps the script if the leader fails before replicating it. The script gets the oldest possible
-        timestamp, so that the leader's next SCRIPT FLUSH removes it.
+        The script then survives even if the leader fails before replicating it. A SCRIPT FLUSH removes only
+        scripts that are not newer than the flush. So the script gets a low timestamp instead of the current
+        time, and the leader's next flush is certain to remove it.
         """
         digest, pool = digest_of(text), self._pool(is_loaded)
         if self.find(digest) is None:
@@ -118,9 +119,13 @@ class ScriptCache:
         self.on_local_change()
 
     def merge(self, script: Script) -> None:
-        """Cache a Lua script received from another member of the shard. A cached copy is replaced only if
-        `script` is newer, or if `script` came from SCRIPT LOAD and the copy did not. An unknown script is
-        ignored unless it is newer than the last flush and than all scripts evicted from its pool."""
+        """Cache a Lua script received from another member of the shard.
+
+        * If the script is already cached, the entry is updated when `script` is newer. It is also updated
+          when only `script` came from SCRIPT LOAD.
+        * Otherwise the script is added, unless it is old enough to have been flushed or evicted here. This
+          keeps other members from bringing removed scripts back.
+        """
         digest = digest_of(script.text)
         known = self.find(digest)
         if known is None:

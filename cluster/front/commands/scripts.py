@@ -54,7 +54,7 @@ class Scripts:
         """Create the editor that adapts clients' Lua scripts to the cluster.
 
         `place` returns the INFO fields that the node overrides when a script calls INFO. `slots` returns this
-        shard's slots, or None if there is no other shard.
+        shard's slots, or None if there is no other shard. `plain` means that cluster mode is disabled.
         """
         self._place = place
         self._table = table
@@ -84,11 +84,11 @@ class Scripts:
         return spec.is_write and b"no-writes" not in flags
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
-        """Translate a client's command that contains a script or a digest, such as EVAL or SCRIPT EXISTS, for
-        the engine. The command must be in `ABOUT_SCRIPTS`.
+        """Translate a client's script command, such as EVAL or SCRIPT EXISTS, for the engine.
 
-        Returns the encoded command, and a function that rewrites the reply (or None). `mark` identifies the
-        engine process; it is embedded in the SCAN cursors that the script receives.
+        Returns the encoded command, and a function that rewrites the reply (or None). The command must be in
+        `ABOUT_SCRIPTS`. `mark` identifies the engine process. It is embedded in the script's SCAN cursors, so
+        that a cursor from before a failover can be detected.
         """
         args, slots = list(command.args), self._slots()
         known: _Known | None
@@ -216,6 +216,9 @@ def _flags_of(text: bytes) -> list[bytes]:
 
 
 def _with_digest(theirs: bytes, ours: bytes, reply: bytes) -> bytes:
-    """Replace the digest of an edited script (`ours`) with the digest of the client's original (`theirs`).
-    Only errors and the reply to SCRIPT LOAD are changed."""
+    """Replace a script digest in the engine's reply with the digest that the client knows.
+
+    The node edits scripts, so the engine reports the edited script's digest (`ours`) instead of the
+    original's (`theirs`). Only errors and the reply to SCRIPT LOAD are changed.
+    """
     return reply.replace(ours, theirs) if reply[:1] == b"-" or reply == encode_bulk(ours) else reply

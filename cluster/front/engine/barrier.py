@@ -30,9 +30,11 @@ class Settling:
     ) -> None:
         """Start draining the engine connections `lanes`: wait until their commands in flight are committed.
 
-        `unblock_client` must end blocking commands such as BLPOP. It is called repeatedly, because a client
-        may block later. `on_settled` is called with True when the connections are drained, or with False if a
-        script keeps the engine busy. It is never called from the constructor.
+        `unblock_client` must interrupt blocking commands such as BLPOP, which would otherwise never drain. It
+        is called repeatedly, because more clients may block during the wait.
+
+        `on_settled` is called once, after the constructor has returned. It receives True if the connections
+        have drained, or False if a running script blocks the engine.
         """
         self._open = dict(enumerate(lanes))
         self._unblock_client = unblock_client

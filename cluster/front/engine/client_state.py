@@ -31,8 +31,8 @@ class Client(ABC):
 
     @abstractmethod
     def wait_is_over(self, now_us: int) -> bool:
-        """Return whether the client has stopped waiting for the shard to have a primary, or its wait has
-        timed out."""
+        """Return whether the client's wait for a shard primary has timed out. Also returns True if the client
+        is not waiting."""
 
     @abstractmethod
     def retry(self) -> None:

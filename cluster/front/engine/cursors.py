@@ -46,9 +46,10 @@ def mark_of(run_id: str) -> int:
 def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
     """Encode a client's SCAN, HSCAN, SSCAN or ZSCAN for the engine, with the cursor translated.
 
-    A client's cursor embeds the identifier of the engine process that issued it. If that identifier is
-    `mark`, it is stripped. Otherwise the cursor becomes 0, which restarts the scan. An invalid cursor is left
-    for the engine to reject.
+    A cursor is valid only in the engine process that issued it, so a client's cursor embeds that process's
+    identifier. `mark` is the identifier of the current process. If the two match, the engine gets its
+    original cursor back. Otherwise it gets 0, which restarts the scan. A malformed cursor is left for the
+    engine to reject.
     """
     cursor = args[cursor_at]
     if not mark or (strict_integer(cursor) or 0) <= 0:

@@ -72,11 +72,13 @@ class LeaderFront:
         on_unreached: Callable[[], None],
         farewell: bytes,
     ) -> None:
-        """Set up the forwarding of a client's commands to the leader `node`. `guest` is the client's session.
+        """Set up the forwarding of a client's commands to the leader `node`.
 
-        `greeting` returns the handshake commands for each new connection; each must have a one-line reply.
-        `on_unreached` is called if a connection closes during the handshake. `farewell` is the reply that the
-        leader sends when CLIENT KILL disconnects this client.
+        * `guest` is the client's session.
+        * `greeting` returns the handshake commands for each new connection. Each must have a one-line reply.
+        * `on_unreached` is called if a connection closes during the handshake.
+        * `farewell` is the special reply with which the leader asks this node to disconnect the client, after
+          a CLIENT KILL.
         """
         self.node = node
         self.reached = False

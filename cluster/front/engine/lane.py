@@ -44,8 +44,9 @@ class Blocking(Receiver, Protocol):
 class LoneRead:
     """A reply recipient for a single-key read that may skip the wait for a commit.
 
-    It is used only if the client has no other command in flight. If the key has no uncommitted changes and
-    the leader lease is valid, the reply is sent at once, ahead of other clients' earlier replies.
+    Replies normally wait until all earlier writes are committed. This reply is sent at once if its key has no
+    uncommitted changes and the leader lease is valid. The client must have no other command in flight,
+    because the reply could overtake it.
     """
 
     __slots__ = ("key", "receiver")
@@ -71,12 +72,11 @@ class ReplyTo:
 
 
 class ScriptReply:
-    """A reply recipient for a Lua script, which also reports where the script's writes are in the replication
-    stream.
+    """A reply recipient for a Lua script, which also reports the replication offsets before and after the
+    script.
 
-    The reported range of offsets is used to trace cross-shard writes back to the script. If `apart` is set,
-    the offset is fetched directly before and after the script, so that its writes can be distinguished from
-    those of other scripts in the batch.
+    The node uses that range to find the script that wrote to another shard's keys. By default the range may
+    cover several scripts of one batch. If `apart` is set, it covers only this script.
     """
 
     __slots__ = ("_on_executed", "apart", "receiver", "refusal")
@@ -300,8 +300,9 @@ class ClientLane:
     def _set_apart(self, receiver: Receiver) -> None:
         """Queue a ROLE command if one is needed to locate a script's writes in the replication stream.
 
-        ROLE returns the current replication offset. One is queued before the first script of a batch. If
-        `receiver.apart` is set, the script gets one directly before it and one directly after it.
+        Called before each command is queued. ROLE returns the current replication offset. The scripts of a
+        batch normally share one ROLE, which precedes the first script. If `receiver.apart` is set, the script
+        gets its own ROLE on each side.
         """
         if isinstance(receiver, ScriptReply):
             if receiver.apart or not self._has_script:
@@ -351,8 +352,11 @@ class ClientLane:
         self._wake()
 
     def ask_role(self) -> None:
-        """Schedule a ROLE command to fetch the engine's replication offset. The offset shows where the
-        engine's own writes, such as key expiries, end in the replication stream."""
+        """Schedule a ROLE command to fetch the engine's replication offset.
+
+        The engine also writes without a client command, for example when keys expire. The offset shows where
+        those writes end in the replication stream, so that a Raft log entry can end there.
+        """
         self._wake()
 
     def _wake(self) -> None:
@@ -596,8 +600,9 @@ class ClientLane:
             self._lane.write(raw)
 
     def _select(self) -> None:
-        """Send SELECT on a new engine connection, and hold back all other commands until it is answered. Even
-        AUTH is held back, because the user may lack permission to run SELECT."""
+        """Send SELECT on a new engine connection, and hold back all other commands until it is answered.
+        SELECT precedes even AUTH, so that it runs with the node's own permissions: the client's user may not
+        be allowed to run it."""
         self._unselected = False
         self._roles_pending += 1
         self._pending.appendleft(_SELECT)
@@ -665,9 +670,11 @@ class ClientLane:
             self._hand_over(self._gate, runs, offset)
 
     def _release_refusals(self, gate: GateLike) -> None:
-        """Release the replies that need no commit, such as BUSY errors, when the engine cannot report its
-        replication offset. Stops at the first reply that needs a commit, so that each client's replies stay
-        in order."""
+        """Release the replies that reveal no data, such as BUSY errors, without waiting for a commit.
+
+        Used when the engine cannot report its replication offset, for example during a long script. Stops at
+        the first reply that needs a commit, so that each client's replies stay in order.
+        """
         self._take_early()
         runs = list(takewhile(_shows_nothing, self._runs))
         del self._runs[: len(runs)]
@@ -718,11 +725,12 @@ class PushingLane(ClientLane):
         self._receiver = receiver
 
     def _set_apart(self, receiver: Receiver) -> None:
-        """Queue a ROLE command if push messages are waiting to be delivered.
+        """Queue a ROLE command ahead of the next client command, if push messages are waiting to be
+        delivered.
 
-        They can be released only after ROLE has returned the replication offset. ROLE must precede the next
-        command, because that command might block. The base class then adds the ROLE commands that scripts
-        need.
+        Push messages are held until ROLE has returned the replication offset. The next command might block,
+        and a ROLE behind it would delay them indefinitely. Also queues the ROLE commands that locate a
+        script's writes in the replication stream.
         """
         if self._runs and not (self._roles_pending or self._roles_out):
             self._add_role()

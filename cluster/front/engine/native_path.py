@@ -281,8 +281,8 @@ class NativePath:
             self.core.hold(held)
 
     def note_slow_from(self, slow_us: int) -> None:
-        """Set the duration, in microseconds, from which the C fast path reports a batch of commands for
-        SLOWLOG."""
+        """Set the threshold, in microseconds, at which the C fast path reports a batch of commands as slow,
+        for SLOWLOG."""
         if slow_us != self._slow_us:
             self._slow_us = slow_us
             self.core.note_slow_from(slow_us)
@@ -417,8 +417,8 @@ class NativePath:
     def _write_output(self) -> None:
         """Run one step of the C fast path, and write its output to the engine and to clients.
 
-        Clients whose next command needs Python are recorded, but resumed later. Resuming them here would be
-        unsafe, because the caller may be closing engine connections.
+        If a client's next command must be handled in Python, its input is only saved for later. Running that
+        command now would be unsafe, because the caller may be in the middle of closing engine connections.
         """
         for_engine, outputs = self.core.turn(self._host.now_us())
         if for_engine and self._lane is not None:
@@ -443,8 +443,9 @@ class NativePath:
     def receive(self, client: int, data: bytes) -> None:
         """Pass bytes received from a client to the C fast path.
 
-        If the client is about to switch back to Python, the bytes are buffered for Python instead. The fast
-        path could otherwise mistake the middle of a command for its start.
+        If the fast path has already handed this client's unread input back to Python, the bytes are appended
+        to that input instead. They may continue a partial command, which the fast path would misparse as a
+        new one.
         """
         if client in self._returned:
             self._returned[client] += data

@@ -222,8 +222,9 @@ class EngineUsers:
     def describe(self, user: User, on_reply: OnReply) -> None:
         """Fetch the ACL GETUSER reply for `user`, in RESP2, and pass it to `on_reply`.
 
-        The reply comes from a temporary copy of the user. The engine's real entry would be misleading: it
-        lacks the passwords, and includes the node's internal rules.
+        The user's real entry in the engine would mislead clients: it has no passwords, and includes the
+        node's internal rules. So the engine is asked about a temporary user with the configured rules
+        instead.
         """
         passwords = [f"#{password}" for password in user.passwords] or ["nopass"]
         refusal = b""

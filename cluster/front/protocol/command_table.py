@@ -536,8 +536,9 @@ class CommandTable:
 
     @classmethod
     def from_engine(cls, reply: object, *, together: bool = False) -> "CommandTable":
-        """Build the table from the engine's reply to COMMAND, as parsed by hiredis. With `together`, a
-        command's keys need not be in one slot. Raises EngineError if the reply has an unexpected format."""
+        """Build the table from the engine's reply to COMMAND, as parsed by hiredis. `together` means that
+        cluster mode is disabled, so a command's keys may be in different slots. Raises EngineError if the
+        reply has an unexpected format."""
         if not isinstance(reply, list) or not reply:
             raise EngineError("the engine's reply to COMMAND is not a list of commands")
         if cls._last is not None and cls._last[0] is reply and cls._last[1] is together:
@@ -634,8 +635,12 @@ def _text(value: object) -> str:
 
 
 def _read_command(entry: Any, together: bool, container: str | None = None) -> CommandSpec:
-    """Parse one element of the reply to COMMAND: name, arity, flags, first key, last key, step, categories,
-    tips, key specs, subcommands."""
+    """Parse one element of the reply to COMMAND into a command spec.
+
+    `entry` holds name, arity, flags, first key, last key, step, categories, tips, key specs and subcommands.
+    `together` means that cluster mode is disabled. For a subcommand, `container` is the parent command's
+    name.
+    """
     full_name = _text(entry[0]).lower()
     name = container or full_name
     flags = frozenset(_text(flag) for flag in entry[2])

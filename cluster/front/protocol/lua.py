@@ -81,9 +81,11 @@ end
 
 
 def place_text(place: Mapping[str, object]) -> str:
-    """Encode the node's INFO fields as `azimuth;name=value;…`, to embed in a Lua script, or to store in the
-    engine setting from which function libraries read them. Lua code that calls INFO then sees these values
-    instead of the engine's."""
+    """Encode the node's INFO fields as `azimuth;name=value;…`, for Lua code that calls INFO.
+
+    That code then sees these values instead of the engine's. A script gets the text embedded in its source. A
+    function library reads the text from an engine setting.
+    """
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 

@@ -151,10 +151,11 @@ class CommandParser:
 
     @property
     def buffered(self) -> int:
-        """The number of received bytes that `next` has not returned as commands yet.
+        """The number of received bytes that have not been parsed into commands yet.
 
-        It is never 0 in the middle of a command, even while an oversized command is being discarded. So at 0,
-        another parser can safely take over the connection.
+        It is at least 1 in the middle of a command, even if the bytes were discarded because the command is
+        too large. So 0 means that the input is between commands, where another parser can take over the
+        connection.
         """
         return len(self._buffer) or int(self._state is not _COMMAND)
 

@@ -48,8 +48,8 @@ class ClientsView(Protocol):
     def access(self) -> Access: ...
     def now_us(self) -> int: ...
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:
-        """Hold back clients' commands for `pause_us`, or until a longer pause that is already in effect
-        ends."""
+        """Hold back clients' commands for `pause_us` microseconds, for CLIENT PAUSE. A longer pause that is
+        already in effect is not shortened."""
         ...
 
     def unpause_clients(self) -> None: ...
@@ -276,8 +276,10 @@ def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tu
     """Prepare a CLIENT LIST or CLIENT KILL to run on both this node and the leader.
 
     Returns the encoded command for the leader, and a function that merges the leader's reply with the local
-    result. This is used when nodes forward commands to the leader. The leader then knows every client that
-    has sent a command to any node.
+    result. For CLIENT KILL, that function also disconnects the matching local clients.
+
+    Used when all nodes forward their clients' commands to the leader, so that the leader also knows the
+    clients of other nodes.
     """
     if args[1].lower() == b"list":
         addresses = {one.address for one in view.sessions.values()}

@@ -64,8 +64,9 @@ def lost_reply(mark: int | bytes | Command, why: str) -> bytes:
     """Return the reply for a command whose engine reply was lost: INDOUBT for a write, or TRYAGAIN for a
     read.
 
-    `mark` describes the command, and `why` is the error text for a write. If `mark` is bytes, it is a reply
-    that the node has already computed, and is returned unchanged.
+    `mark` is the command's entry in the queue of commands in flight: `Mark.WRITE` for a write, or bytes for a
+    reply that the node has already computed. Such a reply is returned unchanged. Any other entry is a read.
+    `why` is the error text for a write.
     """
     if isinstance(mark, bytes):
         return mark
@@ -393,8 +394,9 @@ class Connection(Client):
         """Requeue a blocking command that this node interrupted for a failover, so that it runs on the next
         primary.
 
-        Returns True if the command was requeued, which requires `reply` to be the UNBLOCKED error. Returns
-        False if the client must get `reply`, for example because the command completed first.
+        `reply` is the engine's reply to the command. Returns True if the command was requeued. Returns False
+        if the caller must send `reply` to the client instead, for example because the command completed
+        before the interruption.
         """
         self._unblocked = False
         command, self._blocks = self._blocks, None
@@ -449,12 +451,12 @@ class Connection(Client):
         self._transport.abort()
 
     def refuse_undone(self, undone_from: Offset, refusal: bytes) -> None:
-        """Fail this client's writes in flight with the error `refusal`, if an engine exit certainly discarded
-        them.
+        """Fail this client's writes in flight with the error `refusal`, if they were certainly lost when the
+        engine exited.
 
-        The caller must call this only after the engine has exited. Writes from the replication offset
-        `undone_from` onwards never reached the Raft log. Does nothing if any command in flight may have run
-        before that offset.
+        The caller must call this only after the engine has exited. `undone_from` is the replication offset
+        from which writes never reached the Raft log. If any command in flight may have run before that
+        offset, its outcome is unknown, and this method does nothing.
         """
         lane = self._lane
         if lane is None or self.asked is not None or not lane.began_at_or_after(undone_from):
@@ -631,8 +633,8 @@ class Connection(Client):
             self._transport.close()
 
     def dismiss(self) -> None:
-        """Mark the connection to be closed right after its next reply, because the node is shutting down. At
-        that moment the client has no command in flight, unless it pipelines."""
+        """Mark the connection to be closed right after its next reply, because the node is shutting down.
+        Closing just after a reply avoids interrupting a command, unless the client pipelines."""
         self._dismissed = True
 
     def disconnect_if_silent(self) -> None:

@@ -83,8 +83,11 @@ class EngineClient(Connection):
     def _to_leader(self, command: Command, spec: CommandSpec) -> bool:
         """Forward a client's command to the leader, and return whether it was sent.
 
-        A command is not sent if it has to wait. A blocking command is also not sent if another node forwarded
-        it here and accepts returned commands; that node is asked to resend it to the current leader.
+        The command is not sent in two cases:
+
+        * It has to wait for the connection to the leader.
+        * It is a blocking command that another node forwarded here, and that node supports rerouting. That
+          node is then told to send it directly to the current leader.
         """
         if self.accepts_returns and "blocking" in spec.flags and spec.is_blocking:
             self._wait_until_us, self._has_returned = None, True
@@ -109,8 +112,9 @@ class EngineClient(Connection):
         return True
 
     def _maybe_reroute(self, reply: bytes) -> bool:
-        """Retry a forwarded blocking command if a former leader returned it unexecuted. `reply` is that
-        node's reply. Returns whether the command is retried."""
+        """Retry a forwarded blocking command if the node that received it is no longer the leader. That node
+        reports this with a special `reply`, and has not executed the command. Returns whether the command is
+        retried."""
         if self.leader is None or reply != self.leader.returned_reply:
             return False
         self._held, self._skips_next = self._blocks, self._skipping
@@ -197,17 +201,17 @@ class EngineClient(Connection):
         return table.lookup(command.args).slot(command.args) in slots
 
     def lane_to_settle(self, slots: frozenset[Slot]) -> ClientLane | None:
-        """Return the client's dedicated engine connection if it must be drained of commands for `slots`.
+        """Return the client's dedicated engine connection if it must be drained before `slots` are migrated.
 
-        Returns None if that connection has no commands in flight, or if the client is only blocked on keys in
-        other slots.
+        Returns None if that connection has no commands in flight. Also returns None if the client is only
+        blocked on keys in other slots.
         """
         waits_elsewhere = self._blocks is not None and self._may_wait_long and not self.blocks_in(slots)
         return self._own if self.awaits_primary and not waits_elsewhere else None
 
     def lose_watch(self, slots: frozenset[Slot]) -> None:
-        """Make the client's next EXEC fail if it watches a key in `slots`, because this engine can no longer
-        detect changes to those keys."""
+        """Make the client's next EXEC fail if it watches a key in `slots`. Those slots are migrating to
+        another shard, where this engine cannot detect changes to the keys."""
         if self._watching and any(key_slot(key) in slots for key in self._watched):
             self._watch_lost = True
 
@@ -304,8 +308,12 @@ class EngineClient(Connection):
         TRYAGAIN or INDOUBT."""
 
     def _retry_or_close(self, inflight: list[int | bytes | Command]) -> None:
-        """Retry the lost commands at the next leader if all of them are retryable reads. Otherwise close the
-        client's connection, because a non-cluster client understands no error for an unknown outcome."""
+        """Retry the commands whose replies were lost, or disconnect the client if any of them is not a
+        retryable read.
+
+        Retries go to the next leader. Disconnecting is the only way to report an unknown outcome to a
+        non-cluster client, because it does not understand INDOUBT.
+        """
         again = [mark for mark in inflight if isinstance(mark, Command)]
         if len(again) < len(inflight):
             self._stall = Stall.CLOSING
@@ -527,8 +535,9 @@ class EngineClient(Connection):
         return True
 
     def _must_leave(self, route: Route, command: Command) -> bool:
-        """Hold `command` if the client's dedicated connection must drain before it can switch to the
-        destination `route`. Returns whether the command was held."""
+        """Hold `command` if it goes to a different destination (`route`) than the commands in flight on the
+        client's dedicated connection. Switching would close that connection, so those commands must finish
+        first. Returns whether the command was held."""
         if self._own is None or self._own_route is route or self._lane is not self._own or not self._inflight:
             return False
         self._hold(command, Stall.DRAIN)
@@ -565,8 +574,9 @@ class EngineClient(Connection):
         return self._gets_invalidations and b"bcast" in self._remembered["client|tracking"][0].lower()
 
     def renew_tracking(self) -> None:
-        """Reopen the dedicated engine connection of a client that uses CLIENT TRACKING … BCAST. Other clients
-        reopen it with their next command, but a BCAST client may only listen and never send one."""
+        """Reopen the lost engine connection of a client that uses CLIENT TRACKING … BCAST, so that its
+        invalidations resume. Other clients reconnect with their next command, but a BCAST client may never
+        send another command."""
         if self._own is not None or self.closed or not self._gets_broadcasts:
             return
         with suppress(ReplyError):
@@ -595,8 +605,9 @@ class EngineClient(Connection):
     def _to_engine(self, command: Command, spec: CommandSpec, *, own: bool) -> bool:
         """Send a client's command to the local engine or the leader, and return whether it was sent.
 
-        With `own`, the client's dedicated connection is used instead of the shared one. A command that is not
-        sent either waits, or is answered separately, such as PUBLISH on a replica.
+        With `own`, the client's dedicated connection is used instead of the shared one. False is not a
+        failure: the command is either held for a retry, or answered by the node, such as PUBLISH on a
+        replica.
         """
         slot = spec.slot(command.args)
         write = self.server_state.scripts.may_write(command, spec)
@@ -708,11 +719,11 @@ class EngineClient(Connection):
         return True
 
     def _tries_as_read(self, command: Command, slot: Slot | None, *, own: bool) -> bool:
-        """Try to run an FCALL as FCALL_RO while CLIENT PAUSE holds back writes. Returns False if that cannot
-        be tried.
+        """Try to run an FCALL as FCALL_RO, so that a read-only function can run during CLIENT PAUSE WRITE.
 
-        Only the engine knows whether the function may write. If it may, the engine rejects FCALL_RO, and the
-        original FCALL waits for the pause to end.
+        Only the engine knows whether the function may write. If the engine rejects FCALL_RO for that reason,
+        the original FCALL waits for the pause to end. Returns True if this method has taken over the command,
+        and False if the caller must make it wait.
         """
         if not self._host.is_paused or self._writes is command or self._caching:
             return False
@@ -741,9 +752,9 @@ class EngineClient(Connection):
 
         The node normally answers PING itself. The engine is needed in three cases:
 
-        * A script may be blocking the engine.
-        * SLOWLOG records every command.
-        * The reply must follow all earlier CLIENT TRACKING invalidations.
+        * A script may be blocking the engine, so the correct reply may be BUSY.
+        * SLOWLOG is configured to record every command, so it must record the PING.
+        * The client uses CLIENT TRACKING, so the reply must follow all earlier invalidations.
         """
         if self._host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
@@ -795,11 +806,11 @@ class EngineClient(Connection):
         mark: Mark = Mark.READ,
         on_reply: Callable[[bytes], bytes] = lambda reply: reply,
     ) -> None:
-        """Answer a command through the asynchronous function `ask`, once the client has no other command in
-        flight.
+        """Answer a client's command with an asynchronous operation of the node.
 
-        `ask` is called with the session, the command's arguments and a callback for its result. `on_reply`
-        converts that result to the client's reply. `mark` states whether the command may write.
+        The operation is started as `ask(session, arguments, callback)`, and passes its result to the
+        callback. `on_reply` converts that result to the client's reply. `mark` states whether the command may
+        write. If the client has other commands in flight, the command is held until they are answered.
         """
         if self._inflight:
             self._hold(command, Stall.DRAIN)

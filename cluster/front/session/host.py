@@ -237,8 +237,8 @@ class SessionHost(Protocol):
         ...
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
-        """Return the deadline for a command that waits for the shard to have a primary. `so_far_us` is the
-        command's previous deadline, or None if it has not waited yet."""
+        """Return the deadline for a command that waits for the shard to have a primary. `so_far_us` is None
+        on the command's first attempt. On a retry it is the deadline that was returned before."""
         ...
 
     def add_waiting(self, session: Client) -> None: ...
@@ -250,7 +250,7 @@ HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 @dataclass(frozen=True, slots=True)
 class SharedServerState:
     """The node-wide state and callbacks that all client sessions share, such as scripts and command
-    statistics. Every field has a default, so a node need not supply it."""
+    statistics. All fields have defaults."""
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)

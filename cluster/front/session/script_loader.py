@@ -47,16 +47,17 @@ class ScriptLoader:
     def is_ready(self, digests: Sequence[bytes]) -> bool:
         """Return whether the engine is ready to run a command that uses these script digests.
 
-        It is ready if it has executed the latest SCRIPT FLUSH and has loaded the scripts. Scripts that are
-        missing from the node's cache are ignored.
+        The engine must have executed the shard's latest SCRIPT FLUSH, and must have loaded the scripts. A
+        script that the node has not cached is ignored, because the node could not load it anyway.
         """
         return self._flushed == self.cache.flushed and not any(map(self._is_unchecked, digests))
 
     def load(self, digests: Sequence[bytes], on_done: OnReply) -> None:
         """Load one batch of the Lua scripts with these digests from the node's cache into the engine.
 
-        If the engine has missed a SCRIPT FLUSH, only that is sent. `on_done` later receives b"" or a
-        retryable error. The caller must repeat the call until `is_ready` returns True.
+        If the engine has missed a SCRIPT FLUSH, this call sends the flush instead of any scripts. `on_done`
+        later receives b"" on success, or a retryable error. The caller must repeat the call until `is_ready`
+        returns True.
         """
         self._waiters.append(on_done)
         if self._requests:
@@ -93,8 +94,9 @@ class ScriptLoader:
         self._checked[digest] = known_as
 
     def _send(self, words: list[bytes], on_reply: OnReply) -> None:
-        """Send the engine one command of the current batch of script loads, and pass the reply to `on_reply`.
-        A retryable error is reported to the batch's completion callbacks instead."""
+        """Send the engine one command of a batch that loads Lua scripts, and pass the reply to `on_reply`.
+        After a retryable error, `on_reply` is not called; the callers of `load` receive the error when the
+        batch ends."""
 
         def answered(reply: bytes) -> None:
             if is_transient(reply):

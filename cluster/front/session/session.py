@@ -208,10 +208,11 @@ class Session(EngineClient):
     def _recover(self, command: Command, transaction: Transaction | None) -> bool:
         """Handle a retryable error of a command that changes the connection's state, such as MULTI or SELECT.
 
-        Commands pipelined after it must not run in the old state. So the node either applies the change
-        itself, or makes the dependent commands fail. Returns True if the node has answered the command; the
-        caller must then not send the error. `transaction` is the transaction that was open when the command
-        was dispatched.
+        The client may have pipelined more commands that rely on the change, and those must not run without
+        it. So the node either applies the change itself, or makes those commands fail. `transaction` is the
+        transaction that was open when the command was dispatched.
+
+        Returns True if the command has been answered, and False if the caller must still send the error.
         """
         name, is_bare = command_name(command.args), len(command.args) == 1
         self._wait_until_us = None
@@ -264,8 +265,8 @@ class Session(EngineClient):
     def _select_without_engine(self, command: Command) -> bytes:
         """Answer a SELECT on the node, because the engine is temporarily unable to execute it.
 
-        The caller must have checked the user's permission. Also closes the client's dedicated engine
-        connection, so that the next one opens in the new database. That invalidates any WATCH.
+        Also closes the client's dedicated engine connection, which is still in the old database. If the
+        client watches keys, its next EXEC then fails. The caller must have checked the user's permission.
         """
         assert self._host.table is not None, "the permission was checked"
         self._close_own_lane()
@@ -539,12 +540,12 @@ class Session(EngineClient):
         return reply
 
     def _maybe_run_before_exec(self, command: Command, transaction: Transaction, *, here: bool) -> bool:
-        """Start the next command of a transaction that must run before EXEC. Returns True if EXEC has to
-        wait.
+        """Start the next queued command that the node must execute itself before EXEC, such as SUBSCRIBE or
+        ACL GETUSER.
 
-        Some queued commands, such as SUBSCRIBE or ACL GETUSER, need work by the node. They run one at a time,
-        and their replies are inserted into EXEC's reply. `here` is False if the transaction is forwarded to
-        the leader; then only subscription commands run on this node.
+        Returns True if EXEC has to wait, and False if no such command is left. These commands run one at a
+        time, and their replies are inserted into EXEC's reply. `here` is False if the transaction is
+        forwarded to the leader; then only subscription commands run on this node.
         """
         asked_by_us = (
             place
@@ -706,8 +707,8 @@ class Session(EngineClient):
         )
 
     def _end_transaction(self, *, unwatch: bool = True) -> None:
-        """End the transaction and its WATCH. With `unwatch`, also send UNWATCH to the engine, which is needed
-        if no EXEC is sent to it."""
+        """End the client's transaction, and forget its watched keys. With `unwatch`, also send UNWATCH to the
+        engine. That is unnecessary only if the engine receives an EXEC, which clears the watched keys too."""
         self._transaction = None
         if unwatch and self._watching and self._own is not None:
             self._own.submit_and_discard(_UNWATCH)

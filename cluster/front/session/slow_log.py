@@ -37,9 +37,11 @@ ARGS_MAX, ARG_BYTES_MAX = 32, 128  # the engine truncates logged commands to the
 
 
 def for_engine(args: list[bytes]) -> bytes:
-    """Encode a client's SLOWLOG or COMMANDLOG command for the engine, changed to fetch all entries. The
-    client's count is applied to the reply later, after the entries for the node's own commands are
-    removed."""
+    """Encode a client's SLOWLOG or COMMANDLOG command for the engine, changed to fetch all entries.
+
+    The engine's log also contains the node's own commands. Those are removed from the reply first, and only
+    then is the reply cut to the number of entries that the client requested.
+    """
     if args[1].lower() == b"len":
         return encode_command([args[0], b"GET", b"-1", *args[2:]])
     count = strict_integer(args[2] if len(args) > 2 else DEFAULT_COUNT)

@@ -35,11 +35,11 @@ class Transaction:
         self.is_invalid = False  # one of the rejections was permanent
 
     def on_probe_reply(self, failed: bool, reply: bytes) -> bytes:
-        """Finish queueing a command after MULTI, once the engine has been probed for BUSY and OOM errors.
+        """Return the reply to a command queued after MULTI: QUEUED, or the engine's BUSY or OOM error.
 
-        `reply` is the engine's reply to the probe. If it is one of these errors, it is returned, and EXEC
-        will abort. Otherwise QUEUED is returned. `failed` is whether the transaction had already failed
-        before this command.
+        The node queues commands itself, so it sends the engine a probe to detect these errors. `reply` is the
+        answer to that probe. Either error also makes EXEC abort. `failed` is whether an earlier command had
+        already made the transaction fail.
         """
         refused = reply.startswith((b"-BUSY ", b"-OOM "))
         self.failed = failed or refused

@@ -61,9 +61,9 @@ def add_probes(
 ) -> None:
     """Add no-op commands to a transaction, so that the engine's ACL and memory checks still apply.
 
-    The node replaces nondeterministic commands with scripts, which bypass those checks while they are queued.
-    For each such command, a no-op variant is appended to `commands`. A function that drops its reply is added
-    to `rewrites`.
+    The engine checks each command when it is queued. But the node replaces nondeterministic commands with
+    scripts, which hides them from those checks. So a no-op variant of each one is appended to `commands`.
+    `rewrites` gets a function that removes the no-op's reply from the EXEC reply.
     """
     for command, spec in queued:
         if table is not None and (probe := determinism.probe(command.args, spec, table)):
