@@ -80,8 +80,8 @@ class RaftLog:
 
     def slice_to_send(self, low: Index, bytes_max: int) -> tuple[Entry, ...]:
         """Return the entries for one AppendEntries message, starting at index `low` and limited to
-        `bytes_max` payload bytes. The result is cached, because several peers usually need the same
-        entries."""
+        `bytes_max` payload bytes. The first entry is included even if it is larger. The result is cached,
+        because several peers usually need the same entries."""
         key = (low, self.last_index, self._offset)
         if key != self._slice_key:
             self._slice = tuple(self.entries(low, Index(low + SLICE_ENTRIES_MAX - 1), bytes_max))

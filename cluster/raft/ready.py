@@ -28,7 +28,7 @@ class PersistToken:
 
 
 class Ready(NamedTuple):
-    """A batch of work that the Raft state machine gives to its caller: entries to write, messages to send and
+    """A batch of work that `RaftNode` gives to its caller: entries to write, messages to send and
     entries to apply. Each item is given out only once, so the caller must not drop any.
 
     The caller must:

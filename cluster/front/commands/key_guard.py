@@ -305,7 +305,7 @@ def _wrappers(
     The helpers are defined again on every run of the script, so only the necessary ones are generated:
 
     * `commands` names the commands that need a check of their key positions or SCAN cursor. Single-key
-      commands need not be listed.
+      commands without a cursor need not be listed.
     * `rewritten` names the commands that may have to be made deterministic.
     * `keys` enables the check that rejects keys of other shards.
     """

@@ -85,7 +85,7 @@ class EngineClient(Connection):
 
         The command is not sent in two cases:
 
-        * It has to wait for the connection to the leader.
+        * It has to wait, either for the connection to the leader or for the client's earlier commands.
         * It is a blocking command that another node forwarded here, and that node supports rerouting. That
           node is then told to send it directly to the current leader.
         """

@@ -110,7 +110,8 @@ class Progress:
         """Start searching for the last entry at which the peer's log matches the leader's (the PROBE state).
 
         The leader sends one message at a time, starting at `next_index`. `round_` is the sequence number of
-        the last message sent so far. Rejections of that message and earlier ones are ignored from now on.
+        the last message sent so far. Responses to that message and earlier ones are stale from now on: a
+        rejection is ignored, and an acknowledgement does not end the search.
         """
         self.state = ProgressState.PROBE
         self.next_index = Index(max(next_index, self.match_index + 1))

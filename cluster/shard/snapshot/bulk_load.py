@@ -121,8 +121,9 @@ class Upload:
         Raft. If that entry commits, the file replaces the shard's data and becomes the next primary's
         snapshot.
 
-        The caller must check `is_proposed` afterwards. It stays False if the in-flight commands write data or
-        time out, or if this node stops being primary.
+        This method may return before the wait ends, so the caller must check `is_proposed` once the pause is
+        over. `is_proposed` stays False if the in-flight commands write data or time out, or if this node
+        stops being primary.
         """
         self._check()
         wanted = self._manifest
