@@ -59,7 +59,8 @@ test-python:
 test-in-venv: $(VENV)/.installed-test
 	$(BIN)/python --version
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m "not nightly" tests/native \
-		$(addprefix tests/runtime/test_,runtime/security/tls.py runtime/net/peer_transport.py runtime/net/listener.py runtime/net/admin_proxy.py)
+		tests/runtime/security/test_tls.py tests/runtime/net/test_peer_transport.py \
+		tests/runtime/net/test_listener.py tests/runtime/net/test_admin_proxy.py
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m story $$(grep -rl --include='test_*.py' mark.story tests)
 
 # What `make test` leaves out, to stay quick.
