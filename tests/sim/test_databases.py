@@ -10,12 +10,14 @@ from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
 
-SNAPSHOTS = [seed for seed in range(300) if 0 < swarm.draw_config(seed).snapshot_bytes <= 1_000]
+SNAPSHOTS = [seed for seed in range(300) if 0 < swarm.draw_config(seed).snapshot_bytes <= 1_000][:60]
+# Pipelines select databases themselves. Forcing their two databases into one would show each value twice.
+SNAPSHOTS = [seed for seed in SNAPSHOTS if swarm.draw_config(seed).plot != "pipelines"]
 
 
 @pytest.mark.apart
 @pytest.mark.parametrize(
-    "seed", [*SNAPSHOTS[:6], *(pytest.param(seed, marks=pytest.mark.nightly) for seed in SNAPSHOTS[6:60])]
+    "seed", [*SNAPSHOTS[:6], *(pytest.param(seed, marks=pytest.mark.nightly) for seed in SNAPSHOTS[6:])]
 )
 def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log has one SELECT per term. Restarts, new members and snapshots start after it."""

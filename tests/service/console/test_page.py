@@ -43,7 +43,7 @@ def test_page_reloads_after_a_failed_file_download(browser: Browser) -> None:
     with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
         for file in ("plot.js", "uPlot.esm.js", "panels.css"):
             page.route(f"**/{file}", lambda route: route.abort("internetdisconnected"), times=1)
-            page.reload()
+            page.reload(wait_until="commit")  # the page's own reload may come before the load event
             expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
             expect(page.locator("canvas")).to_have_count(3)
             expect(page.locator(".top")).to_have_css("display", "flex")

@@ -14,9 +14,8 @@ async def test_user_runs_only_the_commands_that_its_rules_allow(make: Maker) -> 
 
     assert await call("ACL SETUSER reader reset on nopass ~* &* +@all -@write +rpush") == b"OK"
     assert await call("ACL DRYRUN reader multi") == b"OK"
-    assert (
-        await call("ACL DRYRUN reader set k v") == b"User reader has no permissions to run the 'set' command"
-    )
+    denial = await call("ACL DRYRUN reader set k v")  # Redis 7.0 does not name the user
+    assert denial.endswith(b" has no permissions to run the 'set' command")
     assert await call("ACL DRYRUN nobody multi") == "ERR"
     assert await call("AUTH nobody x") == "WRONGPASS"
     assert await call("AUTH reader x") == b"OK"
