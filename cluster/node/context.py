@@ -11,6 +11,7 @@ from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
+from azimuth.cluster.shard.log_reader import CommittedLog
 from azimuth.cluster.shard.migration.manager import SlotMoves
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
@@ -47,6 +48,7 @@ class NodeContext(ABC):
         self.roster = Roster(topology, node_id, log)
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
         self.script_cache = ScriptCache()
+        self.committed_log = CommittedLog(self)
         self.installing = False  # a snapshot is replacing the log and data, and all input is ignored
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # counts installed snapshots, to cancel timers set before one

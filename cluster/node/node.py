@@ -61,7 +61,7 @@ from azimuth.cluster.shard.routing.members import next_step
 from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, decode_load, load_timeout_us
 from azimuth.cluster.shard.snapshot.job import Origin
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
-from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
 from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 
 GOSSIP_INTERVAL_US = 500_000
@@ -330,6 +330,9 @@ class Node(NodeContext):
 
     def compact(self, up_to: Index) -> None:
         self._shell.compact(up_to)
+
+    def reader_positions(self) -> Sequence[StreamPoint]:
+        return self.committed_log.positions()
 
     @property
     def access_record(self) -> str:

@@ -13,7 +13,7 @@
    damage has left it none to offer, it transfers leadership to another member.
 5. A snapshot that a follower is fetching is kept with the log after it, or no transfer over a slow link would
    ever be useful. `SENDING_FACTOR` limits that log. The base snapshot of a running job is kept with its log
-   too.
+   too. The log that an open reader needs (log_reader.py) is kept up to the same limit, if disk space allows.
 6. A snapshot is verified again if a job could not load it, a follower had to fetch it again, or the node's
    engine died loading it. A damaged snapshot is quarantined, and the previous one takes its place.
 7. If the engine dies and neither a snapshot nor the start of the log is left to rebuild it from, the node
@@ -97,6 +97,10 @@ class SnapshotsHost(Protocol):
     def make_snapshot_engine(self, events: EngineEvents) -> Engine: ...
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None: ...
     def compact(self, up_to: Index) -> None: ...
+    def reader_positions(self) -> Sequence[StreamPoint]:
+        """Return the positions of the open readers of the committed log."""
+        ...
+
     def transfer(self, to: NodeId | None, reason: str) -> NodeId: ...
     def install_snapshot(self, snapshot: Snapshot) -> None:
         """Restart this node's log and engine from a received snapshot."""
@@ -217,7 +221,7 @@ class ShardSnapshots:
             return True
         return now_us - self._last_us >= self._policy.age_us * spread
 
-    def _behind(self, snapshot: Snapshot | None) -> int:
+    def _behind(self, snapshot: Snapshot | StreamPoint | None) -> int:
         """Estimate the size in bytes of the committed log after `snapshot`, or of the whole log if it is
         None."""
         stream = self._replica.stream
@@ -397,7 +401,21 @@ class ShardSnapshots:
         oldest = min([due[0], *in_use], key=lambda one: one.index)
         if oldest.index >= self._raft.first_index:
             self._replica.stream.forget_before(oldest.point)
-            self._host.compact(Index(oldest.index))
+            self._compact(Index(oldest.index))
+
+    def _compact(self, up_to: Index) -> None:
+        """Compact the log up to `up_to`, but keep the entries that an open reader needs, unless that reader
+        is too far behind or disk space is low."""
+        first_index, bytes_max = self._raft.first_index, SENDING_FACTOR * self._log_bytes_wanted
+        needed = [
+            position.index
+            for position in self._host.reader_positions()
+            if position.index >= first_index - 1 and self._behind(position) <= bytes_max
+        ]
+        if needed and self._has_space_for_next():
+            up_to = min(up_to, *needed)
+        if up_to >= first_index:
+            self._host.compact(up_to)
 
     def _is_in_use(self, snapshot: Snapshot) -> bool:
         """Return whether `snapshot` is in use and must not be deleted.
