@@ -10,6 +10,7 @@ import socket
 import subprocess
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from azimuth.cluster.errors import EngineError
@@ -23,12 +24,13 @@ from azimuth.cluster.runtime.valkey.binary import (
     guarded,
     last_words,
 )
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 
 TRIAL_TIMEOUT_S = 10.0
 POLL_S = 0.005
 
 
-def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
+def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S, *, modules: Sequence[ModuleFile] = ()) -> None:
     """Check that the Valkey executable `path` works, by starting it, sending PING and stopping it.
 
     This takes about 0.1 s. Raises EngineError, with Valkey's last output, if Valkey does not answer. The
@@ -42,7 +44,7 @@ def try_engine(path: Path, timeout_s: float = TRIAL_TIMEOUT_S) -> None:
         log = directory / "engine.log"
         with open(log, "wb") as output:
             process = subprocess.Popen(
-                guarded(command_line(path, directory, socket_path, MAXCLIENTS, BACKLOG)),
+                guarded(command_line(path, directory, socket_path, MAXCLIENTS, BACKLOG, modules=modules)),
                 stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

@@ -28,6 +28,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_database
 
 POLL_S = 0.01
@@ -204,7 +205,9 @@ def _checked(replies: list[Any]) -> list[Any]:
 
 
 @contextmanager
-def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) -> Iterator[Scratch]:
+def loaded(
+    binary: Path, rdb: DataFile, label: str, report: Report = no_report, *, modules: Sequence[ModuleFile] = ()
+) -> Iterator[Scratch]:
     """Start an engine that loads `rdb`, yield a client for it, and stop it when the block ends.
 
     `label` names the file in messages. Raises SnapshotInvalid if the engine cannot load the file.
@@ -222,7 +225,7 @@ def loaded(binary: Path, rdb: DataFile, label: str, report: Report = no_report) 
         log = directory / "engine.log"
         with open(log, "wb") as output:
             process = subprocess.Popen(
-                guarded(_command_line(binary, directory, socket_path)),
+                guarded(_command_line(binary, directory, socket_path, modules)),
                 stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -291,7 +294,9 @@ def _load_error(log: Path) -> str:
     return last_words(log) or "it said nothing"
 
 
-def _command_line(binary: Path, directory: Path, socket_path: Path) -> Sequence[str]:
+def _command_line(
+    binary: Path, directory: Path, socket_path: Path, modules: Sequence[ModuleFile]
+) -> Sequence[str]:
     options: list[tuple[str, ...]] = [
         ("port", "0"),
         ("unixsocket", str(socket_path)),
@@ -316,4 +321,4 @@ def _command_line(binary: Path, directory: Path, socket_path: Path) -> Sequence[
     argv = [str(binary)]
     for name, *values in options:
         argv += [f"--{name}", *values]
-    return argv
+    return argv + [module.option() for module in modules]

@@ -16,6 +16,7 @@ from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.types import Index
@@ -46,6 +47,7 @@ class ProcessSnapshots:
         recovering: bool,
         log: JsonLog,
         loop: asyncio.AbstractEventLoop,
+        modules: tuple[ModuleFile, ...] = (),
     ) -> None:
         self.files = files
         self.engine: ValkeyEngine | None = None  # the engine that takes snapshots
@@ -53,6 +55,7 @@ class ProcessSnapshots:
         self._wal = wal
         self._keys = keys
         self._binary = binary
+        self._modules = modules
         self._replication_id = replication_id
         self._recovering = recovering
         self._log = log
@@ -78,6 +81,7 @@ class ProcessSnapshots:
     def make_snapshot_engine(self, events: EngineEvents) -> ValkeyEngine:
         self.engine = ValkeyEngine(
             binary=self._binary,
+            modules=self._modules,
             directory=self._data / SNAPSHOT_ENGINE_NAME,
             replication_id=self._replication_id,
             events=events,

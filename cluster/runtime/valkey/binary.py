@@ -15,6 +15,7 @@ from pathlib import Path
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.system.directory import expanded
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 
 VALKEY_VERSION_MIN = (8, 0)
 REDIS_VERSION_MIN = (7, 0)  # the first with key specs in COMMAND, which routing needs
@@ -129,6 +130,7 @@ def command_line(
     backlog: str,
     *,
     compares_snapshots: bool = True,
+    modules: Sequence[ModuleFile] = (),
 ) -> list[str]:
     """Return the engine's command line. It is visible in the process list, so it must not contain secrets."""
     options: list[tuple[str, ...]] = [
@@ -165,7 +167,7 @@ def command_line(
     argv = [str(binary)]
     for name, *values in options:
         argv += [f"--{name}", *values]
-    return argv
+    return argv + [module.option() for module in modules]
 
 
 def guarded(argv: Sequence[str], how: str = GUARD) -> list[str]:

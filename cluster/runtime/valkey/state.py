@@ -10,6 +10,7 @@ from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.memory.node import NodeMemory
 from azimuth.cluster.runtime.valkey.binary import BACKLOG, GUARD, MAXCLIENTS
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.types import Log
 from azimuth.cluster.wal.encryption import FileKeys
 
@@ -39,6 +40,7 @@ class EngineState:
     events: EngineEvents
     log: Log
     loop: asyncio.AbstractEventLoop
+    modules: tuple[ModuleFile, ...] = ()
     hung_after_s: float = 10.0
     busy_timeout_s: float = 30.0
     boot_timeout_s: float = 30.0
