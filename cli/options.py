@@ -85,6 +85,14 @@ encrypt_option = click.option(
     help="Encrypt all files, with a key from file:PATH, kms:KEY or command:PROGRAM.  [without KEY: a new "
     "file in ~/.config/azimuth]",
 )
+module_option = click.option(
+    "--module",
+    "modules",
+    metavar="PATH",
+    multiple=True,
+    help="Load an engine module, such as JSON, search or Bloom filters. Repeatable. Its arguments follow the "
+    "path: --module 'redisearch.so TIMEOUT 2000'.",
+)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
 
 

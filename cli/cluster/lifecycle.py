@@ -12,6 +12,7 @@ from azimuth.cli.options import (
     dir_option,
     encrypt_option,
     json_option,
+    module_option,
     region_options,
     split_timeout,
     split_zones,
@@ -59,6 +60,7 @@ WATCH_INTERVAL_S = 0.5
     "--port", type=int, help=f"First client port; nodes count up from it.  [default: {DEFAULT_PORT}]"
 )
 @click.option("--engine", help="Another Valkey or Redis server program.  [default: the bundled Valkey]")
+@module_option
 @click.option(
     "--allow-unsafe-placement", is_flag=True, help="Allow a zone or a region to hold a majority of a shard."
 )
@@ -116,6 +118,7 @@ def up(directory: Path, as_json: bool, **options: Any) -> None:
         azimuth up --retention-days 7
         azimuth up --tls --encrypt
         azimuth up --plain
+        azimuth up --plain --module ./rejson.so --module ./redisearch.so
         azimuth up --azs eu-1,eu-2,eu-3 --election-timeout-ms 500,1000
         azimuth up --region east=e1,e2 --region west=w1,w2 --region north=n1 --preferred-region east
     """

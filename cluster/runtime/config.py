@@ -27,6 +27,7 @@ from azimuth.cluster.runtime.security.master_keys import checked_provider
 from azimuth.cluster.runtime.system.directory import expanded, save_atomically
 from azimuth.cluster.runtime.system.text_files import read_text
 from azimuth.cluster.runtime.valkey.binary import BULK_BYTES_MAX
+from azimuth.cluster.runtime.valkey.modules import parse_module
 from azimuth.cluster.runtime.valkey.parameters import checked
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.strict_toml import Table, TomlError, read_toml
@@ -177,6 +178,7 @@ class ClusterConfig:
     new_until: str = ""  # written by `node plan` of version 0.2.0; it now only implies `supervised`
     supervised: bool = False  # a supervisor runs every node, so no command starts one
     restored: bool = False  # the first shards start from the data of a snapshot, never empty
+    modules: tuple[str, ...] = ()  # each a path and arguments (runtime/valkey/modules.py)
 
     def __post_init__(self) -> None:
         if self.auto_replace_after_s and self.auto_replace_after_s < AUTO_REPLACE_AFTER_S_LEAST:
@@ -203,6 +205,10 @@ class ClusterConfig:
                 raise ConfigError('encryption: cannot be used with durability = "async"; remove one of them')
             if self.topology.regions:
                 raise ConfigError('regions: cannot be used with durability = "async"; remove one of them')
+            if self.modules:
+                raise ConfigError(
+                    'engine.modules: cannot be used with durability = "async"; remove one of them'
+                )
             _check_async(self.topology)
 
     @property
@@ -379,7 +385,7 @@ def _read_config(root: Table) -> ClusterConfig:
     tls, engine, network = root.table("tls"), root.table("engine"), root.table("network")
     encryption = root.table("encryption")
     tls.only("directory")
-    engine.only("path", "parameters")
+    engine.only("path", "modules", "parameters")
     network.only("allow")
     encryption.only("key")
     provider = encryption.take("key", str, "")
@@ -393,6 +399,7 @@ def _read_config(root: Table) -> ClusterConfig:
         raft,
         read_mode,
         engine_path=engine.take("path", str, "") or None,
+        modules=_read_modules(engine),
         limits=_read_settings(root.table("limits"), Limits.for_round_trip(raft.round_trip_ms)),
         allow_unsafe_placement=root.take("allow_unsafe_placement", bool, False),
         durability=root.word("durability", _DURABILITIES, "journal"),
@@ -411,6 +418,16 @@ def _read_config(root: Table) -> ClusterConfig:
         supervised=root.take("supervised", bool, False),
         restored=root.take("restored", bool, False),
     )
+
+
+def _read_modules(engine: Table) -> tuple[str, ...]:
+    modules = engine.take_list("modules", str, [])
+    for index, text in enumerate(modules):
+        try:
+            parse_module(text)
+        except ConfigError as error:
+            engine.fail(str(error), "modules", index)
+    return tuple(modules)
 
 
 def _read_settings(table: Table, default: _Settings) -> _Settings:
@@ -475,6 +492,7 @@ def render(config: ClusterConfig) -> str:
         values["tls"] = {"directory": config.tls}
     engine = {
         **({} if config.engine_path is None else {"path": config.engine_path}),
+        **({"modules": list(config.modules)} if config.modules else {}),
         **({"parameters": dict(config.engine_parameters)} if config.engine_parameters else {}),
     }
     if engine:

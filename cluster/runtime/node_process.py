@@ -86,6 +86,7 @@ from azimuth.cluster.runtime.system.process_setup import (
 )
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
@@ -144,6 +145,7 @@ class NodeProcess:
         self._next_sync_marker_us = 0
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
+        self.modules = find_modules(config.modules, config_path.parent)
         self._listener: Listener | None = None
         self._config_path = config_path.absolute()
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self.loop, self.log)
@@ -211,6 +213,7 @@ class NodeProcess:
             wal=self.wal,
             keys=self.file_keys,
             binary=self._binary,
+            modules=self.modules,
             replication_id=replication_id(self.topology.cluster_id, self.spec.shard),
             recovering=opened.recovering,
             log=self.log,
@@ -258,6 +261,7 @@ class NodeProcess:
         def make_engine(node: Node) -> ValkeyEngine:
             self.engine = ValkeyEngine(
                 binary=self._binary,
+                modules=self.modules,
                 directory=self.data / "engine",
                 replication_id=replication_id(self.topology.cluster_id, self.spec.shard),
                 events=node,

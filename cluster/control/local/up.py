@@ -43,6 +43,7 @@ from azimuth.cluster.runtime.security.master_keys import (
 )
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules
 from azimuth.cluster.types import Az, NodeId
 from azimuth.cluster.wal.encryption import KEY_BYTES
 
@@ -84,6 +85,7 @@ class UpOptions:
     regions: tuple[Region, ...] = ()
     preferred_region: str | None = None
     round_trip_ms: int | None = None
+    modules: tuple[str, ...] = ()  # each a path and arguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +149,7 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     launcher.startable()
     asks_for_settings = options.retention_days is not None or options.preferred_region is not None
     check_agrees(effective_config(launcher) if asks_for_settings else config, options)
+    check_same_modules(launcher, options.modules)
     warnings = check_survives_a_zone(config, launcher.config_path)
     with launcher.locked(on_progress):
         launcher.renew_certificates()
@@ -155,7 +158,7 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
             return UpResult(False, [], time.monotonic() - begin, warnings, {})
         engine = find_engine(config.engine_path)
         check_engine(engine)
-        try_engine(engine)
+        try_engine(engine, modules=find_modules(config.modules, launcher.directory))
         before = set(launcher.running())
         try:
             started, failed = _start_all(launcher, on_progress, spare_the_rest=True)
@@ -218,6 +221,7 @@ def plan(options: UpOptions) -> ClusterConfig:
         raise ConfigError("an asynchronous cluster has no snapshots: leave --retention-days out")
     engine = find_engine(options.engine)
     version = check_engine(engine)
+    modules = find_modules(options.modules)
     if durability == "async" and not version.startswith("Valkey"):
         raise EngineError(f"engine {str(engine)!r}: --durability async needs a Valkey, this is {version}")
     regions = Regions(options.regions, options.preferred_region or "")
@@ -246,6 +250,7 @@ def plan(options: UpOptions) -> ClusterConfig:
         raft=scaled_raft(options.election_timeout_ms, options.round_trip_ms or 0),
         limits=Limits.for_round_trip(options.round_trip_ms or 0),
         engine_path=None if options.engine is None else str(engine),
+        modules=tuple(map(str, modules)),
         allow_unsafe_placement=bool(unsafe),
         durability=durability,
         snapshots=SnapshotSettings(retention_days=options.retention_days or 0, store=options.store or ""),
@@ -258,7 +263,7 @@ def plan(options: UpOptions) -> ClusterConfig:
     if options.election_timeout_ms is None and durability == "journal":
         config = with_scaled_timeouts(config, given() or 1)
     check_ports_free(config)
-    try_engine(engine)
+    try_engine(engine, modules=modules)
     return config
 
 
@@ -364,6 +369,16 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
             raise ConfigError(
                 f"this cluster has {name} {saved}, not {asked}: leave {name} out, or use another --dir"
             )
+
+
+def check_same_modules(launcher: Launcher, asked: Sequence[str]) -> None:
+    """Raise ConfigError if `--module` is given and differs from the modules of the existing cluster."""
+    saved = locate_modules(launcher.config.modules, launcher.directory)
+    if asked and set(locate_modules(asked)) != set(saved):
+        raise ConfigError(
+            f"this cluster has other modules ({', '.join(map(str, saved)) or 'none'}): leave --module out, "
+            "or change them with `azimuth upgrade --module`"
+        )
 
 
 def regions_text(regions: Sequence[Region]) -> str:

@@ -128,6 +128,7 @@ class EngineInstance:
             engine.maxclients,
             engine.backlog,
             compares_snapshots=engine.crc32c_of is None,
+            modules=engine.modules,
         )
         self.process.start(argv, engine.guard, engine.nice, self._on_exit)
 
