@@ -7,7 +7,8 @@ from azimuth.cluster.front.commands import determinism
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
 from azimuth.cluster.front.engine.native_core import FIRST_ARGUMENT, Flag, Kind, NativeCommand, Rule
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
-from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition, KeySpec
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
+from azimuth.cluster.front.protocol.key_spec import KeySpec
 
 KEY_SPECS_MAX: Final = 2  # as in commands.h
 # The data commands that have no key. All other commands without keys concern the server or the connection.

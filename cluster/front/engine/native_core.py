@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol
 
 from azimuth.cluster.front.engine.native_log import LogCore
 from azimuth.cluster.front.engine.upstreams import ProxyCore, UpstreamCore
-from azimuth.cluster.front.protocol.command_table import KeySpec
+from azimuth.cluster.front.protocol.key_spec import KeySpec
 from azimuth.cluster.types import Slot
 
 # The members of these enums have the same names in cluster/native/include/.

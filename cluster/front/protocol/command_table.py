@@ -24,7 +24,10 @@ these, `lookup` returns a variant of the spec that matches the arguments.
 write without having it: scripts, PUBLISH (which is replicated in the effect stream) and PFCOUNT (which caches
 its result in the key).
 
-Not supported: engines whose COMMAND has no key specifications (Redis 6.2), and module commands.
+The commands of known modules, and the corrections to what COMMAND reports about them, are in
+module_commands.py.
+
+Not supported: engines whose COMMAND has no key specifications (Redis 6.2).
 """
 
 import re
@@ -32,10 +35,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from itertools import pairwise
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import CrossSlot, EngineError, Err
+from azimuth.cluster.front.protocol import module_commands
+from azimuth.cluster.front.protocol.key_spec import KeySpec
 from azimuth.cluster.front.protocol.lua import COMMENT_OR_STRING
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.shard.routing.slots import key_slot, tag_prefix
@@ -199,74 +204,16 @@ def policy(full_name: str) -> tuple[Disposition, str]:
     ):
         if full_name in names:
             return disposition, ""
-    reason = REFUSED.get(full_name) or REFUSED.get(full_name.partition("|")[0]) or _UNKNOWN
+    container = full_name.partition("|")[0]
+    if container in module_commands.SUPPORTED:
+        return Disposition.PLAIN, ""
+    reason = (
+        REFUSED.get(full_name) or REFUSED.get(container) or module_commands.refusal(container) or _UNKNOWN
+    )
     return Disposition.REFUSED, f"'{full_name}' is refused: {reason}"
 
 
-# -- key specifications ------------------------------------------------------------------------------------
-
-
-class KeySpec(NamedTuple):
-    """A key specification from the reply to COMMAND, which describes where a command's keys are.
-
-    First, a start position is found in the arguments:
-
-    * Without `keyword`, the start is the index `begin`.
-    * With `keyword`, the start is just after that keyword. The keyword is searched from the index `begin`; a
-      negative `begin` searches backwards from the end.
-
-    Then the keys are found relative to the start:
-
-    * With `counted`, the number of keys is at start + `count_at`, and the first key is at start + `first_at`.
-    * Otherwise the keys run from the start to start + `last_key`. A negative `last_key` counts from the end
-      of the command. With `limit`, only the first 1/`limit` of the remaining arguments are keys.
-    """
-
-    keyword: bytes | None
-    begin: int
-    counted: bool
-    last_key: int
-    limit: int
-    count_at: int
-    first_at: int
-    step: int
-
-    def positions(self, args: Sequence[bytes]) -> range | None:
-        """Return the positions of the keys. Returns None if the arguments are invalid, which the engine will
-        report."""
-        first = self.begin if self.keyword is None else self._after_keyword(args)
-        if first == 0:
-            return range(0)
-        if self.counted:
-            if first + self.count_at >= len(args):
-                return None
-            count = strict_integer(args[first + self.count_at])
-            if count is None or count < 0:
-                return None
-            first += self.first_at
-            last = first + (count - 1) * self.step
-        elif self.last_key >= 0:
-            last = first + self.last_key
-        elif self.limit:
-            last = first + (len(args) - first) // self.limit + self.last_key
-        else:
-            last = len(args) + self.last_key
-        if last >= len(args) or last < first:
-            return None
-        return range(first, last + 1, self.step)
-
-    def _after_keyword(self, args: Sequence[bytes]) -> int:
-        """Return the index of the argument that follows this key specification's keyword, or 0 if the keyword
-        is missing. A keyword in the last position does not count."""
-        if self.begin > 0:
-            places = range(self.begin, len(args) - 1)
-        else:
-            places = range(len(args) + self.begin, 1, -1)
-        for place in places:
-            if 1 <= place < len(args) and args[place].upper() == self.keyword:
-                return place + 1
-        return 0
-
+# -- keys that no key specification describes --------------------------------------------------------------
 
 _WILD: Final = re.compile(rb"[*?\[\\]")
 KeyFinder = Callable[[Sequence[bytes]], list[bytes]]
@@ -367,6 +314,8 @@ class CommandSpec:
     together: bool = False  # in a plain cluster, keys of different slots may be combined
     variant: "CommandSpec | None" = None  # the spec that applies if `varies(args)` is true
     varies: Callable[[Sequence[bytes]], bool] | None = None
+    family: str = ""  # for a known module's command, its ACL category without the @: "json", "search"
+    is_corrected: bool = False  # the flags or keys differ from those that the engine reports
 
     @property
     def is_keyless(self) -> bool:
@@ -673,11 +622,34 @@ def _read_command(entry: Any, together: bool, container: str | None = None) -> C
         find_keys=finder,
         together=together,
     )
+    if family := module_commands.family_of(name):
+        spec = _corrected(spec, family)
     for child in entry[9]:
         sub = _read_command(child, together, full_name)
         short = sub.full_name.partition("|")[2]
         spec.subcommands[short.encode()] = spec.subcommands[short.upper().encode()] = sub
     return _with_variant(spec)
+
+
+def _corrected(spec: CommandSpec, family: str) -> CommandSpec:
+    """Return the spec of a known module's command, with its correction and its ACL categories."""
+    correction = module_commands.CORRECTIONS.get(spec.name, module_commands.NO_CORRECTION)
+    if correction.writes and not spec.is_write:
+        flags = (spec.flags - {"readonly"}) | {"write"}
+        spec = replace(spec, flags=flags, is_write=True, is_read=False, is_corrected=True)
+    keys = correction.keys
+    if keys is not None and keys != spec.key_specs:
+        first, last, step = 0, 0, 1
+        if len(keys) == 1:
+            first, step = keys[0].begin, keys[0].step
+            last = keys[0].last_key + (first if keys[0].last_key >= 0 else 0)
+        spec = replace(spec, first_key=first, last_key=last, key_step=step, key_specs=keys, is_corrected=True)
+        spec = replace(spec, key_at=0)
+    # These modules report every arity as -1, so a command may end before its key.
+    if spec.arity == -1 and spec.first_key == spec.last_key == 1:
+        spec = replace(spec, arity=-2, key_at=1)
+    categories = spec.categories | {f"@{family}", "@write" if spec.is_write else "@read"}
+    return replace(spec, family=family, categories=categories)
 
 
 def _read_key_spec(entry: Any) -> KeySpec | None:

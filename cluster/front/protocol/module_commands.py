@@ -1,0 +1,122 @@
+"""The commands of the modules that Azimuth knows: JSON, Bloom filters and their relatives, and search.
+
+Three tables, by lower-case command name. A container's name covers its subcommands.
+
+* `SUPPORTED`: the commands that clients may send.
+* `REFUSED`: the commands that can never be allowed, each with the reason.
+* `CORRECTIONS`: what the engine's reply to COMMAND gets wrong, each with the reason. A correction changes
+  nothing if a module already reports the command correctly.
+
+Any other command of a module is unknown, and refused until the operator allows it.
+"""
+
+from typing import Final, NamedTuple
+
+from azimuth.cluster.front.protocol.key_spec import KeySpec, counted_keys, key_range
+
+# By the prefix of a command's name. These are the names of the ACL categories in Redis 8 and Valkey.
+_FAMILIES: Final = {
+    "json": "json",
+    "bf": "bloom",
+    "cf": "cuckoo",
+    "cms": "cms",
+    "topk": "topk",
+    "tdigest": "tdigest",
+    "ft": "search",
+}
+
+
+def _names(prefix: str, text: str) -> tuple[str, ...]:
+    return tuple(f"{prefix}.{name}" for name in text.split())
+
+
+# Search commands whose arguments name an index, an alias or a dictionary, and no key.
+SEARCH_READS: Final = _names(
+    "ft", "_list aggregate cursor dictdump explain explaincli info profile search spellcheck syndump tagvals"
+)
+SEARCH_WRITES: Final = _names(
+    "ft", "aliasadd aliasdel aliasupdate alter create dictadd dictdel drop dropindex synupdate"
+)
+# The names under which RediSearch logs a command. The others are logged under their own names.
+STREAM_NAMES: Final = {
+    "ft._aliasaddifnx": "ft.aliasadd",
+    "ft._aliasdelifx": "ft.aliasdel",
+    "ft._alterifnx": "ft.alter",
+    "ft._createifnx": "ft.create",
+    "ft._dropifx": "ft.drop",
+    "ft._dropindexifx": "ft.dropindex",
+}
+
+SUPPORTED: Final = frozenset(
+    _names(
+        "json",
+        "arrappend arrindex arrinsert arrlen arrpop arrtrim clear debug del forget get merge mget mset "
+        "numincrby nummultby numpowby objkeys objlen resp set strappend strlen toggle type",
+    )
+    + _names("bf", "add card debug exists info insert loadchunk madd mexists reserve scandump")
+    + _names(
+        "cf",
+        "add addnx compact count debug del exists info insert insertnx loadchunk mexists reserve scandump",
+    )
+    + _names("cms", "incrby info initbydim initbyprob merge query")
+    + _names("ft", "sugadd sugdel sugget suglen")
+    + SEARCH_READS
+    + SEARCH_WRITES
+)
+
+# A family's name covers all of its commands.
+REFUSED: Final = {
+    "topk": "a Top-K list decays at random, so replicas would hold different lists; count with CMS.INCRBY "
+    "and rank with a sorted set",
+    "tdigest": "reading a t-digest also compresses it, so replicas would return different quantiles; keep "
+    "the values in a sorted set",
+    **{
+        name: f"it is for the replication stream; use {typed.upper()}" for name, typed in STREAM_NAMES.items()
+    },
+    **dict.fromkeys(
+        _names("ft", "add del get mget safeadd synadd"),
+        "it is deprecated; use HSET, DEL, HGETALL and FT.SYNUPDATE",
+    ),
+    "ft.config": "it would configure one engine only; pass the option as an argument of the module",
+    "ft.debug": "the node configures its engine",
+}
+
+
+class Correction(NamedTuple):
+    """A correction to what the engine's reply to COMMAND reports about a command."""
+
+    reason: str
+    writes: bool = False  # the command writes, whatever its flags are
+    keys: tuple[KeySpec, ...] | None = None  # where the keys are; None: where the engine reports them
+
+
+NO_CORRECTION: Final = Correction("")
+_NOT_A_KEY: Final = Correction("RediSearch reports the name of an index or alias as a key", keys=())
+CORRECTIONS: Final = {
+    "json.mget": Correction("RedisJSON reports only the first key", keys=(key_range(1, -2),)),
+    "cms.merge": Correction(
+        "RedisBloom reports only the destination", keys=(key_range(1, 1), counted_keys(2))
+    ),
+    "cf.compact": Correction("RedisBloom reports it as read-only, but it changes the filter", writes=True),
+    **dict.fromkeys((*SEARCH_READS, *SEARCH_WRITES, *STREAM_NAMES), _NOT_A_KEY),
+    **dict.fromkeys(
+        _names("ft", "aliasadd aliasdel aliasupdate _aliasaddifnx _aliasdelifx"),
+        Correction(f"{_NOT_A_KEY.reason}, and the command as read-only", writes=True, keys=()),
+    ),
+    **dict.fromkeys(
+        _names("ft", "dictadd dictdel"),
+        Correction("RediSearch reports it as read-only, but it changes a dictionary", writes=True),
+    ),
+}
+
+
+def family_of(name: str) -> str:
+    """Return the family of a known module's command, such as "bloom" for "bf.add". Returns "" for any other
+    command."""
+    prefix, dot, _ = name.partition(".")
+    return _FAMILIES.get(prefix, "") if dot else ""
+
+
+def refusal(name: str) -> str:
+    """Return the reason why a module's command can never be allowed, or "" if there is none."""
+    return REFUSED.get(name) or REFUSED.get(family_of(name), "")
