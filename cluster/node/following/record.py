@@ -1,0 +1,132 @@
+"""The replicated state of a migration, and its encoding in the log and in snapshots.
+
+Two kinds of log content change the record:
+
+* A *record entry* starts, stops or ends the migration. It is a NOOP entry whose payload begins with `PREFIX`.
+  Only these entries hold the source's password, so the password is never in the effect stream.
+* A *marker* moves the position of one source. It is an SPUBLISH command in the same transaction as the
+  source's commands, so both commit together or not at all. Its channel contains the migration's random token.
+  Shard channels have no pattern subscriptions, so no client receives it, and no value can imitate it.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from typing import Final, NamedTuple
+
+import msgpack
+
+from azimuth.cluster.errors import WalFailed
+
+FORMAT_VERSION: Final = 1
+PREFIX: Final = b"\xc1following"  # no MessagePack value begins with this byte, so no other record does
+CHANNEL_PREFIX: Final = b"azimuth.following."
+
+
+class Source(NamedTuple):
+    """One shard of the followed cluster, or the whole of a single server."""
+
+    name: str  # for messages, such as the address of its primary at the start
+    slots: tuple[tuple[int, int], ...] = ((0, 16383),)  # inclusive ranges
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """What to follow. All shards of a cluster get the same definition."""
+
+    id: str  # chosen at random by the command that starts the migration
+    url: str  # for messages; without the password
+    sources: tuple[Source, ...]
+    # Everything else that a link needs, such as addresses, password and certificates. Opaque to the node.
+    connection: bytes = field(default=b"", repr=False)
+    started_ms: int = 0  # Unix time, for display
+
+
+class Position(NamedTuple):
+    """How much of one source the shard has applied."""
+
+    replication_id: str = ""  # "" until a copy is complete
+    offset: int = 0  # of the source's stream; never inside a transaction
+    database: int = 0  # selected in the source's stream at `offset`
+    copies: int = 0  # the number of full copies that were begun
+    copy_reason: str = ""  # why the last copy was needed; "" for the first
+    has_keys: bool = False  # the source has had keys since its last FLUSHALL
+    libraries: tuple[bytes, ...] = ()  # the names of its function libraries; only on the first shard
+
+
+class State(Enum):
+    NONE = "none"  # the shard has never followed
+    FOLLOWING = "following"
+    STOPPED = "stopped"  # by something that cannot be applied; writes are still refused
+    PROMOTED = "promoted"
+    CANCELLED = "cancelled"
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """The state of a shard's newest migration."""
+
+    state: State = State.NONE
+    definition: Definition = Definition("", "", ())
+    token: str = field(default="", repr=False)
+    positions: tuple[Position, ...] = ()  # one for each source
+    reason: str = ""  # why the migration stopped
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the shard refuses writes and keeps expired keys."""
+        return self.state in (State.FOLLOWING, State.STOPPED)
+
+    @property
+    def channel(self) -> bytes:
+        return CHANNEL_PREFIX + self.token.encode()
+
+    def ended(self, state: State) -> "Record":
+        """Return the record of the promoted or cancelled migration, which holds no secrets."""
+        return replace(self, state=state, definition=replace(self.definition, connection=b""), token="")
+
+    def after_entry(self, payload: bytes) -> "Record":
+        """Return the record after a committed record entry. Markers may have been committed since the entry
+        was proposed, so an entry of the same migration keeps the positions."""
+        new = decode(payload)
+        return replace(new, positions=self.positions) if new.definition.id == self.definition.id else new
+
+    def after_effects(self, payload: bytes) -> "Record":
+        """Return the record after a committed entry with effects, or this object if it has no marker."""
+        moved = dict(self._markers_in(payload)) if self.is_active else {}
+        if not moved:
+            return self
+        return replace(self, positions=tuple(moved.get(at, old) for at, old in enumerate(self.positions)))
+
+    def marker(self, source: int, position: Position) -> tuple[bytes, ...]:
+        """Return the command that sets the position of the source with the number `source`."""
+        return b"SPUBLISH", self.channel, msgpack.packb((source, position))
+
+    def _markers_in(self, payload: bytes) -> Iterator[tuple[int, Position]]:
+        head, end = self.channel + b"\r\n$", 0
+        while (found := payload.find(head, end)) >= 0:
+            size_at = found + len(head)
+            begin = payload.index(b"\r\n", size_at) + 2
+            end = begin + int(payload[size_at : begin - 2])
+            source, position = msgpack.unpackb(payload[begin:end], use_list=False)
+            yield source, Position(*position)
+
+    def encode(self) -> bytes:
+        known = self.definition
+        definition = (known.id, known.url, known.sources, known.connection, known.started_ms)
+        fields = (self.state.value, definition, self.token, self.positions, self.reason)
+        packed: bytes = msgpack.packb((FORMAT_VERSION, *fields))
+        return PREFIX + packed
+
+
+def decode(payload: bytes) -> Record:
+    """Decode a record. Raises WalFailed, which stops the node, if a newer release has written it."""
+    version, *fields = msgpack.unpackb(payload.removeprefix(PREFIX), use_list=False)
+    if version != FORMAT_VERSION:
+        raise WalFailed(
+            f"the record of `azimuth replication` has format {version}, and this version reads format "
+            f"{FORMAT_VERSION}: upgrade this node"
+        )
+    state, (migration_id, url, sources, connection, started_ms), token, positions, reason = fields
+    definition = Definition(migration_id, url, tuple(Source(*one) for one in sources), connection, started_ms)
+    return Record(State(state), definition, token, tuple(Position(*one) for one in positions), reason)

@@ -1,0 +1,46 @@
+"""What a node reports about a migration. It contains no secrets."""
+
+from dataclasses import dataclass
+from enum import Enum
+
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node.following.record import State
+
+
+class FollowingRefused(AzimuthError):
+    """A request to start, promote or cancel a migration was not carried out. The text says why."""
+
+
+class Phase(Enum):
+    CONNECTING = "connecting"  # also while the migration is not running, or this node is not the primary
+    COPYING = "copying"
+    STREAMING = "streaming"
+
+
+@dataclass(frozen=True, slots=True)
+class SourceStatus:
+    name: str
+    phase: Phase
+    has_copy: bool  # a complete copy is committed
+    replication_id: str
+    offset: int  # committed in this shard
+    copies: int  # the number of full copies that were begun
+    copy_reason: str  # why the last copy was needed; "" for the first
+    # Only the primary knows the remaining fields.
+    source_offset: int | None = None  # the highest offset that the source is known to have reached
+    lag_ms: int | None = None  # the age of the oldest known write that is not committed here; 0 if none
+    copied_bytes: int = 0  # of the current copy
+    total_bytes: int = 0  # of the current copy; 0 if unknown
+    copy_ms: int = 0  # the duration of the current copy so far
+    problem: str = ""  # why the link or the engine makes no progress; the node retries
+
+
+@dataclass(frozen=True, slots=True)
+class FollowingStatus:
+    state: State
+    id: str
+    url: str
+    started_ms: int
+    reason: str  # why the migration stopped
+    is_primary: bool
+    sources: tuple[SourceStatus, ...]  # those that this shard needs
