@@ -64,16 +64,19 @@ class AzimuthCluster:
         hosts: Mapping[str, str] | None = None,
         *,
         plain: bool = False,
+        modules: Sequence[str] = (),
     ) -> "AzimuthCluster":
         """Start a cluster and return it once every shard serves. Raises AzimuthError, after cleaning up, on
         failure.
 
         `hosts` maps AZs to the local addresses that they should listen on. With `plain`, the cluster has one
-        shard and looks like a single Redis server.
+        shard and looks like a single Redis server. `modules` are the values of `azimuth up --module`.
         """
         cluster = cls()
         try:
-            cluster._up(UpOptions(shards=shards, azs=tuple(azs), plain=plain), hosts or {})
+            cluster._up(
+                UpOptions(shards=shards, azs=tuple(azs), plain=plain, modules=tuple(modules)), hosts or {}
+            )
         except BaseException:
             cluster.close()
             raise

@@ -44,6 +44,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="like --azimuth, but the cluster acts as a single Redis, for clients without cluster support",
     )
+    group.addoption(
+        "--azimuth-module",
+        action="append",
+        default=[],
+        metavar="PATH",
+        help="load this engine module, such as JSON or search, as `azimuth up --module` does; repeatable",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -57,6 +64,13 @@ def is_enabled(config: pytest.Config) -> bool:
 
 def shards_of(config: pytest.Config) -> int:
     return int(config.getoption("azimuth_shards") or (1 if config.getoption("azimuth_plain") else SHARDS))
+
+
+def modules_of(config: pytest.Config) -> list[str]:
+    """Return the values of `--azimuth-module` with absolute paths, because tests may change the directory."""
+    from azimuth.cluster.runtime.valkey.modules import locate_modules
+
+    return list(map(str, locate_modules(config.getoption("azimuth_module"), config.invocation_params.dir)))
 
 
 def shards_argument(text: str) -> int:
@@ -87,7 +101,9 @@ def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]
 
     try:
         cluster = AzimuthCluster.start(
-            shards_of(request.config), plain=request.config.getoption("azimuth_plain")
+            shards_of(request.config),
+            plain=request.config.getoption("azimuth_plain"),
+            modules=modules_of(request.config),
         )
     except AzimuthError as error:
         pytest.fail(f"the cluster does not start: {error}", pytrace=False)
