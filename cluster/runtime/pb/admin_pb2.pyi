@@ -11,7 +11,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "version", "problems", "blocked")
+    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "version", "problems", "blocked", "replication")
     class CountersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -46,6 +46,7 @@ class StatusReply(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node: str
     shard: str
@@ -73,7 +74,8 @@ class StatusReply(_message.Message):
     version: str
     problems: _containers.RepeatedScalarFieldContainer[str]
     blocked: bool
-    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ...) -> None: ...
+    replication: ReplicationStatus
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
 
 class EngineInfoRequest(_message.Message):
     __slots__ = ()
@@ -459,3 +461,136 @@ class ReadAtOffsetReply(_message.Message):
     REPLIES_FIELD_NUMBER: _ClassVar[int]
     replies: bytes
     def __init__(self, replies: _Optional[bytes] = ...) -> None: ...
+
+class ReplicationStatus(_message.Message):
+    __slots__ = ("state", "id", "url", "started_ms", "reason", "sources")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    URL_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_FIELD_NUMBER: _ClassVar[int]
+    state: str
+    id: str
+    url: str
+    started_ms: int
+    reason: str
+    sources: _containers.RepeatedCompositeFieldContainer[SourceProgress]
+    def __init__(self, state: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., started_ms: _Optional[int] = ..., reason: _Optional[str] = ..., sources: _Optional[_Iterable[_Union[SourceProgress, _Mapping]]] = ...) -> None: ...
+
+class SourceProgress(_message.Message):
+    __slots__ = ("name", "slots", "has_copy", "replication_id", "offset", "copies", "copy_reason", "phase", "address", "source_offset", "lag_ms", "copied_bytes", "copied_fraction", "copy_ms", "problem", "refused")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    HAS_COPY_FIELD_NUMBER: _ClassVar[int]
+    REPLICATION_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    COPIES_FIELD_NUMBER: _ClassVar[int]
+    COPY_REASON_FIELD_NUMBER: _ClassVar[int]
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    LAG_MS_FIELD_NUMBER: _ClassVar[int]
+    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    COPIED_FRACTION_FIELD_NUMBER: _ClassVar[int]
+    COPY_MS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    slots: str
+    has_copy: bool
+    replication_id: str
+    offset: int
+    copies: int
+    copy_reason: str
+    phase: str
+    address: str
+    source_offset: int
+    lag_ms: int
+    copied_bytes: int
+    copied_fraction: float
+    copy_ms: int
+    problem: str
+    refused: bool
+    def __init__(self, name: _Optional[str] = ..., slots: _Optional[str] = ..., has_copy: _Optional[bool] = ..., replication_id: _Optional[str] = ..., offset: _Optional[int] = ..., copies: _Optional[int] = ..., copy_reason: _Optional[str] = ..., phase: _Optional[str] = ..., address: _Optional[str] = ..., source_offset: _Optional[int] = ..., lag_ms: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., copied_fraction: _Optional[float] = ..., copy_ms: _Optional[int] = ..., problem: _Optional[str] = ..., refused: _Optional[bool] = ...) -> None: ...
+
+class ReplicationRequest(_message.Message):
+    __slots__ = ("action", "id", "connection", "sources", "started_ms", "force", "discard")
+    class SourcesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    ACTION_FIELD_NUMBER: _ClassVar[int]
+    ID_FIELD_NUMBER: _ClassVar[int]
+    CONNECTION_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_FIELD_NUMBER: _ClassVar[int]
+    STARTED_MS_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    DISCARD_FIELD_NUMBER: _ClassVar[int]
+    action: str
+    id: str
+    connection: bytes
+    sources: _containers.ScalarMap[str, str]
+    started_ms: int
+    force: bool
+    discard: bool
+    def __init__(self, action: _Optional[str] = ..., id: _Optional[str] = ..., connection: _Optional[bytes] = ..., sources: _Optional[_Mapping[str, str]] = ..., started_ms: _Optional[int] = ..., force: _Optional[bool] = ..., discard: _Optional[bool] = ...) -> None: ...
+
+class ReplicationReply(_message.Message):
+    __slots__ = ("accepted", "reason", "may_retry", "source")
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MAY_RETRY_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_FIELD_NUMBER: _ClassVar[int]
+    accepted: bool
+    reason: str
+    may_retry: bool
+    source: SourceReply
+    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., may_retry: _Optional[bool] = ..., source: _Optional[_Union[SourceReply, _Mapping]] = ...) -> None: ...
+
+class SourceRequest(_message.Message):
+    __slots__ = ("connection", "preflight", "pause_ms", "unpause")
+    CONNECTION_FIELD_NUMBER: _ClassVar[int]
+    PREFLIGHT_FIELD_NUMBER: _ClassVar[int]
+    PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
+    UNPAUSE_FIELD_NUMBER: _ClassVar[int]
+    connection: bytes
+    preflight: bool
+    pause_ms: int
+    unpause: bool
+    def __init__(self, connection: _Optional[bytes] = ..., preflight: _Optional[bool] = ..., pause_ms: _Optional[int] = ..., unpause: _Optional[bool] = ...) -> None: ...
+
+class SourceServer(_message.Message):
+    __slots__ = ("slots", "address", "info", "primary_address", "primary_info", "primary_problem", "output_buffer_limit")
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    INFO_FIELD_NUMBER: _ClassVar[int]
+    PRIMARY_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    PRIMARY_INFO_FIELD_NUMBER: _ClassVar[int]
+    PRIMARY_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    OUTPUT_BUFFER_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    slots: str
+    address: str
+    info: str
+    primary_address: str
+    primary_info: str
+    primary_problem: str
+    output_buffer_limit: str
+    def __init__(self, slots: _Optional[str] = ..., address: _Optional[str] = ..., info: _Optional[str] = ..., primary_address: _Optional[str] = ..., primary_info: _Optional[str] = ..., primary_problem: _Optional[str] = ..., output_buffer_limit: _Optional[str] = ...) -> None: ...
+
+class SourceReply(_message.Message):
+    __slots__ = ("accepted", "reason", "servers", "addresses", "known_ids")
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_IDS_FIELD_NUMBER: _ClassVar[int]
+    accepted: bool
+    reason: str
+    servers: _containers.RepeatedCompositeFieldContainer[SourceServer]
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    known_ids: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., servers: _Optional[_Iterable[_Union[SourceServer, _Mapping]]] = ..., addresses: _Optional[_Iterable[str]] = ..., known_ids: _Optional[_Iterable[str]] = ...) -> None: ...

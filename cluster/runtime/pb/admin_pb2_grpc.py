@@ -134,6 +134,16 @@ class AdminStub:
                 request_serializer=admin__pb2.KeysRequest.SerializeToString,
                 response_deserializer=admin__pb2.KeysReply.FromString,
                 _registered_method=True)
+        self.Replication = channel.unary_unary(
+                '/azimuth.admin.Admin/Replication',
+                request_serializer=admin__pb2.ReplicationRequest.SerializeToString,
+                response_deserializer=admin__pb2.ReplicationReply.FromString,
+                _registered_method=True)
+        self.Source = channel.unary_unary(
+                '/azimuth.admin.Admin/Source',
+                request_serializer=admin__pb2.SourceRequest.SerializeToString,
+                response_deserializer=admin__pb2.SourceReply.FromString,
+                _registered_method=True)
 
 
 class AdminServicer:
@@ -259,6 +269,18 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Replication(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Source(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -361,6 +383,16 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Keys,
                     request_deserializer=admin__pb2.KeysRequest.FromString,
                     response_serializer=admin__pb2.KeysReply.SerializeToString,
+            ),
+            'Replication': grpc.unary_unary_rpc_method_handler(
+                    servicer.Replication,
+                    request_deserializer=admin__pb2.ReplicationRequest.FromString,
+                    response_serializer=admin__pb2.ReplicationReply.SerializeToString,
+            ),
+            'Source': grpc.unary_unary_rpc_method_handler(
+                    servicer.Source,
+                    request_deserializer=admin__pb2.SourceRequest.FromString,
+                    response_serializer=admin__pb2.SourceReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -903,6 +935,60 @@ class Admin:
             '/azimuth.admin.Admin/Keys',
             admin__pb2.KeysRequest.SerializeToString,
             admin__pb2.KeysReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Replication(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/Replication',
+            admin__pb2.ReplicationRequest.SerializeToString,
+            admin__pb2.ReplicationReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Source(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/Source',
+            admin__pb2.SourceRequest.SerializeToString,
+            admin__pb2.SourceReply.FromString,
             options,
             channel_credentials,
             insecure,
