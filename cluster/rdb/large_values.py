@@ -1,0 +1,267 @@
+"""Converts a value that is too large for one RESTORE to ordinary commands, section by section.
+
+Commands cannot set everything in a stream. Consumers lose their idle time, and a group loses those pending
+entries that were deleted from the stream, as it would when a consumer claims them.
+"""
+
+import struct
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from azimuth.cluster.rdb import packed
+from azimuth.cluster.rdb.encoding import (
+    RdbError,
+    read_length,
+    read_lengths,
+    read_string,
+    read_string_header,
+    read_time,
+)
+from azimuth.cluster.rdb.payload import make_payload
+from azimuth.cluster.rdb.values import ID_BYTES, NO_EXPIRY, SINGLE_STRING_TYPES, Kind, Section, Type
+
+Command = list[bytes]
+
+VALUE_BYTES_MAX: Final = 64 << 20  # the engine's limit on a string, and so on an element or a payload
+BATCH_BYTES: Final = 256 << 10
+_ELEMENTS_MAX: Final = 1000  # in one command
+_ID: Final = struct.Struct(">QQ")
+_PENDING: Final = struct.Struct(">16sqQ")  # id, time and count of delivery
+_DELETED, _SAME_FIELDS = 1, 2  # flags of a stream entry
+_PLAIN_NODE: Final = 1  # a list node that is one element instead of a listpack
+_SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
+
+
+class TooLarge(Exception):
+    """A value has a part that no command can carry."""
+
+
+def restore_command(key: bytes, expire_ms: int, value_type: Type, value: bytes) -> Command:
+    time = b"0" if expire_ms == NO_EXPIRY else b"%d" % max(expire_ms, 1)
+    return [b"RESTORE", key, time, make_payload(value_type, value), b"REPLACE", b"ABSTTL"]
+
+
+class LargeValue:
+    """The conversion of one value. Its methods yield batches of commands of about BATCH_BYTES, unless a
+    single element is larger. They raise TooLarge, or RdbError if the value is damaged."""
+
+    def __init__(self, key: bytes, value_type: Type, expire_ms: int) -> None:
+        self.expire_ms = expire_ms
+        self._key = key
+        self._type = value_type
+        self._batch: list[Command] = [[b"DEL", key]]
+        self._batch_bytes = 0
+        self._whole = bytearray()  # a value that can only be decoded as a whole
+        self._stream = _Stream(key, value_type)
+
+    def add(self, section: Section) -> Iterator[list[Command]]:
+        if section.kind is Kind.BYTES:
+            self._whole += section.data
+            is_string = self._type in SINGLE_STRING_TYPES
+            size = read_string_header(bytes(self._whole[:32]), 0)[0][1] if is_string else len(self._whole)
+            _check_size(size)
+        elif self._type in (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3):
+            yield from self._batches(self._stream.commands(section))
+        elif section.kind is Kind.ELEMENTS:
+            yield from self._batches(self._element_commands(section.data))
+
+    def finish(self) -> Iterator[list[Command]]:
+        """Yield the remaining batches, at least one."""
+        whole = bytes(self._whole)
+        if self._type is Type.MODULE:
+            yield [restore_command(self._key, self.expire_ms, self._type, whole)]
+            return
+        if self._type is Type.STRING:
+            text = read_string(whole, 0)[0]
+            parts = (text[at : at + BATCH_BYTES] for at in range(0, len(text) or 1, BATCH_BYTES))
+            yield from self._batches([b"APPEND", self._key, part] for part in parts)
+        elif whole:
+            yield from self._batches(self._element_commands(whole))
+        if self.expire_ms != NO_EXPIRY:
+            self._batch.append([b"PEXPIREAT", self._key, b"%d" % self.expire_ms])
+        yield self._batch
+
+    def _batches(self, commands: Iterable[Command]) -> Iterator[list[Command]]:
+        for command in commands:
+            size = sum(map(len, command))
+            _check_size(size)
+            if self._batch_bytes + size > BATCH_BYTES:
+                yield self._batch
+                self._batch, self._batch_bytes = [], 0
+            self._batch.append(command)
+            self._batch_bytes += size + 8 * len(command)
+
+    def _element_commands(self, data: bytes) -> Iterator[Command]:
+        name, words_per_element, decode = _COLLECTIONS[self._type]
+        words, expiring, at = list[bytes](), list[Command](), 0
+        while at < len(data):
+            more, at = decode(data, at)
+            words += more
+            if self._type is Type.HASH_EXPIRING:
+                expire_ms, at = read_time(data, at)
+                if expire_ms != NO_EXPIRY:
+                    expiring.append([b"HPEXPIREAT", self._key, b"%d" % expire_ms, b"FIELDS", b"1", more[0]])
+        if len(words) % words_per_element:
+            raise RdbError("damaged: an element is incomplete")
+        if name == b"ZADD":  # the file has the member first
+            words[::2], words[1::2] = words[1::2], words[::2]
+        begin = size = 0
+        for end in range(words_per_element, len(words) + 1, words_per_element):
+            size += sum(map(len, words[end - words_per_element : end]))
+            if size >= BATCH_BYTES or end - begin >= _ELEMENTS_MAX or end == len(words):
+                yield [name, self._key, *words[begin:end]]
+                begin, size = end, 0
+        yield from expiring
+
+
+def _check_size(size: int) -> None:
+    if size > VALUE_BYTES_MAX:
+        raise TooLarge(f"its value, or an element of it, is larger than {VALUE_BYTES_MAX >> 20} MB")
+
+
+class _Stream:
+    """The conversion of a stream. It keeps 32 bytes for each pending entry of the current group, because the
+    file names the entries' consumers only after all of them."""
+
+    def __init__(self, key: bytes, value_type: Type) -> None:
+        self._key = key
+        self._is_first_version = value_type is Type.STREAM_1
+        self._group = self._consumer = b""
+        self._pending = bytearray()  # ordered by id
+
+    def commands(self, section: Section) -> Iterator[Command]:
+        key, (kind, data), at = self._key, section, 0
+        if kind is Kind.ELEMENTS:
+            while at < len(data):
+                (first_id, node), at = _two_strings(data, at)
+                yield from ([b"XADD", key, *entry] for entry in _stream_entries(first_id, node))
+        elif kind is Kind.STREAM_STATE:
+            state, _ = read_lengths(data, 0, 3 if self._is_first_version else 8)
+            if not state[0]:  # only XADD creates a stream without a group
+                yield [b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]
+            more = [b"ENTRIESADDED", b"%d" % state[7], b"MAXDELETEDID", _id(*state[5:7])] if state[3:] else []
+            yield [b"XSETID", key, _id(*state[1:3]), *more]
+        elif kind is Kind.GROUP:
+            self._group, at = read_string(data, 0)
+            self._pending = bytearray()
+            (ms, sequence, *read), _ = read_lengths(data, at, 2 if self._is_first_version else 3)
+            more = [b"ENTRIESREAD", b"%d" % read[0]] if read and read[0] < 1 << 63 else []  # else unknown
+            yield [b"XGROUP", b"CREATE", key, self._group, _id(ms, sequence), *more]
+        elif kind is Kind.GROUP_PENDING:
+            while at < len(data):
+                entry_id = data[at : at + ID_BYTES]
+                time_ms, at = read_time(data, at + ID_BYTES)
+                count, at = read_length(data, at)
+                self._pending += _PENDING.pack(entry_id, time_ms, count)
+        elif kind is Kind.CONSUMER:
+            self._consumer, _ = read_string(data, 0)
+            yield [b"XGROUP", b"CREATECONSUMER", key, self._group, self._consumer]
+        elif kind is Kind.CONSUMER_PENDING:
+            yield from (self._claim(data[at : at + ID_BYTES]) for at in range(0, len(data), ID_BYTES))
+
+    def _claim(self, entry_id: bytes) -> Command:
+        pending, places = self._pending, range(0, len(self._pending), _PENDING.size)
+        at = _PENDING.size * bisect_left(places, entry_id, key=lambda at: bytes(pending[at : at + ID_BYTES]))
+        if pending[at : at + ID_BYTES] != entry_id:
+            raise RdbError("damaged: a consumer has an entry that is not pending in its group")
+        _, time_ms, count = _PENDING.unpack_from(pending, at)
+        return [b"XCLAIM", self._key, self._group, self._consumer, b"0", _id(*_ID.unpack(entry_id)),
+                b"TIME", b"%d" % time_ms, b"RETRYCOUNT", b"%d" % count, b"FORCE", b"JUSTID"]  # fmt: skip
+
+
+def _id(ms: int, sequence: int) -> bytes:
+    return b"%d-%d" % (ms % (1 << 64), sequence % (1 << 64))
+
+
+def _stream_entries(first_id: bytes, node: bytes) -> list[list[bytes]]:
+    """Return the id, fields and values of each entry of a stream node that has not been deleted.
+
+    The node begins with two counts and the field names that its entries may share. Ids are relative to
+    `first_id`.
+    """
+    items, entries = iter(packed.listpack(node)[2:]), []
+    try:
+        ms, sequence = _ID.unpack(first_id)
+        shared = list(islice(items, int(next(items))))
+        next(items)
+        for flags in map(int, items):
+            entry = [_id(ms + int(next(items)), sequence + int(next(items)))]
+            if flags & _SAME_FIELDS:
+                for name in shared:
+                    entry += (name, next(items))
+            else:
+                entry += islice(items, 2 * int(next(items)))
+            next(items)  # the entry's number of items
+            if not flags & _DELETED:
+                entries.append(entry)
+    except (StopIteration, ValueError, struct.error):
+        raise RdbError("damaged: a stream's entries cannot be decoded") from None
+    return entries
+
+
+# -- decoders: each returns the words of one element or node, and its end position ---------------------------
+
+_Decode = Callable[[bytes, int], tuple[list[bytes], int]]
+
+
+def _one_string(data: bytes, at: int) -> tuple[list[bytes], int]:
+    if data[at] >= 0x80:
+        _check_size(read_string_header(data, at)[0][1])  # before it is decompressed
+    text, at = read_string(data, at)
+    return [text], at
+
+
+def _two_strings(data: bytes, at: int) -> tuple[list[bytes], int]:
+    first, at = _one_string(data, at)
+    second, at = _one_string(data, at)
+    return first + second, at
+
+
+def _member_and_score(data: bytes, at: int) -> tuple[list[bytes], int]:
+    member, at = _one_string(data, at)
+    return [*member, b"%r" % struct.unpack_from("<d", data, at)], at + 8
+
+
+def _member_and_text_score(data: bytes, at: int) -> tuple[list[bytes], int]:
+    member, at = _one_string(data, at)
+    if data[at] in _SPECIAL_SCORES:
+        return [*member, _SPECIAL_SCORES[data[at]]], at + 1
+    end = at + 1 + data[at]
+    return [*member, data[at + 1 : end]], end
+
+
+def _unpacked(unpack: Callable[[bytes], list[bytes]]) -> _Decode:
+    def decode(data: bytes, at: int) -> tuple[list[bytes], int]:
+        (text,), at = _one_string(data, at)
+        return unpack(text), at
+
+    return decode
+
+
+def _list_node(data: bytes, at: int) -> tuple[list[bytes], int]:
+    container, at = read_length(data, at)
+    node, at = _one_string(data, at)
+    return node if container == _PLAIN_NODE else packed.listpack(node[0]), at
+
+
+# The command that adds elements, its words for each element, and the decoder.
+_COLLECTIONS: Final[dict[Type, tuple[bytes, int, _Decode]]] = {
+    Type.LIST: (b"RPUSH", 1, _one_string),
+    Type.LIST_ZIPLIST: (b"RPUSH", 1, _unpacked(packed.ziplist)),
+    Type.LIST_QUICKLIST_1: (b"RPUSH", 1, _unpacked(packed.ziplist)),
+    Type.LIST_QUICKLIST_2: (b"RPUSH", 1, _list_node),
+    Type.SET: (b"SADD", 1, _one_string),
+    Type.SET_INTSET: (b"SADD", 1, _unpacked(packed.intset)),
+    Type.SET_LISTPACK: (b"SADD", 1, _unpacked(packed.listpack)),
+    Type.ZSET: (b"ZADD", 2, _member_and_score),
+    Type.ZSET_TEXT: (b"ZADD", 2, _member_and_text_score),
+    Type.ZSET_ZIPLIST: (b"ZADD", 2, _unpacked(packed.ziplist)),
+    Type.ZSET_LISTPACK: (b"ZADD", 2, _unpacked(packed.listpack)),
+    Type.HASH: (b"HSET", 2, _two_strings),
+    Type.HASH_EXPIRING: (b"HSET", 2, _two_strings),
+    Type.HASH_ZIPMAP: (b"HSET", 2, _unpacked(packed.zipmap)),
+    Type.HASH_ZIPLIST: (b"HSET", 2, _unpacked(packed.ziplist)),
+    Type.HASH_LISTPACK: (b"HSET", 2, _unpacked(packed.listpack)),
+}

@@ -1,0 +1,396 @@
+"""The layout of each RDB value type, and the conversion of the types that the engine does not read.
+
+A value is read as a sequence of sections, so that it need not be in memory as a whole. Joined, the sections
+are the value in the engine's format. Values that the engine reads are copied without being decoded; the
+engine validates them.
+
+| Redis type | becomes |
+|---|---|
+| hash with expiring fields (7.4) | Valkey's hash with expiring fields |
+| hash with a template (8.10) | a plain hash |
+| stream (8.6, 8.8) | a stream without its idempotent producers; an unnamed consumer gets entries released by XNACK |
+| array (8.8) | refused |
+"""
+
+from collections.abc import Callable, Container, Generator, Iterator
+from enum import Enum, IntEnum, auto
+from functools import partial
+from typing import Final, NamedTuple
+
+from azimuth.cluster.rdb import packed
+from azimuth.cluster.rdb.buffer import Buffer, Reading
+from azimuth.cluster.rdb.encoding import (
+    TIME_BYTES,
+    RdbError,
+    Skip,
+    encode_length,
+    encode_string,
+    encode_time,
+    read_length,
+    read_string,
+    read_string_header,
+    read_time,
+    skip_all,
+    skip_bytes,
+    skip_length,
+    skip_string,
+    within,
+)
+
+# The engine logs the expiry of up to 1,024 fields as one command, which must fit into a log entry.
+EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
+ID_BYTES: Final = 16  # size of a stream entry's id
+NO_EXPIRY: Final = -1
+_MODULE_NAME_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
+
+
+class Type(IntEnum):
+    """The value types of the engine's format. All but the last have the same number in Redis."""
+
+    STRING = 0
+    LIST = 1
+    SET = 2
+    ZSET_TEXT = 3
+    HASH = 4
+    ZSET = 5
+    MODULE = 7
+    HASH_ZIPMAP = 9
+    LIST_ZIPLIST = 10
+    SET_INTSET = 11
+    ZSET_ZIPLIST = 12
+    HASH_ZIPLIST = 13
+    LIST_QUICKLIST_1 = 14
+    STREAM_1 = 15
+    HASH_LISTPACK = 16
+    ZSET_LISTPACK = 17
+    LIST_QUICKLIST_2 = 18
+    STREAM_2 = 19
+    SET_LISTPACK = 20
+    STREAM_3 = 21
+    HASH_EXPIRING = 22
+
+
+# The types whose value is a single string.
+SINGLE_STRING_TYPES: Final = frozenset({0, 9, 10, 11, 12, 13, 16, 17, 20})
+_MODULE_PRERELEASE, _STREAM_4, _STREAM_5 = 6, 26, 27
+
+
+class Kind(Enum):
+    """The content of a section."""
+
+    COUNT = auto()  # the number of items that follow
+    BYTES = auto()  # any part of a value that can only be decoded as a whole
+    ELEMENTS = auto()  # whole elements of a collection, or whole nodes of a list or stream
+    STREAM_STATE = auto()  # a stream's length and last id, and what later versions add
+    GROUP = auto()  # a consumer group's name and position
+    GROUP_PENDING = auto()  # pending entries: id, time and count of delivery
+    CONSUMER = auto()  # a consumer's name and times
+    CONSUMER_PENDING = auto()  # the ids of a consumer's pending entries
+
+
+class Section(NamedTuple):
+    kind: Kind
+    data: bytes
+
+
+Sections = Iterator[Section | None]  # None asks for more input
+
+
+def module_type_name(module_id: int) -> str:
+    """Return the nine-character name of a module's data type, such as "ReJSON-RL"."""
+    return "".join(_MODULE_NAME_LETTERS[module_id >> shift & 63] for shift in range(58, 9, -6))
+
+
+class ValueReader:
+    """A reader of the values of one RDB file or DUMP payload.
+
+    After a value's last section, `refusal` is the reason why the value cannot be used, or "". `omissions`
+    describes what conversions have left out so far.
+    """
+
+    def __init__(self, buffer: Buffer, *, is_valkey: bool, module_types: Container[str]) -> None:
+        self.refusal = ""
+        self.omissions: set[str] = set()
+        self._buffer = buffer
+        self._types = _VALKEY_TYPES if is_valkey else _REDIS_TYPES
+        self._module_types = module_types
+        self._templates: dict[int, list[bytes]] = {}  # the encoded field names of each hash template
+
+    def read(self, number: int) -> tuple[Type, Sections]:
+        """Start to read a value of type `number`. Return its type in the engine's format, and its sections.
+        Raises RdbError if the type is unknown, because such a value cannot even be skipped."""
+        if number not in self._types:
+            raise RdbError(f"its value has type {number}, which Azimuth does not know")
+        self.refusal = ""
+        converted, read = self._types[number]
+        return converted, read(self)
+
+    # -- types that are copied --
+
+    def _string(self) -> Sections:
+        header = yield from self._buffer.raw(lambda data, at: read_string_header(data, at)[1])
+        yield Section(Kind.BYTES, header)
+        (stored, _), _ = read_string_header(header, 0)
+        for chunk in self._buffer.chunks(stored):
+            yield None if chunk is None else Section(Kind.BYTES, chunk)
+
+    def _collection(self, skip: Skip, kind: Kind = Kind.ELEMENTS) -> Generator[Section | None, None, int]:
+        """Copy a count and that many items. Return the count."""
+        count = yield from self._buffer.read(read_length)
+        yield Section(Kind.COUNT, encode_length(count))
+        for run in self._buffer.runs(count, skip):
+            yield None if run is None else Section(kind, run)
+        return count
+
+    def _valkey_expiring_hash(self) -> Sections:
+        def skip_field(data: bytes, at: int) -> int:
+            expire_ms, end = read_time(data, skip_string(data, skip_string(data, at)))
+            self._check_field(data, at, expire_ms)
+            return end
+
+        return self._collection(skip_field)
+
+    def _check_field(self, data: bytes, at: int, expire_ms: int) -> None:
+        """Refuse the value if the hash field whose encoded name is at `at` expires and has too long a
+        name."""
+        if data[at] >= 0x80 and expire_ms != NO_EXPIRY:  # names of less than 16 kB begin with a lower byte
+            (_, size), _ = read_string_header(data, at)
+            if size > EXPIRING_FIELD_BYTES_MAX:
+                self.refusal = (
+                    f"the name of a hash field that expires exceeds {EXPIRING_FIELD_BYTES_MAX} bytes"
+                )
+
+    # -- modules --
+
+    def _module(self) -> Sections:
+        module_id = yield from self._buffer.read(read_length)
+        if (name := module_type_name(module_id)) not in self._module_types:
+            self.refusal = f"it is a value of the module type {name}, and the cluster has no such module"
+        yield Section(Kind.BYTES, encode_length(module_id))
+        yield from self.module_data()
+
+    def module_data(self) -> Sections:
+        """Copy the tagged numbers and strings that a module has saved, up to and including their end tag."""
+        while True:
+            tag = yield from self._buffer.read(read_length)
+            yield Section(Kind.BYTES, encode_length(tag))
+            if not tag:
+                return
+            if tag not in _MODULE_ITEMS:
+                raise RdbError(f"damaged: a module's data has the tag {tag}")
+            if _MODULE_ITEMS[tag] is skip_string:
+                yield from self._string()
+            else:
+                yield Section(Kind.BYTES, (yield from self._buffer.raw(_MODULE_ITEMS[tag])))
+
+    def _prerelease_module(self) -> Sections:
+        name = module_type_name((yield from self._buffer.read(read_length)))
+        raise RdbError(f"it is a value of the module type {name} in the format of a prerelease of Redis 4")
+
+    # -- Redis's hashes with expiring fields --
+
+    def _redis_expiring_hash(self, *, has_minimum: bool) -> Sections:
+        """Convert a hash table. Each field begins with its expiry: 0 for none, else a time that is relative
+        to the minimum and increased by one. Prereleases of 7.4 have no minimum, and store absolute times."""
+        base = (yield from self._buffer.read(read_time)) - 1 if has_minimum else 0
+        for section in self._collection(skip_all(skip_length, skip_string, skip_string)):
+            if section is None or section.kind is Kind.COUNT:
+                yield section
+                continue
+            data, at, fields = section.data, 0, []
+            while at < len(data):
+                time, begin = read_length(data, at)
+                at = skip_string(data, skip_string(data, begin))
+                fields.append(self._expiring_field(data[begin:at], time and base + time))
+            yield Section(Kind.ELEMENTS, b"".join(fields))
+
+    def _redis_expiring_listpack(self, *, has_minimum: bool) -> Sections:
+        """Convert a listpack of name, value and absolute expiry, which is 0 for none."""
+        if has_minimum:
+            yield from self._buffer.read(read_time)
+        items = packed.listpack((yield from self._buffer.read(read_string)))
+        if len(items) % 3 or not all(time.isdigit() and len(time) < 20 for time in items[2::3]):
+            raise RdbError("damaged: a hash field has no valid expiry")
+        yield Section(Kind.COUNT, encode_length(len(items) // 3))
+        for name, value, time in zip(items[::3], items[1::3], items[2::3], strict=True):
+            field = encode_string(name) + encode_string(value)
+            yield Section(Kind.ELEMENTS, self._expiring_field(field, int(time)))
+
+    def _expiring_field(self, name_and_value: bytes, expire_ms: int) -> bytes:
+        if not 0 <= expire_ms < 1 << 63:
+            raise RdbError("damaged: a hash field has no valid expiry")
+        self._check_field(name_and_value, 0, expire_ms or NO_EXPIRY)
+        return name_and_value + encode_time(expire_ms or NO_EXPIRY)
+
+    # -- Redis's hashes with templates, which store the field names that many hashes share only once --
+
+    def read_template(self) -> Reading[None]:
+        """Read the definition of a hash template, to which later values of the file refer."""
+        number = yield from self._buffer.read(read_length)
+        self._templates[number] = yield from self._strings((yield from self._buffer.read(read_length)))
+
+    def _strings(self, count: int) -> Reading[list[bytes]]:
+        strings = []
+        for _ in range(count):
+            strings.append((yield from self._buffer.raw(skip_string)))
+        return strings
+
+    def _template_hash(self, *, is_packed: bool, is_reference: bool) -> Sections:
+        names: list[bytes] | None = None
+        if not is_reference and (yield from self._buffer.read(read_length)):
+            names = yield from self._strings((yield from self._buffer.read(read_length)))
+        elif not is_reference:
+            names = list(map(encode_string, packed.listpack((yield from self._buffer.read(read_string)))))
+        if is_packed:  # the first item is the template's number
+            items = packed.listpack((yield from self._buffer.read(read_string)))
+            if is_reference and items and items[0].isdigit():
+                names = self._templates.get(int(items[0][:20]))
+            values = list(map(encode_string, items[1:]))
+        else:
+            if is_reference:
+                names = self._templates.get((yield from self._buffer.read(read_length)))
+            values = yield from self._strings(len(names or ()))
+        if names is None or len(names) != len(values):
+            raise RdbError("damaged: a hash does not match its template")
+        yield Section(Kind.COUNT, encode_length(len(names)))
+        yield from (Section(Kind.ELEMENTS, name + value) for name, value in zip(names, values, strict=True))
+
+    # -- streams --
+
+    def _stream(self, number: int) -> Sections:
+        buffer, is_first = self._buffer, number == Type.STREAM_1
+        yield from self._collection(_skip_two_strings)
+        yield Section(Kind.STREAM_STATE, (yield from buffer.raw(_skip_lengths(3 if is_first else 8))))
+        groups = yield from buffer.read(read_length)
+        yield Section(Kind.COUNT, encode_length(groups))
+        for _ in range(groups):
+            group = yield from buffer.raw(skip_all(skip_string, _skip_lengths(2 if is_first else 3)))
+            yield Section(Kind.GROUP, group)
+            yield from self._collection(_skip_pending_entry, Kind.GROUP_PENDING)
+            yield from self._consumers_and_released() if number == _STREAM_5 else self._consumers(number)
+        if number >= _STREAM_4:
+            yield from self._skip_producers()
+
+    def _consumers(self, number: int) -> Sections:
+        count = yield from self._buffer.read(read_length)
+        yield Section(Kind.COUNT, encode_length(count))
+        skip = skip_all(skip_string, skip_bytes(TIME_BYTES * (2 if number >= Type.STREAM_3 else 1)))
+        for _ in range(count):
+            yield Section(Kind.CONSUMER, (yield from self._buffer.raw(skip)))
+            yield from self._collection(skip_bytes(ID_BYTES), Kind.CONSUMER_PENDING)
+
+    def _consumers_and_released(self) -> Sections:
+        """Read a group's consumers, and then the entries that XNACK has released, which have no consumer.
+
+        The engine needs a consumer for each pending entry, so one is added. That changes the count before
+        the consumers, so they are buffered: 16 bytes for each pending entry.
+        """
+        consumers = yield from _collected(self._consumers(_STREAM_5))
+        _, *released = yield from _collected(self._collection(skip_bytes(ID_BYTES)))
+        if released:
+            run = b"".join(section.data for section in released)
+            ids = sorted(run[at : at + ID_BYTES] for at in range(0, len(run), ID_BYTES))
+            names = {read_string(data, 0)[0] for kind, data in consumers if kind is Kind.CONSUMER}
+            name = b""
+            while name in names:
+                name += b"_"
+            consumers[0] = Section(Kind.COUNT, encode_length(read_length(consumers[0].data, 0)[0] + 1))
+            consumers += [
+                Section(Kind.CONSUMER, encode_string(name) + encode_time(0) + encode_time(-1)),
+                Section(Kind.COUNT, encode_length(len(ids))),
+                Section(Kind.CONSUMER_PENDING, b"".join(ids)),
+            ]
+        yield from consumers
+
+    def _skip_producers(self) -> Reading[None]:
+        """Skip the ids by which a stream of Redis 8.6 recognizes a repeated XADD."""
+        yield from self._buffer.raw(_skip_lengths(2))
+        for _ in range((yield from self._buffer.read(read_length))):
+            yield from self._buffer.raw(skip_string)
+            self.omissions.add("the streams' records of idempotent producers (XADD IDMP)")
+            yield from discarded(self._collection(skip_all(skip_string, _skip_lengths(2))))
+        yield from self._buffer.raw(_skip_lengths(2))
+
+    # -- arrays --
+
+    def _array(self) -> Sections:
+        self.refusal = "it is an array, a type of Redis 8.8 that Valkey does not have"
+        count = yield from self._buffer.read(read_length)
+        if (yield from self._buffer.read(read_length)):  # whether it has an insert position
+            yield from self._buffer.read(read_length)
+        yield from (None for run in self._buffer.runs(count, _skip_array_element) if run is None)
+
+
+def discarded(sections: Sections) -> Reading[None]:
+    """Read `sections` to their end without keeping them."""
+    yield from (None for section in sections if section is None)
+
+
+def _collected(sections: Sections) -> Reading[list[Section]]:
+    found = []
+    for section in sections:
+        if section is None:
+            yield None
+        else:
+            found.append(section)
+    return found
+
+
+def _skip_lengths(count: int) -> Skip:
+    return skip_all(*[skip_length] * count)
+
+
+def _skip_two_strings(data: bytes, at: int) -> int:
+    return skip_string(data, skip_string(data, at))
+
+
+def _skip_text_score(data: bytes, at: int) -> int:
+    return at + 1 + (data[at] if data[at] < 253 else 0)  # 253 to 255 stand for NaN and the infinities
+
+
+def _skip_array_element(data: bytes, at: int) -> int:
+    tag, at = read_length(data, skip_length(data, at))
+    return within(data, at + 8) if tag in (1, 2) else skip_string(data, at)  # 1: integer, 2: float
+
+
+def _copy(skip: Skip) -> Callable[[ValueReader], Sections]:
+    return partial(ValueReader._collection, skip=skip)
+
+
+_skip_pending_entry: Final = skip_all(skip_bytes(ID_BYTES + TIME_BYTES), skip_length)
+# By tag: signed and unsigned integer, float, double, string.
+_MODULE_ITEMS: Final = {1: skip_length, 2: skip_length, 3: skip_bytes(4), 4: skip_bytes(8), 5: skip_string}
+
+_Readers = dict[int, tuple[Type, Callable[[ValueReader], Sections]]]
+_COPIED: Final[dict[int, Callable[[ValueReader], Sections]]] = {
+    **dict.fromkeys(SINGLE_STRING_TYPES, ValueReader._string),
+    Type.LIST: _copy(skip_string),
+    Type.SET: _copy(skip_string),
+    Type.ZSET_TEXT: _copy(skip_all(skip_string, _skip_text_score)),
+    Type.HASH: _copy(_skip_two_strings),
+    Type.ZSET: _copy(lambda data, at: skip_string(data, at) + 8),
+    Type.MODULE: ValueReader._module,
+    Type.LIST_QUICKLIST_1: _copy(skip_string),
+    Type.LIST_QUICKLIST_2: _copy(skip_all(skip_length, skip_string)),
+    **{it: partial(ValueReader._stream, number=it) for it in (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3)},
+}
+_COMMON_TYPES: Final[_Readers] = {int(number): (Type(number), read) for number, read in _COPIED.items()}
+_VALKEY_TYPES: Final[_Readers] = {
+    **_COMMON_TYPES,
+    22: (Type.HASH_EXPIRING, ValueReader._valkey_expiring_hash),
+}
+_REDIS_TYPES: Final[_Readers] = {
+    **_COMMON_TYPES,
+    _MODULE_PRERELEASE: (Type.MODULE, ValueReader._prerelease_module),
+    22: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_hash, has_minimum=False)),
+    23: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_listpack, has_minimum=False)),
+    24: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_hash, has_minimum=True)),
+    25: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_listpack, has_minimum=True)),
+    _STREAM_4: (Type.STREAM_3, partial(ValueReader._stream, number=_STREAM_4)),
+    _STREAM_5: (Type.STREAM_3, partial(ValueReader._stream, number=_STREAM_5)),
+    28: (Type.LIST, ValueReader._array),
+    29: (Type.HASH, partial(ValueReader._template_hash, is_packed=True, is_reference=False)),
+    30: (Type.HASH, partial(ValueReader._template_hash, is_packed=True, is_reference=True)),
+    31: (Type.HASH, partial(ValueReader._template_hash, is_packed=False, is_reference=False)),
+    32: (Type.HASH, partial(ValueReader._template_hash, is_packed=False, is_reference=True)),
+}
