@@ -3,6 +3,7 @@
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -112,3 +113,9 @@ def valkey_binary() -> str:
 def redis_binary() -> str | None:
     """Return the path of `redis-server` (Debian's Redis 7), or None if it is not installed."""
     return shutil.which("redis-server")
+
+
+def redis8_binary() -> str | None:
+    """Return the path of the Redis 8 server that `make redis8` installs, or None if it is not installed."""
+    path = Path(sys.prefix) / "redis8" / "bin" / "redis-server"
+    return str(path) if path.exists() else None
