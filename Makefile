@@ -9,7 +9,7 @@ MINUTES ?= 10
 FUZZ_SECONDS ?= 120
 BATCH := 1000
 
-.PHONY: demo test test-python test-in-venv nightly nightly-pure nightly-nodes check docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules helm kubernetes clean
+.PHONY: demo test test-python test-in-venv nightly nightly-pure nightly-nodes check docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules helm redis8 kubernetes clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -144,6 +144,11 @@ CONDA_CREATE := micromamba create --quiet --yes --override-channels --channel co
 helm: $(VENV)/helm/bin/helm
 $(VENV)/helm/bin/helm: | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/helm 'kubernetes-helm=4.2'
+
+# For the tests of data that comes from Redis 8.
+redis8: $(VENV)/redis8/bin/redis-server
+$(VENV)/redis8/bin/redis-server: | $(VENV)/.installed
+	$(CONDA_CREATE) $(abspath $(VENV))/redis8 'redis-server=8.8'
 
 # A control plane, for the nightly tests that operate a cluster through Helm. They also need root.
 kubernetes: helm $(VENV)/kubernetes/bin/kube-apiserver
