@@ -1,7 +1,8 @@
 """Edits Lua scripts so that their calls get the same checks as clients' commands.
 
 Keys of other shards are rejected, since the local engine would silently miss them. Cursors are marked
-(front/engine/cursors.py), and writes that would differ on replicas are rewritten (determinism.py).
+(front/engine/cursors.py), writes that would differ on replicas are rewritten (determinism.py), and limits are
+applied (script_limits.py).
 
 `redis.call` is wrapped (front/protocol/lua.py) unless the source shows that a call needs none of this. If the
 source hides its calls, or is too long to analyse, `redis` itself is replaced, along with everything that
@@ -18,7 +19,7 @@ from itertools import islice
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange
-from azimuth.cluster.front.commands import determinism
+from azimuth.cluster.front.commands import determinism, script_limits
 from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
@@ -257,7 +258,7 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
         named = _COMMAND.match(bare, end)
         spec = named and table.specs.get(named[1].lower().decode())
         scans = spec is not None and spec.name in cursors.CURSOR_AT
-        rewrites = bool(named and spec and _may_diverge(spec, table, bare, named.end()))
+        rewrites = bool(named and spec and _needs_check(spec, table, bare, named.end()))
         if (
             named
             and not (scans or rewrites)
@@ -287,9 +288,12 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
     )
 
 
-def _may_diverge(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
-    """Return whether a `redis.call` in a script may have a different result on a replica. `bare` is the Lua
-    source with comments and most strings blanked out, and `at` is the position after the command's name."""
+def _needs_check(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
+    """Return whether a `redis.call` in a script may exceed a limit, or have a different result on a replica.
+    `bare` is the Lua source with comments and most strings blanked out, and `at` is the position after the
+    command's name."""
+    if script_limits.is_limited(spec.name, table):
+        return True
     arity = determinism.safe_arity(spec.name, table)
     if arity is None:
         return False
@@ -306,7 +310,7 @@ def _wrappers(
 
     * `commands` names the commands that need a check of their key positions or SCAN cursor. Single-key
       commands without a cursor need not be listed.
-    * `rewritten` names the commands that may have to be made deterministic.
+    * `rewritten` names the commands that may have to be made deterministic, or checked against a limit.
     * `keys` enables the check that rejects keys of other shards.
     """
     parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
@@ -319,6 +323,9 @@ def _wrappers(
     if commands & cursors.CURSOR_AT.keys():
         parts += cursors.IN_LUA
         checks += _CHECK_CURSOR
+    if limits := script_limits.for_scripts(rewritten, table):
+        parts += limits
+        checks += script_limits.CHECK_IN_SCRIPT
     if rewrites := determinism.for_scripts(rewritten, table):
         parts += rewrites
         checks += determinism.CHECK_IN_SCRIPT
