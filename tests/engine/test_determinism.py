@@ -346,7 +346,7 @@ def probe_of(front: Front, command: str) -> list[bytes]:
     [
         ("'hdel', KEYS[1], ARGV[1]", False),
         ("'HDEL', KEYS[1] .. ':x', 'a, b'", False),
-        ("'hexpire', KEYS[1], 60, 'FIELDS', 1, ARGV[1]", False),
+        ("'hpersist', KEYS[1], 'FIELDS', 1, ARGV[1]", False),
         ("'hset', KEYS[1], unpack(ARGV)", False),
         ("'hdel', KEYS[1], 'a', 'b'", True),
         ("'hdel', KEYS[1], unpack(ARGV)", True),
