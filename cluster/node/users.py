@@ -141,8 +141,11 @@ class Admission:
 
     def sync_engine(self) -> None:
         """Send the current users to the engine."""
-        if self.engine is not None and self.access.version:
+        if self.engine is None:
+            return
+        if self.access.version:
             self.engine.tell(self.access.version, self._admitted)
+        self.engine.restrict_default_user()
 
     def forget_engine(self) -> None:
         """Forget which ACL users were sent to the engine, so that they are sent again. Call this when the

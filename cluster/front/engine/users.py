@@ -6,8 +6,9 @@ whether the user may run them (`ACL DRYRUN`), and the answer is cached. An error
 and is never cached. The permissions in `PREFETCHED` are fetched together with the users, so that these
 commands need not wait.
 
-1. The engine's `default` user belongs to the node. It has all permissions, and only the node can reach the
-   socket. The clients' `default` user has another name in the engine.
+1. The engine's `default` user belongs to the node. Only the node can reach the socket. That user lacks only
+   the unknown and nondeterministic commands, so that no script calls them if no login is required. The
+   clients' `default` user has another name in the engine.
 2. A user has no password in the engine, because the front has already checked it.
 3. A lane needs a few commands regardless of the user's permissions (`LANE_RULES`). So every user may run
    MULTI, EXEC and UNWATCH, which access no data. For ROLE the front checks a command of the same categories.
@@ -16,6 +17,8 @@ commands need not wait.
 5. A deleted user stays in the engine without permissions. So does a user whose rules this engine rejects,
    because its previous rules may allow what the new ones forbid. Neither is removed, because the engine
    would close that user's shared lanes, which the node takes for an engine failure.
+6. The rules for the commands of modules depend on the command table (acl_rules.py). When it changes, the
+   users are sent again, and their lanes stay open meanwhile.
 """
 
 from collections import deque
@@ -28,7 +31,8 @@ import hiredis
 from azimuth.cluster.engine.protocol import Engine, Lane
 from azimuth.cluster.errors import Busy, TryAgain
 from azimuth.cluster.front.commands import determinism
-from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.engine import acl_rules
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import (
     ReplySplitter,
     encode_array,
@@ -88,6 +92,33 @@ class EngineUsers:
         self._rights: dict[str, dict[str, bool | None]] = {}
         self._busy = ""  # the engine's BUSY error, only while it is passed on to the clients that wait
         self.refused: dict[str, str] = {}  # the error for each user whose rules this engine rejects
+        self._table: CommandTable | None = None
+        self._users_table: CommandTable | None = None  # the table for which the users were last sent
+        self._denials: list[str] = []  # the rules that the engine's `default` user should have
+        self._confirmed_denials: list[str] = []  # those that it has
+
+    def learn(self, table: CommandTable) -> None:
+        """Use a new command table for the users' rules. The next `tell` and `restrict_default_user` send
+        them."""
+        self._table, self._denials = table, acl_rules.denials_for_everyone(table)
+
+    @property
+    def is_behind_table(self) -> bool:
+        """Whether the engine may still have rules that were made for an earlier command table."""
+        has_old_users = bool(self._rules) and (self._users_table is not self._table or bool(self._expected))
+        return has_old_users or self._confirmed_denials != self._denials
+
+    def restrict_default_user(self) -> None:
+        """Deny the refused commands of modules to the engine's `default` user, unless that is done or earlier
+        requests are unanswered."""
+        denials = self._denials
+
+        def answered(reply: bytes) -> None:
+            if reply == b"+OK\r\n":
+                self._confirmed_denials = denials
+
+        if self._confirmed_denials != denials and not self._expected:
+            self._send(["ACL", "SETUSER", DEFAULT, "+@all", *denials], answered)
 
     def forget(self) -> None:
         """Discard all state about the engine, because its process has stopped or been replaced."""
@@ -95,13 +126,16 @@ class EngineUsers:
             self._lane.close()  # or its late replies would be matched to requests on the next lane
         self._known.clear()
         self._confirmed = set()
+        self._confirmed_denials = []
         self._on_closed()
 
     def tell(self, version: int, users: Mapping[str, User]) -> None:
         """Configure `users` in the engine with ACL SETUSER. Does nothing if the engine already has this
         `version` of the users, or has not yet answered earlier requests."""
-        if self._expected or self.version == version:
+        if self._expected or (self.version == version and self._users_table is self._table):
             return
+        if self._users_table is not self._table:
+            self._users_table, self._rights = self._table, {}
         refused: dict[str, str] = {}
         busy = False
         names = {engine_name(name) for name in users}
@@ -121,7 +155,8 @@ class EngineUsers:
         self._known |= names
         self._confirmed &= names
         for name, user in users.items():
-            rules = ["reset", "on", "nopass", *user.access.split(), *LANE_RULES, *determinism.ACL_RULES]
+            access = acl_rules.rules_for_engine(user.access, self._table)
+            rules = ["reset", "on", "nopass", *access, *LANE_RULES, *determinism.ACL_RULES]
             self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))
 
         def on_users_set(reply: bytes) -> None:
@@ -154,7 +189,7 @@ class EngineUsers:
         def answered(reply: bytes) -> None:
             on_done(_text(reply) if reply[:1] == b"-" else "")
 
-        self._send(["ACL", "SETUSER", _PROBE, "reset", *access.split()], answered)
+        self._send(["ACL", "SETUSER", _PROBE, "reset", *acl_rules.rules_for_engine(access, self._table)], answered)
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:
@@ -234,7 +269,8 @@ class EngineUsers:
             nonlocal refusal
             refusal = reply if reply[:1] == b"-" else b""
 
-        self._send(["ACL", "SETUSER", _PROBE, "reset", "on", *passwords, *user.access.split()], on_set)
+        rules = acl_rules.without_module_categories(user.access, self._table)
+        self._send(["ACL", "SETUSER", _PROBE, "reset", "on", *passwords, *rules], on_set)
         self.request([b"ACL", b"GETUSER", _PROBE.encode()], lambda reply: on_reply(refusal or reply))
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 

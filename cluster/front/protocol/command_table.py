@@ -6,7 +6,8 @@ GEORADIUS and GEORADIUSBYMEMBER need special code, as they do in the engine, bec
 anywhere.
 
 *Handling* is decided here, by an **allow-list**. An engine command that these tables do not list is rejected,
-because it could change the engine in ways that the node does not expect. Dispositions:
+because it could change the engine in ways that the node does not expect. The operator can allow such an
+*unknown* command by name. Dispositions:
 
 | disposition | answered by |
 |---|---|
@@ -176,6 +177,7 @@ REFUSED: Final[dict[str, str]] = {
 }
 _ABOUT_CLUSTERS: Final = frozenset({"asking", "cluster"})  # clients use these to detect cluster mode
 _UNKNOWN: Final = "unknown to this version of azimuth"
+_MANAGED_CONTAINERS: Final = _names("acl client function script")  # no new subcommand can be allowed
 _WRITES_WITHOUT_FLAG: Final = _names("eval evalsha fcall pfcount publish spublish")
 # Patterns for script calls that could lose writes. `_LUA_TEXT` matches comments and strings, in which the
 # same words are harmless.
@@ -207,10 +209,25 @@ def policy(full_name: str) -> tuple[Disposition, str]:
     container = full_name.partition("|")[0]
     if container in module_commands.SUPPORTED:
         return Disposition.PLAIN, ""
-    reason = (
-        REFUSED.get(full_name) or REFUSED.get(container) or module_commands.refusal(container) or _UNKNOWN
+    quoted = f"'{full_name.upper()}'" if "|" in full_name else full_name.upper()
+    reason = _listed_refusal(full_name) or (
+        f"{_UNKNOWN}; if it gives all replicas the same data, allow it with `azimuth commands allow {quoted}`"
     )
     return Disposition.REFUSED, f"'{full_name}' is refused: {reason}"
+
+
+def _listed_refusal(full_name: str) -> str:
+    """Return the reason for refusing a command that is on no allow-list, or "" if it is merely unknown."""
+    container, _, subcommand = full_name.partition("|")
+    reason = REFUSED.get(full_name) or REFUSED.get(container) or module_commands.refusal(container)
+    if not reason and subcommand and container in _MANAGED_CONTAINERS:
+        return f"{_UNKNOWN}, and the node manages what {container.upper()} changes"
+    return reason
+
+
+def permanent_refusal(full_name: str) -> str:
+    """Return the reason why the operator cannot allow a command by name, or "" if its name gives none."""
+    return _listed_refusal(full_name) if policy(full_name)[0] is Disposition.REFUSED else ""
 
 
 # -- keys that no key specification describes --------------------------------------------------------------
@@ -316,6 +333,7 @@ class CommandSpec:
     varies: Callable[[Sequence[bytes]], bool] | None = None
     family: str = ""  # for a known module's command, its ACL category without the @: "json", "search"
     is_corrected: bool = False  # the flags or keys differ from those that the engine reports
+    is_unknown: bool = False  # this version does not know it, so it runs only if the operator allows it
 
     @property
     def is_keyless(self) -> bool:
@@ -429,6 +447,10 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
             )
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
             return replace(spec, variant=variant, varies=_calls_set_repl if spec.together else _loses_writes)
+        case "ft.create" | "ft.alter":
+            refusal = f"'{spec.full_name}' with SKIPINITIALSCAN is refused: {module_commands.SKIPS_SCAN}"
+            variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
+            return replace(spec, variant=variant, varies=module_commands.skips_initial_scan)
         case "xread" | "xreadgroup":
             return replace(spec, variant=replace(spec, disposition=Disposition.BLOCKING), varies=_has_block)
         case "copy" if not spec.together or PLAIN_DATABASES == 1:
@@ -473,8 +495,8 @@ _FRONT_OWN: Final = (
 class CommandTable:
     """All commands of an engine, looked up by case-insensitive name."""
 
-    # A cache of the last `from_engine` call: the reply, `together`, and the resulting table.
-    _last: ClassVar[tuple[object, bool, "CommandTable"] | None] = None
+    # A cache of the last `from_engine` call: the reply, the options, and the resulting table.
+    _last: ClassVar[tuple[object, object, "CommandTable"] | None] = None
 
     def __init__(self, specs: Iterable[CommandSpec]) -> None:
         self.specs: dict[str, CommandSpec] = {spec.name: spec for spec in sorted(specs, key=lambda s: s.name)}
@@ -483,26 +505,30 @@ class CommandTable:
             for spelling in (name, name.upper(), name.capitalize()):
                 self._spellings[spelling.encode()] = spec
         self._spellings_max = len(self._spellings) + _SPELLINGS_MAX
+        # The commands and subcommands of known modules, and the unknown ones
+        self.added_specs = tuple(
+            spec for spec in self.all_specs() if (spec.family or spec.is_unknown) and not spec.subcommands
+        )
 
     @classmethod
-    def from_engine(cls, reply: object, *, together: bool = False) -> "CommandTable":
+    def from_engine(cls, reply: object, *, together: bool = False, allowed: frozenset[str] = frozenset()) -> "CommandTable":
         """Build the table from the engine's reply to COMMAND, as parsed by hiredis. `together` means that
-        cluster mode is disabled, so a command's keys may be in different slots. Raises EngineError if the
-        reply has an unexpected format."""
+        cluster mode is disabled, so a command's keys may be in different slots. `allowed` holds the unknown
+        commands that the operator has allowed. Raises EngineError if the reply has an unexpected format."""
         if not isinstance(reply, list) or not reply:
             raise EngineError("the engine's reply to COMMAND is not a list of commands")
-        if cls._last is not None and cls._last[0] is reply and cls._last[1] is together:
+        if cls._last is not None and cls._last[0] is reply and cls._last[1] == (together, allowed):
             return cls._last[2]  # the nodes of a simulation share the model engine's reply object
         try:
             known = {entry[0] for entry in reply}
             own = (entry for entry in _FRONT_OWN if entry[0] not in known)
-            table = cls(_read_command(entry, together) for entry in (*reply, *own))
+            table = cls(_read_command(entry, together, allowed) for entry in (*reply, *own))
         except (IndexError, KeyError, TypeError, ValueError) as error:
             raise EngineError(
                 "the engine's reply to COMMAND is not that of Redis 7 or Valkey "
                 f"({type(error).__name__}: {error})"
             ) from error
-        cls._last = reply, together, table
+        cls._last = reply, (together, allowed), table
         return table
 
     def __len__(self) -> int:
@@ -584,12 +610,12 @@ def _text(value: object) -> str:
     raise TypeError(f"expected a name, got {type(value).__name__}")
 
 
-def _read_command(entry: Any, together: bool, container: str | None = None) -> CommandSpec:
+def _read_command(entry: Any, together: bool, allowed: frozenset[str], container: str | None = None) -> CommandSpec:
     """Parse one element of the reply to COMMAND into a command spec.
 
     `entry` holds name, arity, flags, first key, last key, step, categories, tips, key specs and subcommands.
-    `together` means that cluster mode is disabled. For a subcommand, `container` is the parent command's
-    name.
+    `together` means that cluster mode is disabled. `allowed` holds the unknown commands that may run. For a
+    subcommand, `container` is the parent command's name.
     """
     full_name = _text(entry[0]).lower()
     name = container or full_name
@@ -624,8 +650,10 @@ def _read_command(entry: Any, together: bool, container: str | None = None) -> C
     )
     if family := module_commands.family_of(name):
         spec = _corrected(spec, family)
+    if policy(full_name)[0] is Disposition.REFUSED and not _listed_refusal(full_name) and not entry[9]:
+        spec = _unknown(spec, allowed)
     for child in entry[9]:
-        sub = _read_command(child, together, full_name)
+        sub = _read_command(child, together, allowed, full_name)
         short = sub.full_name.partition("|")[2]
         spec.subcommands[short.encode()] = spec.subcommands[short.upper().encode()] = sub
     return _with_variant(spec)
@@ -635,21 +663,54 @@ def _corrected(spec: CommandSpec, family: str) -> CommandSpec:
     """Return the spec of a known module's command, with its correction and its ACL categories."""
     correction = module_commands.CORRECTIONS.get(spec.name, module_commands.NO_CORRECTION)
     if correction.writes and not spec.is_write:
-        flags = (spec.flags - {"readonly"}) | {"write"}
-        spec = replace(spec, flags=flags, is_write=True, is_read=False, is_corrected=True)
+        spec = replace(_as_write(spec), is_corrected=True)
     keys = correction.keys
     if keys is not None and keys != spec.key_specs:
         first, last, step = 0, 0, 1
         if len(keys) == 1:
             first, step = keys[0].begin, keys[0].step
             last = keys[0].last_key + (first if keys[0].last_key >= 0 else 0)
-        spec = replace(spec, first_key=first, last_key=last, key_step=step, key_specs=keys, is_corrected=True)
-        spec = replace(spec, key_at=0)
+        spec = replace(spec, first_key=first, last_key=last, key_step=step, key_specs=keys)
+        spec = replace(spec, key_at=0, is_corrected=True)
     # These modules report every arity as -1, so a command may end before its key.
     if spec.arity == -1 and spec.first_key == spec.last_key == 1:
         spec = replace(spec, arity=-2, key_at=1)
-    categories = spec.categories | {f"@{family}", "@write" if spec.is_write else "@read"}
-    return replace(spec, family=family, categories=categories)
+    return _with_categories(replace(spec, family=family))
+
+
+def _as_write(spec: CommandSpec) -> CommandSpec:
+    return replace(spec, flags=(spec.flags - {"readonly"}) | {"write"}, is_write=True, is_read=False)
+
+
+def _with_categories(spec: CommandSpec) -> CommandSpec:
+    """Return `spec` with the ACL categories that follow from its flags and its family."""
+    categories = (spec.categories - {"@read"}) | {"@write" if spec.is_write else "@read"}
+    if categories.isdisjoint({"@fast", "@slow"}):
+        categories |= {"@fast" if "fast" in spec.flags else "@slow"}
+    return replace(spec, categories=categories | ({f"@{spec.family}"} if spec.family else set()))
+
+
+def _unknown(spec: CommandSpec, allowed: frozenset[str]) -> CommandSpec:
+    """Return the spec of a command that this version does not know. It is refused unless `allowed` has its
+    name or its container's, and its flags show that the node can run it like a data command."""
+    spec = replace(spec, is_unknown=True)
+    if not spec.flags.isdisjoint({"admin", "pubsub"}):
+        obstacle = "it administers the engine or subscribes a connection"
+    elif "movablekeys" in spec.flags and not _describes_moving_keys(spec.key_specs):
+        obstacle = "the engine does not report where its keys are"
+    elif allowed.isdisjoint({spec.name, spec.full_name}):
+        return spec
+    else:
+        disposition = Disposition.BLOCKING if "blocking" in spec.flags else Disposition.PLAIN
+        spec = replace(spec, disposition=disposition, refusal="")
+        return _with_categories(spec if spec.is_read else _as_write(spec))  # without a flag, it may write
+    return replace(spec, refusal=f"'{spec.full_name}' is refused: {_UNKNOWN}, and {obstacle}")
+
+
+def _describes_moving_keys(key_specs: Sequence[KeySpec]) -> bool:
+    """Return whether `key_specs` explain a command's flag `movablekeys`. If not, only its module knows the
+    keys."""
+    return len(key_specs) > 1 or any(keys.keyword is not None or keys.counted for keys in key_specs)
 
 
 def _read_key_spec(entry: Any) -> KeySpec | None:

@@ -10,6 +10,7 @@ Three tables, by lower-case command name. A container's name covers its subcomma
 Any other command of a module is unknown, and refused until the operator allows it.
 """
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.protocol.key_spec import KeySpec, counted_keys, key_range
@@ -64,7 +65,7 @@ SUPPORTED: Final = frozenset(
     + SEARCH_WRITES
 )
 
-# A family's name covers all of its commands.
+# A family's name covers all of its commands that are not supported.
 REFUSED: Final = {
     "topk": "a Top-K list decays at random, so replicas would hold different lists; count with CMS.INCRBY "
     "and rank with a sorted set",
@@ -79,7 +80,12 @@ REFUSED: Final = {
     ),
     "ft.config": "it would configure one engine only; pass the option as an argument of the module",
     "ft.debug": "the node configures its engine",
+    "search": "this version of azimuth cannot run it on all shards or check the rights to its documents",
 }
+SKIPS_SCAN: Final = (
+    "an engine that loads a snapshot indexes the old keys after all, so replicas would find other documents; "
+    "omit the option, or index a new prefix"
+)
 
 
 class Correction(NamedTuple):
@@ -113,10 +119,17 @@ CORRECTIONS: Final = {
 def family_of(name: str) -> str:
     """Return the family of a known module's command, such as "bloom" for "bf.add". Returns "" for any other
     command."""
-    prefix, dot, _ = name.partition(".")
+    prefix, dot, _ = name.removeprefix("_").partition(".")  # RediSearch's internal commands begin with _FT
     return _FAMILIES.get(prefix, "") if dot else ""
 
 
 def refusal(name: str) -> str:
-    """Return the reason why a module's command can never be allowed, or "" if there is none."""
-    return REFUSED.get(name) or REFUSED.get(family_of(name), "")
+    """Return the reason why an unsupported command of a module can never be allowed, or "" if there is
+    none."""
+    family = family_of(name)
+    return REFUSED.get(name, REFUSED.get(family, "")) if family else ""
+
+
+def skips_initial_scan(args: Sequence[bytes]) -> bool:
+    """Return whether FT.CREATE or FT.ALTER has the option SKIPINITIALSCAN."""
+    return any(word.upper() == b"SKIPINITIALSCAN" for word in args[2:])

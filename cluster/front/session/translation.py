@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
-from azimuth.cluster.front.commands import config, determinism, info
+from azimuth.cluster.front.commands import command_info, config, determinism, info
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
 from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
@@ -51,6 +51,8 @@ def translated(
         rewrite = partial(host.rewrite_acl_log, args=args, protocol=protocol)
     elif name == "client|unblock" and (number := strict_integer(args[2])) is not None:
         raw = encode_command([*args[:2], b"%d" % host.engine_client(number), *args[3:]])
+    elif name in command_info.DESCRIBING and host.table is not None:
+        rewrite = command_info.corrected_reply(name, args, host.table, protocol)
     elif spec.is_write and host.table is not None:
         raw = determinism.as_script(args, spec, host.table) or raw
     return raw, rewrite

@@ -4,6 +4,7 @@ import time
 from collections.abc import Mapping
 
 from azimuth.cluster.node import Node
+from azimuth.cluster.node.command_table import ALLOWED_COMMANDS
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.security.iam import IamKey, verifies
 from azimuth.cluster.runtime.settings.network import NetworkRules
@@ -54,6 +55,8 @@ class LiveSettings:
         if engine is not None:
             why = "is blocked by a script" if engine.busy_reply else "has not confirmed the value"
             found = {PARAMETER + name: f"its engine {why}" for name in engine.unconfirmed_parameters}
+        if self._node.users.engine is not None and self._node.users.engine.is_behind_table:
+            found[ALLOWED_COMMANDS] = "its engine has not confirmed the list"
         if not settings.is_saved:
             cause = f" ({settings.save_failure})" if settings.save_failure else ""
             found |= dict.fromkeys(settings.record.changes, f"has not saved the settings{cause}")

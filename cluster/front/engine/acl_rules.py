@@ -1,0 +1,113 @@
+"""Extends a user's ACL rules so that they treat the commands of modules like the engine's own.
+
+Redis Stack's modules put their commands into no ACL category, and demand the right to read and write every
+key, also for a read. So the node evaluates the rules for these commands itself, and gives the engine the
+result by name. Commands that the node refuses are denied as well, which keeps scripts from calling them.
+
+If the engine has only commands that this version knows, and no module, the rules stay as they are.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
+
+_ALIASES = {"allcommands": "+@all", "nocommands": "-@all"}
+
+
+def without_module_categories(access: str, table: CommandTable | None) -> list[str]:
+    """Split `access` into rules, and replace categories such as `+@json`, which the engine may not know, with
+    their commands."""
+    added = () if table is None else table.added_specs
+    rules: list[str] = []
+    for word in access.split():
+        rule = word.removeprefix("(").removesuffix(")")
+        names = [spec.full_name for spec in added if spec.family and rule[1:].lower() == f"@{spec.family}"]
+        if names and rule[0] in "+-":
+            word = word.replace(rule, " ".join(rule[0] + name for name in names))
+        rules += word.split()
+    return rules
+
+
+def rules_for_engine(access: str, table: CommandTable | None) -> list[str]:
+    """Return the arguments of ACL SETUSER that give a user the rights that `access` describes."""
+    rules = without_module_categories(access, table)
+    parsed = _split_selectors(rules)
+    if table is None or not table.added_specs or parsed is None:
+        return rules
+    root, *selectors = (_extended(each, table.added_specs) for each in parsed)
+    return [*root[0], *(f"({' '.join(each)})" for group in (root[1:], *selectors) for each in group)]
+
+
+def denials_for_everyone(table: CommandTable | None) -> list[str]:
+    """Return the rules for the engine's `default` user, which runs clients' scripts if no login is required.
+
+    The node runs its own search commands as that user, so they stay allowed.
+    """
+    added = () if table is None else table.added_specs
+    return [f"-{spec.full_name}" for spec in added if _is_refused(spec) and spec.family != "search"]
+
+
+def _is_refused(spec: CommandSpec) -> bool:
+    return spec.disposition is Disposition.REFUSED
+
+
+def _split_selectors(rules: Iterable[str]) -> list[list[str]] | None:
+    """Return the rules outside of parentheses, followed by the rules of each selector. Returns None if a
+    parenthesis is not closed, which the engine will report."""
+    found: list[list[str]] = [[]]
+    is_open = False
+    for rule in rules:
+        if not is_open and rule.startswith("("):
+            is_open, rule = True, rule[1:]
+            found.append([])
+        if is_open:
+            is_open = not rule.endswith(")")
+            found[-1] += rule.removesuffix(")").split()
+        elif rule.lower() == "clearselectors":
+            del found[1:]
+        else:
+            found[0].append(rule)
+    return None if is_open else found
+
+
+def _extended(rules: list[str], added: Sequence[CommandSpec]) -> list[list[str]]:
+    """Return one selector's `rules` with a decision about each command in `added`, followed by the further
+    selectors that these commands need."""
+    decisions = [(spec, _is_allowed(spec, rules)) for spec in added]
+    by_name = [("+" if allowed else "-") + spec.full_name for spec, allowed in decisions if allowed is not None]
+    known = [spec for spec, allowed in decisions if allowed and spec.family]
+    reads = [f"+{spec.full_name}" for spec in known if spec.is_read and not spec.is_keyless]
+    # The engine would check the name of an index against the key patterns.
+    keyless = [f"+{spec.full_name}" for spec in known if spec.is_corrected and spec.is_keyless]
+    selectors = [[*rules, *by_name]]
+    if reads and (patterns := _read_only_patterns(rules)):
+        selectors.append([*patterns, *reads])
+    if keyless:
+        selectors.append(["~*", *keyless])
+    return selectors
+
+
+def _is_allowed(spec: CommandSpec, rules: Sequence[str]) -> bool | None:
+    """Return whether `rules` allow a command; the last rule that covers it decides. Returns None if that rule
+    allows only one first argument, such as `+json.debug|help`, which the engine evaluates correctly."""
+    if _is_refused(spec):
+        return False
+    for rule in reversed(rules):
+        rule = _ALIASES.get(rule.lower(), rule.lower())
+        sign, subject = rule[0], rule[1:]
+        if sign in "+-" and (subject in ("@all", spec.name, spec.full_name) or subject in spec.categories):
+            return sign == "+"
+        if rule.startswith(f"+{spec.full_name}|"):
+            return None
+    return False
+
+
+def _read_only_patterns(rules: Iterable[str]) -> list[str]:
+    """Return the key patterns that `rules` grant for reading only, as patterns with full access."""
+    patterns: list[str] = []
+    for rule in rules:
+        if rule.lower() == "resetkeys":
+            patterns.clear()
+        elif rule.lower().startswith("%r~"):
+            patterns.append(rule[2:])
+    return ["~*"] if "~*" in patterns else patterns

@@ -1,0 +1,47 @@
+"""Keeps a node's command table current: it depends on the engine, and on the commands that the operator has
+allowed by name."""
+
+from typing import Final
+
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.node.clients.manager import Clients
+from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.node.users import Admission
+
+ALLOWED_COMMANDS: Final = "commands.allow"  # the setting: full names in lower case, separated by spaces
+
+
+class CommandTableUpdater:
+    """The builder of a node's command table, which passes it to the sessions, the native path and the
+    engine's users."""
+
+    def __init__(self, clients: Clients, users: Admission, settings: ClusterSettings) -> None:
+        self._clients = clients
+        self._users = users
+        self._settings = settings
+        self._reply: object = None  # the engine's reply to COMMAND
+        self._allowed: frozenset[str] = frozenset()
+        settings.observers.append(self._on_settings_changed)
+
+    def on_booted(self, reply: object) -> None:
+        """Build the table from a newly started engine's reply to COMMAND."""
+        self._reply = reply
+        self._update()
+
+    def _allowed_now(self) -> frozenset[str]:
+        return frozenset(self._settings.values.get(ALLOWED_COMMANDS, "").split())
+
+    def _on_settings_changed(self) -> None:
+        if self._reply is not None and self._allowed_now() != self._allowed:
+            self._update()
+            self._users.sync_engine()
+
+    def _update(self) -> None:
+        clients, self._allowed = self._clients, self._allowed_now()
+        table = clients.table = CommandTable.from_engine(
+            self._reply, together=not clients.cluster_enabled, allowed=self._allowed
+        )
+        if clients.native_path is not None:
+            clients.native_path.learn(table)
+        if self._users.engine is not None:
+            self._users.engine.learn(table)
