@@ -23,8 +23,8 @@ class CommandTableUpdater:
         self._allowed: frozenset[str] = frozenset()
         settings.observers.append(self._on_settings_changed)
 
-    def on_booted(self, reply: object) -> None:
-        """Build the table from a newly started engine's reply to COMMAND."""
+    def on_commands(self, reply: object) -> None:
+        """Build the table from the engine's reply to COMMAND."""
         self._reply = reply
         self._update()
 
