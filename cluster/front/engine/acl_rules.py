@@ -2,7 +2,8 @@
 
 Redis Stack's modules put their commands into no ACL category, and demand the right to read and write every
 key, also for a read. So the node evaluates the rules for these commands itself, and gives the engine the
-result by name. Commands that the node refuses are denied as well, which keeps scripts from calling them.
+result by name. The commands that the node refuses are denied, and so are the search commands, which the node
+runs on the user's behalf. That keeps scripts from calling them.
 
 If the engine has only commands that this version knows, and no module, the rules stay as they are.
 """
@@ -38,6 +39,13 @@ def rules_for_engine(access: str, table: CommandTable | None) -> list[str]:
     return [*root[0], *(f"({' '.join(each)})" for group in (root[1:], *selectors) for each in group)]
 
 
+def selectors_that_allow(access: str, spec: CommandSpec, table: CommandTable) -> list[list[str]]:
+    """Return the rules of each selector in `access` that allows the module's command `spec`. The rules
+    outside of parentheses count as a selector."""
+    selectors = _split_selectors(without_module_categories(access, table)) or []
+    return [rules for rules in selectors if _is_allowed(spec, rules)]
+
+
 def denials_for_everyone(table: CommandTable | None) -> list[str]:
     """Return the rules for the engine's `default` user, which runs clients' scripts if no login is required.
 
@@ -71,19 +79,16 @@ def _split_selectors(rules: Iterable[str]) -> list[list[str]] | None:
 
 
 def _extended(rules: list[str], added: Sequence[CommandSpec]) -> list[list[str]]:
-    """Return one selector's `rules` with a decision about each command in `added`, followed by the further
-    selectors that these commands need."""
-    decisions = [(spec, _is_allowed(spec, rules)) for spec in added]
-    by_name = [("+" if allowed else "-") + spec.full_name for spec, allowed in decisions if allowed is not None]
-    known = [spec for spec, allowed in decisions if allowed and spec.family]
-    reads = [f"+{spec.full_name}" for spec in known if spec.is_read and not spec.is_keyless]
-    # The engine would check the name of an index against the key patterns.
-    keyless = [f"+{spec.full_name}" for spec in known if spec.is_corrected and spec.is_keyless]
+    """Return one selector's `rules` with a decision about each command in `added`, followed by a further
+    selector if the modules' reads need one for read-only key patterns."""
+    decisions = [(spec, not spec.is_about_index and _is_allowed(spec, rules)) for spec in added]
+    by_name = [
+        ("+" if allowed else "-") + spec.full_name for spec, allowed in decisions if allowed is not None
+    ]
+    reads = [f"+{spec.full_name}" for spec, allowed in decisions if allowed and spec.family and spec.is_read]
     selectors = [[*rules, *by_name]]
     if reads and (patterns := _read_only_patterns(rules)):
         selectors.append([*patterns, *reads])
-    if keyless:
-        selectors.append(["~*", *keyless])
     return selectors
 
 

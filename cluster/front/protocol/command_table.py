@@ -341,6 +341,11 @@ class CommandSpec:
         return not self.first_key and not self.key_specs and self.find_keys is None
 
     @property
+    def is_about_index(self) -> bool:
+        """Whether it is a search command without keys. The node runs these itself, and checks the rights."""
+        return self.family == "search" and self.is_keyless
+
+    @property
     def is_blocking(self) -> bool:
         return self.disposition is Disposition.BLOCKING
 
@@ -447,7 +452,7 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
             )
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
             return replace(spec, variant=variant, varies=_calls_set_repl if spec.together else _loses_writes)
-        case "ft.create" | "ft.alter":
+        case "ft.create" | "ft.alter" | "ft.synupdate":
             refusal = f"'{spec.full_name}' with SKIPINITIALSCAN is refused: {module_commands.SKIPS_SCAN}"
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
             return replace(spec, variant=variant, varies=module_commands.skips_initial_scan)
@@ -511,7 +516,9 @@ class CommandTable:
         )
 
     @classmethod
-    def from_engine(cls, reply: object, *, together: bool = False, allowed: frozenset[str] = frozenset()) -> "CommandTable":
+    def from_engine(
+        cls, reply: object, *, together: bool = False, allowed: frozenset[str] = frozenset()
+    ) -> "CommandTable":
         """Build the table from the engine's reply to COMMAND, as parsed by hiredis. `together` means that
         cluster mode is disabled, so a command's keys may be in different slots. `allowed` holds the unknown
         commands that the operator has allowed. Raises EngineError if the reply has an unexpected format."""
@@ -610,7 +617,9 @@ def _text(value: object) -> str:
     raise TypeError(f"expected a name, got {type(value).__name__}")
 
 
-def _read_command(entry: Any, together: bool, allowed: frozenset[str], container: str | None = None) -> CommandSpec:
+def _read_command(
+    entry: Any, together: bool, allowed: frozenset[str], container: str | None = None
+) -> CommandSpec:
     """Parse one element of the reply to COMMAND into a command spec.
 
     `entry` holds name, arity, flags, first key, last key, step, categories, tips, key specs and subcommands.
@@ -664,6 +673,8 @@ def _corrected(spec: CommandSpec, family: str) -> CommandSpec:
     correction = module_commands.CORRECTIONS.get(spec.name, module_commands.NO_CORRECTION)
     if correction.writes and not spec.is_write:
         spec = replace(_as_write(spec), is_corrected=True)
+    if not correction.is_retryable:
+        spec = replace(spec, is_read=False)
     keys = correction.keys
     if keys is not None and keys != spec.key_specs:
         first, last, step = 0, 0, 1

@@ -33,7 +33,9 @@ def _names(prefix: str, text: str) -> tuple[str, ...]:
 
 # Search commands whose arguments name an index, an alias or a dictionary, and no key.
 SEARCH_READS: Final = _names(
-    "ft", "_list aggregate cursor dictdump explain explaincli info profile search spellcheck syndump tagvals"
+    "ft",
+    "_list aggregate config cursor dictdump explain explaincli info profile search spellcheck syndump "
+    "tagvals",
 )
 SEARCH_WRITES: Final = _names(
     "ft", "aliasadd aliasdel aliasupdate alter create dictadd dictdel drop dropindex synupdate"
@@ -78,7 +80,6 @@ REFUSED: Final = {
         _names("ft", "add del get mget safeadd synadd"),
         "it is deprecated; use HSET, DEL, HGETALL and FT.SYNUPDATE",
     ),
-    "ft.config": "it would configure one engine only; pass the option as an argument of the module",
     "ft.debug": "the node configures its engine",
     "search": "this version of azimuth cannot run it on all shards or check the rights to its documents",
 }
@@ -94,6 +95,7 @@ class Correction(NamedTuple):
     reason: str
     writes: bool = False  # the command writes, whatever its flags are
     keys: tuple[KeySpec, ...] | None = None  # where the keys are; None: where the engine reports them
+    is_retryable: bool = True  # False for a read that must not be sent twice
 
 
 NO_CORRECTION: Final = Correction("")
@@ -108,6 +110,9 @@ CORRECTIONS: Final = {
     **dict.fromkeys(
         _names("ft", "aliasadd aliasdel aliasupdate _aliasaddifnx _aliasdelifx"),
         Correction(f"{_NOT_A_KEY.reason}, and the command as read-only", writes=True, keys=()),
+    ),
+    "ft.cursor": Correction(
+        f"{_NOT_A_KEY.reason}; a repeated read would skip a page", keys=(), is_retryable=False
     ),
     **dict.fromkeys(
         _names("ft", "dictadd dictdel"),
@@ -131,5 +136,5 @@ def refusal(name: str) -> str:
 
 
 def skips_initial_scan(args: Sequence[bytes]) -> bool:
-    """Return whether FT.CREATE or FT.ALTER has the option SKIPINITIALSCAN."""
+    """Return whether FT.CREATE, FT.ALTER or FT.SYNUPDATE has the option SKIPINITIALSCAN."""
     return any(word.upper() == b"SKIPINITIALSCAN" for word in args[2:])

@@ -317,7 +317,8 @@ def test_a_command_that_no_table_classified_is_refused() -> None:
     entry = [b"frobnicate", 2, [b"write"], 1, 1, 1, [], [], [], []]
     spec = CommandTable.from_engine([entry]).lookup([b"FROBNICATE", b"k"])
     assert spec.disposition is Disposition.REFUSED
-    assert spec.refusal == "'frobnicate' is refused: unknown to this version of azimuth"
+    assert spec.refusal.startswith("'frobnicate' is refused: unknown to this version of azimuth; ")
+    assert spec.refusal.endswith("`azimuth commands allow FROBNICATE`")
 
 
 def test_an_unknown_subcommand_of_a_served_container_is_refused() -> None:
