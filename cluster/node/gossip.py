@@ -2,6 +2,7 @@
 versions of the user, settings, slot and member records."""
 
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.parameters import Parameters, from_old_gossip, to_old_gossip
 from azimuth.cluster.node.script_replication import ScriptReplication
 from azimuth.cluster.node.settings import ClusterSettings
@@ -12,13 +13,22 @@ from azimuth.cluster.types import NodeId
 
 
 class Gossiping:
-    def __init__(self, context: NodeContext, parameters: Parameters, settings: ClusterSettings) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        parameters: Parameters,
+        settings: ClusterSettings,
+        modules: ClusterModules | None = None,
+    ) -> None:
         self._context = context
         self._parameters = parameters
         self._founder_id = 0
         self._settings = settings
         self._peers_with_settings: set[NodeId] = set()  # the others may run release 0.2.0
         settings.send = lambda peer, update: self.send(peer, settings=update)
+        self._modules = modules
+        if modules is not None:
+            modules.send_gossip = self.send
         parameters.memory.send_to_members = self._send_to_members
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
@@ -44,6 +54,7 @@ class Gossiping:
             scripts=self._scripts.update_for(peer),
             founder_id=self._founder_id,
             settings=settings or self._settings.update(),
+            modules=b"" if self._modules is None else self._modules.for_gossip(),
         )
         context.host.send(peer, gossip)
 
@@ -97,6 +108,8 @@ class Gossiping:
         else:
             self._settings.merge(from_old_gossip(gossip.parameters, self._settings.record))
         self._parameters.memory.on_gossip(sender, gossip.parameters)
+        if self._modules is not None:
+            self._modules.on_gossip(sender, gossip.modules)
         self._scripts.on_update(sender, gossip.scripts)
         context.moves.on_gossip(sender, gossip.slots_digest)
         if gossip.access_version < context.users.access.version:

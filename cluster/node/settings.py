@@ -66,6 +66,7 @@ class ClusterSettings:
         """Start from the settings that `setup` found on disk. If `setup` is None, the log is never compacted
         and nothing is saved."""
         self.observers: list[Callable[[], None]] = []  # called after each change of the record
+        self.commit_observers: list[Callable[[], None]] = []  # called after each change of `committed`
         self.send: Callable[[NodeId, bytes], None] = lambda peer, update: None  # sends gossip with `update`
         self.save_failure = ""  # why the last attempt to save the record failed
         self._context = context
@@ -86,6 +87,11 @@ class ClusterSettings:
     @property
     def values(self) -> Values:
         return self._local.record.values
+
+    @property
+    def committed(self) -> SettingsRecord:
+        """The changes that this node has read from its shard's log since it started."""
+        return self._committed
 
     @property
     def is_saved(self) -> bool:
@@ -165,6 +171,8 @@ class ClusterSettings:
         changes = decode_record(entry.payload)
         self._committed = self._committed.merged(changes)
         self.merge(changes)
+        for observer in self.commit_observers:
+            observer()
         proposal = self._proposal
         if proposal is not None and (proposal.index, proposal.term) == (entry.index, entry.term):
             proposal.is_committed = True

@@ -10,7 +10,8 @@ other:
 
 The stream of a plain cluster selects among several databases. Before Azimuth 0.2 engines had one database and
 would write everything into it. Such a stream therefore sets a flag in the major version, which makes old
-nodes treat it as too new.
+nodes treat it as too new. Another flag does the same for a stream that may hold the commands of modules,
+which nodes of Azimuth 0.2 would ignore.
 """
 
 import re
@@ -21,6 +22,7 @@ UNKNOWN: Final = bytes(ENGINE_VERSION_BYTES)  # in entries written before versio
 PRODUCTS: Final = ("", "Redis", "Valkey", "model")
 _COMMON: Final = bytes([PRODUCTS.index("Redis"), 7, 2])  # the last version that Valkey shares with Redis
 _DATABASES: Final = 0x80  # flag in the major version: the stream may select databases other than 0
+_MODULES: Final = 0x40  # flag in the major version: the stream may hold the commands of modules
 _VERSION: Final = re.compile(r"(\w+) (\d{1,2})\.(\d{1,2})\b")
 
 
@@ -36,15 +38,23 @@ def major_minor_of(version: str) -> bytes:
 def selecting(major_minor: bytes) -> bytes:
     """Return the encoded engine version with its multi-database flag set. The flag marks a replication stream
     that may SELECT databases other than 0. UNKNOWN is returned unchanged."""
+    return _with_flag(major_minor, _DATABASES)
+
+
+def with_modules(major_minor: bytes) -> bytes:
+    """Return the encoded engine version with the flag that marks a stream of an engine with modules. UNKNOWN
+    is returned unchanged."""
+    return _with_flag(major_minor, _MODULES)
+
+
+def _with_flag(major_minor: bytes, flag: int) -> bytes:
     return (
-        major_minor
-        if major_minor == UNKNOWN
-        else bytes([major_minor[0], major_minor[1] | _DATABASES, major_minor[2]])
+        UNKNOWN if major_minor == UNKNOWN else bytes([major_minor[0], major_minor[1] | flag, major_minor[2]])
     )
 
 
 def _without_flag(major_minor: bytes) -> bytes:
-    return bytes([major_minor[0], major_minor[1] & ~_DATABASES, major_minor[2]])
+    return bytes([major_minor[0], major_minor[1] & ~(_DATABASES | _MODULES), major_minor[2]])
 
 
 def major_minor_text(major_minor: bytes) -> str:

@@ -37,7 +37,8 @@ _LOG_PREFIX = re.compile(r"^\d+:[A-Z] .{20,26} [.*#-] ")
 # The log lines in which Valkey and Redis give the reason why an RDB does not load. Later lines only report
 # the failure.
 _LOAD_ERROR = re.compile(
-    r"Internal error in RDB|Wrong signature|Can't handle RDB|Guru Meditation|Out Of Memory"
+    r"Internal error in RDB|The RDB file contains|Wrong signature|Can't handle RDB|"
+    r"Guru Meditation|Out Of Memory"
 )
 _FAILED_ALLOCATION = re.compile(rb" # Out Of Memory allocating (\d+) bytes")
 _VERSION_LINE = re.compile(r"^(Valkey|Redis) server v=(\d+(?:\.\d+)+)")
@@ -131,6 +132,7 @@ def command_line(
     *,
     compares_snapshots: bool = True,
     modules: Sequence[ModuleFile] = (),
+    loads_more_modules: bool = False,
 ) -> list[str]:
     """Return the engine's command line. It is visible in the process list, so it must not contain secrets."""
     options: list[tuple[str, ...]] = [
@@ -164,6 +166,8 @@ def command_line(
         ("repl-backlog-ttl", "0"),  # keep the backlog while no tap is attached
         ("client-output-buffer-limit", "replica", "0", "0", "0"),  # the tap is never cut for being slow
     ]
+    if loads_more_modules:
+        options.append(("enable-module-command", "yes"))  # neither clients nor scripts reach MODULE LOAD
     argv = [str(binary)]
     for name, *values in options:
         argv += [f"--{name}", *values]
@@ -203,6 +207,17 @@ def load_error(log: Path, begin: int) -> str:
         return ""
     last_line = next((line.strip() for line in reversed(lines) if _LOAD_ERROR.search(line)), "")
     return _LOG_PREFIX.sub("", last_line)
+
+
+def module_error(log: Path) -> str:
+    """Return why a module did not load according to an engine's log, or "" if all modules loaded."""
+    lines = [_LOG_PREFIX.sub("", line) for line in log.read_text("utf-8", "replace").splitlines()]
+    end = next((at for at, line in enumerate(lines) if line.startswith("Can't load module from")), None)
+    if end is None:
+        return ""
+    # A module that refuses its arguments logs the reason itself, before the engine's general message.
+    own = [line for line in lines[max(0, end - 2) : end - 1] if line.startswith("<")]
+    return "; ".join([*own, lines[end - 1]])
 
 
 def failed_allocation(log: Path, begin: int) -> int | None:

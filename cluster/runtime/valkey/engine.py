@@ -25,7 +25,7 @@ detected.
 """
 
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -71,6 +71,15 @@ class ValkeyEngine(EngineState):
             self.unconfirmed_parameters.add(name)
             if self._incarnation is not None:
                 self._incarnation.send_setting(name)
+
+    def use_modules(self, names: Collection[str]) -> None:
+        """Load the installed modules with these `names` into the running process, and into every later
+        one."""
+        files = tuple(module.file for module in self.installed_modules if module.name in names)
+        if files != self.modules:
+            self.modules = files
+            if self._incarnation is not None:
+                self._incarnation.load_modules()
 
     def set_place(self, place: str) -> None:
         self.place = place

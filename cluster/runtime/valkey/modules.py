@@ -33,6 +33,27 @@ class ModuleFile(NamedTuple):
         return " ".join(["--loadmodule", *map(_quoted, (str(self.path), *self.arguments))])
 
 
+class InstalledModule(NamedTuple):
+    """A module file, with the name and version number that it reports once it is loaded."""
+
+    file: ModuleFile
+    name: str
+    version: int
+
+
+def versions_of(installed: Iterable[InstalledModule]) -> dict[str, int]:
+    return {module.name: module.version for module in installed}
+
+
+def listed_modules(reply: object, files: Iterable[ModuleFile]) -> tuple[InstalledModule, ...]:
+    """Return those of `files` that are in an engine's RESP2 reply to MODULE LIST. Modules that are built into
+    the engine are left out."""
+    assert isinstance(reply, list), f"MODULE LIST answered {reply!r}"
+    rows = [dict(zip(row[::2], row[1::2], strict=True)) for row in reply]
+    by_path = {row[b"path"]: (row[b"name"].decode(errors="replace"), max(0, row[b"ver"])) for row in rows}
+    return tuple(InstalledModule(it, *by_path[bytes(it.path)]) for it in files if bytes(it.path) in by_path)
+
+
 def _quoted(word: str) -> str:
     """Quote `word` in the syntax of Valkey's configuration file."""
     escaped = re.sub(r'["\\\x00-\x1f]', lambda found: f"\\x{ord(found[0]):02x}", word)

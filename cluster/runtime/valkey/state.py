@@ -10,7 +10,7 @@ from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.memory.node import NodeMemory
 from azimuth.cluster.runtime.valkey.binary import BACKLOG, GUARD, MAXCLIENTS
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile
 from azimuth.cluster.types import Log
 from azimuth.cluster.wal.encryption import FileKeys
 
@@ -31,6 +31,8 @@ class EngineState:
     * `crc32c_of`: returns the checksum of a snapshot file by name, or raises EngineError for an unknown name.
       If set, the node verifies a snapshot while sending it, on another core than the engine's. The engine
       then skips the RDB's own checksum, which takes 40 % of a load, and writes dumps without one.
+    * `modules`: the modules that the process has, or is about to load.
+    * `installed_modules`: those from which `use_modules` chooses.
     * `keys`: if set, snapshots are encrypted and the engine writes no data to any disk.
     """
 
@@ -41,6 +43,7 @@ class EngineState:
     log: Log
     loop: asyncio.AbstractEventLoop
     modules: tuple[ModuleFile, ...] = ()
+    installed_modules: tuple[InstalledModule, ...] = ()
     hung_after_s: float = 10.0
     busy_timeout_s: float = 30.0
     boot_timeout_s: float = 30.0
@@ -57,6 +60,9 @@ class EngineState:
     memory: NodeMemory | None = None  # the source of `maxmemory` "auto"; None: "auto" means no limit
     unconfirmed_parameters: set[str] = field(default_factory=set, init=False)  # changed, and not answered yet
     refused_parameters: dict[str, str] = field(default_factory=dict, init=False)  # with the engine's error
+    loaded_modules: Mapping[str, int] = field(default_factory=dict, init=False)  # versions, by name
+    # Called with the reply to COMMAND after a booted process has loaded more modules.
+    on_modules_loaded: Callable[[object], None] = lambda command_table: None
     run_id: str = field(default="", init=False)
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why the engine last died; "" once it has booted again

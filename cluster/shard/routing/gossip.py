@@ -45,6 +45,7 @@ class Gossip:
       (node/script_replication.py).
     * `settings`: the digest of the cluster-wide settings, or the settings themselves (node/settings.py). It
       is empty in the gossip of release 0.2.0.
+    * `modules`: the sender's installed modules, while the cluster does not use all of them (node/modules.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -58,6 +59,7 @@ class Gossip:
     scripts: bytes = b""
     founder_id: int = 0  # identifies the forming of the shard in which the sender took part; 0: none
     settings: bytes = b""
+    modules: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)

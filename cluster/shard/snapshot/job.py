@@ -67,6 +67,7 @@ class Origin:
     shard: str
     slots: tuple[str, ...]
     moves: str = ""  # the slot record in hex, as in a manifest
+    modules: tuple[tuple[str, int], ...] = ()  # those that the snapshot's engine loads, as in a manifest
 
 
 class SnapshotJob(EngineEvents):

@@ -6,9 +6,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.control.local.engine_check import try_engine
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.valkey.binary import check_engine, checked_version, find_engine
+from azimuth.cluster.runtime.valkey.trial import try_engine
 from tests.support.engine_driver import fake_engine
 
 

@@ -1,0 +1,127 @@
+"""A trial start of an engine binary and its modules, before nodes are started with them.
+
+`--version` proves little: the program may lack a library, an option that Azimuth sets, or permission to
+listen. A node retries forever if its engine does not start, because most such failures are transient. A user
+who has just chosen the engine should get an error at once.
+"""
+
+import os
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import hiredis
+
+from azimuth.cluster.errors import EngineError
+from azimuth.cluster.runtime.valkey.binary import (
+    BACKLOG,
+    GUARD,
+    MAXCLIENTS,
+    SOCKET_PATH_BYTES_MAX,
+    command_line,
+    describe_exit,
+    guarded,
+    last_words,
+    module_error,
+)
+from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile, listed_modules
+
+TRIAL_TIMEOUT_S = 10.0
+POLL_S = 0.005
+
+
+def try_engine(
+    path: Path, timeout_s: float = TRIAL_TIMEOUT_S, *, modules: Sequence[ModuleFile] = ()
+) -> tuple[InstalledModule, ...]:
+    """Check that the Valkey executable `path` works with `modules`, by starting it, sending PING and stopping
+    it. Returns the modules with the names and versions that they report.
+
+    This takes about 0.1 s. Raises EngineError, with Valkey's reason, if Valkey does not answer. Without
+    modules, the check is skipped if the temporary directory's path is too long for a Unix socket.
+    """
+    with tempfile.TemporaryDirectory(prefix="azimuth-try-") as name, ExitStack() as cleanup:
+        directory = Path(name)
+        socket_path, log = directory / "engine.sock", directory / "engine.log"
+        if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
+            if modules:
+                raise EngineError(
+                    f"the temporary directory {directory.parent} has too long a name: set TMPDIR"
+                )
+            return ()
+        with open(log, "wb") as output:
+            process = subprocess.Popen(
+                guarded(command_line(path, directory, socket_path, MAXCLIENTS, BACKLOG, modules=modules)),
+                stdin=subprocess.PIPE if GUARD == "pipe" else subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        cleanup.callback(_end, process)
+        if failure := _wait_for_answer(process, socket_path, log, timeout_s):
+            if modules and (reason := module_error(log)):
+                raise EngineError(f"the engine cannot load a module: {reason}")
+            with_modules = f" with {', '.join(str(module.path) for module in modules)}" if modules else ""
+            raise EngineError(f"engine {str(path)!r}{with_modules}: {failure}")
+        return listed_modules(_ask_module_list(socket_path, timeout_s), modules) if modules else ()
+
+
+def identify_modules(engine: Path, modules: Sequence[ModuleFile]) -> tuple[InstalledModule, ...]:
+    """Return `modules` with their names and versions. Starts the executable `engine` unless there are no
+    modules, and raises EngineError if one does not load."""
+    return try_engine(engine, modules=modules) if modules else ()
+
+
+def _ask_module_list(socket_path: Path, timeout_s: float) -> object:
+    reader = hiredis.Reader()
+    try:
+        with socket.socket(socket.AF_UNIX) as link:
+            link.settimeout(timeout_s)
+            link.connect(str(socket_path))
+            link.sendall(b"MODULE LIST\r\n")
+            while (reply := reader.gets()) is False:
+                if not (data := link.recv(1 << 16)):
+                    raise ConnectionResetError("it closed the connection")
+                reader.feed(data)
+    except OSError as error:
+        raise EngineError(f"the engine does not list its modules: {error}") from None
+    return reply
+
+
+def _wait_for_answer(
+    process: "subprocess.Popen[bytes]", socket_path: Path, log: Path, timeout_s: float
+) -> str:
+    """Wait for the engine to answer. Returns "" if it does, otherwise the reason why it did not."""
+    deadline = time.monotonic() + timeout_s
+    while not _answers(socket_path):
+        if process.poll() is not None:
+            return describe_exit(process.returncode, log)
+        if time.monotonic() > deadline:
+            last_output = last_words(log)
+            return f"does not answer within {timeout_s:g} s of its start" + (
+                last_output and f"; it said: {last_output}"
+            )
+        time.sleep(POLL_S)
+    return ""
+
+
+def _answers(socket_path: Path) -> bool:
+    """Return whether the engine replies to PING. An error reply counts too."""
+    with socket.socket(socket.AF_UNIX) as link:
+        link.settimeout(0.5)
+        try:
+            link.connect(str(socket_path))
+            link.sendall(b"PING\r\n")
+            return link.recv(1) in (b"+", b"-")
+        except OSError:
+            return False
+
+
+def _end(process: "subprocess.Popen[bytes]") -> None:
+    if process.stdin is not None:
+        process.stdin.close()  # the guard process then kills the engine
+    else:
+        process.kill()
+    process.wait()
