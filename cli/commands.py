@@ -19,6 +19,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "certs": "security.certs:certs",
     "chaos": "testing.scenario_run:chaos",
     "check": "cluster.check:check",
+    "commands": "allowed_commands:commands_group",
     "compile": "compile:compile_",
     "cost": "monitoring.cost:cost",
     "demo": "testing.demo:demo",

@@ -31,6 +31,7 @@ class Support(Enum):
 _COMMANDS: Final = {
     Support.WORKS: """
         acl apply, acl create, acl delete, acl list, acl update, az drain, az heal, az isolate, az undrain,
+        commands allow, commands deny, commands list,
         certs, check, cost, events, failover, iam key create, iam key delete, iam key list, keys enable,
         keys rotate, keys status, logs, metrics, network allow, network deny, network list, network reset,
         node replace, node sync, parameters list, parameters set, region prefer, replica add, replica remove,

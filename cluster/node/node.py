@@ -23,11 +23,11 @@ from azimuth.cluster.front.engine.cursors import mark_of
 from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.users import EngineUsers
-from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.auto_replace import AutoReplace
 from azimuth.cluster.node.balancing import Balancing
 from azimuth.cluster.node.bootstrap import ShardBootstrap
 from azimuth.cluster.node.clients.manager import Clients
+from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
@@ -114,6 +114,7 @@ class Node(NodeContext):
             self.clients.wall_ms = snapshot_setup.shell.wall_ms
         self.cluster_settings = ClusterSettings(self, snapshot_setup, self.clients.wall_ms)
         self.clients.parameters.follow(self.cluster_settings)
+        self._command_table = CommandTableUpdater(self.clients, self.users, self.cluster_settings)
         self._gossip = Gossiping(self, self.clients.parameters, self.cluster_settings)
         self.bootstrap = ShardBootstrap(
             self, self._gossip, None if snapshot_setup is None else snapshot_setup.history_store
@@ -757,11 +758,7 @@ class Node(NodeContext):
     def on_booted(self, version: str, command_table: object) -> None:
         assert self.replica.engine is not None, "it has booted"
         self.clients.engine_mark = mark_of(self.replica.engine.run_id)
-        table = self.clients.table = CommandTable.from_engine(
-            command_table, together=not self.clients.cluster_enabled
-        )
-        if self.clients.native_path is not None:
-            self.clients.native_path.learn(table)
+        self._command_table.on_commands(command_table)
         self.users.forget_engine()
         self._sync_engine_users()
         self.replica.on_booted(version, command_table)

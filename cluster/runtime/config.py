@@ -24,6 +24,7 @@ from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS, RaftConfig, read_timing, timing_values
 from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
 from azimuth.cluster.runtime.security.master_keys import checked_provider
+from azimuth.cluster.runtime.settings.commands import allowed_commands
 from azimuth.cluster.runtime.system.directory import expanded, save_atomically
 from azimuth.cluster.runtime.system.text_files import read_text
 from azimuth.cluster.runtime.valkey.binary import BULK_BYTES_MAX
@@ -179,6 +180,7 @@ class ClusterConfig:
     supervised: bool = False  # a supervisor runs every node, so no command starts one
     restored: bool = False  # the first shards start from the data of a snapshot, never empty
     modules: tuple[str, ...] = ()  # each a path and arguments (runtime/valkey/modules.py)
+    allow_commands: tuple[str, ...] = ()  # unknown commands that may run (runtime/settings/commands.py)
 
     def __post_init__(self) -> None:
         if self.auto_replace_after_s and self.auto_replace_after_s < AUTO_REPLACE_AFTER_S_LEAST:
@@ -385,7 +387,7 @@ def _read_config(root: Table) -> ClusterConfig:
     tls, engine, network = root.table("tls"), root.table("engine"), root.table("network")
     encryption = root.table("encryption")
     tls.only("directory")
-    engine.only("path", "modules", "parameters")
+    engine.only("path", "modules", "allow_commands", "parameters")
     network.only("allow")
     encryption.only("key")
     provider = encryption.take("key", str, "")
@@ -400,6 +402,7 @@ def _read_config(root: Table) -> ClusterConfig:
         read_mode,
         engine_path=engine.take("path", str, "") or None,
         modules=_read_modules(engine),
+        allow_commands=_read_allowed_commands(engine),
         limits=_read_settings(root.table("limits"), Limits.for_round_trip(raft.round_trip_ms)),
         allow_unsafe_placement=root.take("allow_unsafe_placement", bool, False),
         durability=root.word("durability", _DURABILITIES, "journal"),
@@ -428,6 +431,13 @@ def _read_modules(engine: Table) -> tuple[str, ...]:
         except ConfigError as error:
             engine.fail(str(error), "modules", index)
     return tuple(modules)
+
+
+def _read_allowed_commands(engine: Table) -> tuple[str, ...]:
+    try:
+        return allowed_commands(engine.take_list("allow_commands", str, []))
+    except ConfigError as error:
+        engine.fail(str(error), "allow_commands")
 
 
 def _read_settings(table: Table, default: _Settings) -> _Settings:
@@ -493,6 +503,7 @@ def render(config: ClusterConfig) -> str:
     engine = {
         **({} if config.engine_path is None else {"path": config.engine_path}),
         **({"modules": list(config.modules)} if config.modules else {}),
+        **({"allow_commands": list(config.allow_commands)} if config.allow_commands else {}),
         **({"parameters": dict(config.engine_parameters)} if config.engine_parameters else {}),
     }
     if engine:

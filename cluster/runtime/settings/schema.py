@@ -15,11 +15,13 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.config import TIMEOUT
+from azimuth.cluster.node.command_table import ALLOWED_COMMANDS
 from azimuth.cluster.node.parameters import PREFIX
 from azimuth.cluster.node.preferred_region import SETTING as PREFERRED_REGION
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
 from azimuth.cluster.runtime.security.iam import IamKey
+from azimuth.cluster.runtime.settings.commands import allowed_commands
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked
 from azimuth.cluster.shard.settings import Changes, Values
 
@@ -58,6 +60,14 @@ def _write_networks(config: ClusterConfig, value: str | None) -> ClusterConfig:
     return replace(config, network_allow=allow)
 
 
+def _read_commands(config: ClusterConfig) -> str | None:
+    return " ".join(config.allow_commands) or None
+
+
+def _write_commands(config: ClusterConfig, value: str | None) -> ClusterConfig:
+    return replace(config, allow_commands=allowed_commands((value or "").split()))
+
+
 def _read_preferred_region(config: ClusterConfig) -> str | None:
     regions = config.topology.regions
     return regions.preferred if regions else None
@@ -88,6 +98,7 @@ SETTINGS: Final[dict[str, Setting]] = {
         for name in PARAMETERS
     },
     NETWORK_ALLOW: Setting(_read_networks, _write_networks),
+    ALLOWED_COMMANDS: Setting(_read_commands, _write_commands),
     PREFERRED_REGION: Setting(_read_preferred_region, _write_preferred_region),
     SNAPSHOT + "daily_at": _snapshot_setting("daily_at"),
     SNAPSHOT + "retention_days": _snapshot_setting("retention_days"),
