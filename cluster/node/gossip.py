@@ -1,6 +1,8 @@
 """Gossip between nodes, twice a second: each shard's leader, nodes that clients should avoid, and the
 versions of the user, settings, slot and member records."""
 
+from collections.abc import Callable
+
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.parameters import Parameters, from_old_gossip, to_old_gossip
@@ -26,6 +28,7 @@ class Gossiping:
         self._settings = settings
         self._peers_with_settings: set[NodeId] = set()  # the others may run release 0.2.0
         settings.send = lambda peer, update: self.send(peer, settings=update)
+        self.on_probe: Callable[[NodeId, bytes], None] = lambda sender, message: None
         self._modules = modules
         if modules is not None:
             modules.send_gossip = self.send
@@ -35,10 +38,10 @@ class Gossiping:
         self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
 
-    def send(self, peer: NodeId, grace_us: int = 0, *, settings: bytes = b"") -> None:
+    def send(self, peer: NodeId, grace_us: int = 0, *, settings: bytes = b"", probe: bytes = b"") -> None:
         """Send this node's gossip to `peer`, which replies if it has newer information. A nonzero `grace_us`
         asks the peer to tolerate missed heartbeats from this node for that long. `settings` replaces the
-        usual update about the cluster-wide settings."""
+        usual update about the cluster-wide settings. `probe` is a message of psync/probes.py."""
         context, shard_map = self._context, self._context.shard_map
         memory = self._parameters.memory.for_gossip() if shard_of(peer) == shard_of(context.node_id) else ()
         parameters = () if peer in self._peers_with_settings else to_old_gossip(self._settings.record)
@@ -55,6 +58,7 @@ class Gossiping:
             founder_id=self._founder_id,
             settings=settings or self._settings.update(),
             modules=b"" if self._modules is None else self._modules.for_gossip(),
+            probe=probe,
         )
         context.host.send(peer, gossip)
 
@@ -111,6 +115,8 @@ class Gossiping:
         if self._modules is not None:
             self._modules.on_gossip(sender, gossip.modules)
         self._scripts.on_update(sender, gossip.scripts)
+        if gossip.probe:
+            self.on_probe(sender, gossip.probe)
         context.moves.on_gossip(sender, gossip.slots_digest)
         if gossip.access_version < context.users.access.version:
             context.host.send(sender, AccessRecord(context.users.access.encode()))

@@ -46,6 +46,7 @@ class Gossip:
     * `settings`: the digest of the cluster-wide settings, or the settings themselves (node/settings.py). It
       is empty in the gossip of release 0.2.0.
     * `modules`: the sender's installed modules, while the cluster does not use all of them (node/modules.py).
+    * `probe`: a request of a member with followers to its primary, or the answer (node/psync/probes.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -60,6 +61,7 @@ class Gossip:
     founder_id: int = 0  # identifies the forming of the shard in which the sender took part; 0: none
     settings: bytes = b""
     modules: bytes = b""
+    probe: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
