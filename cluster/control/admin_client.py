@@ -271,6 +271,23 @@ class AdminClient:
         answers = self._ask_all([node], lambda stub: stub.Load, admin_pb2.LoadRequest(**step), timeout_s)
         return node in answers and answers[node].accepted
 
+    def replication(
+        self, node: NodeId, request: admin_pb2.ReplicationRequest, timeout_s: float = 40.0
+    ) -> admin_pb2.ReplicationReply:
+        """Ask the primary `node` to start, promote or cancel a live migration. Raises Unreachable, at once if
+        the node is down."""
+        replies = self._ask_all([node], lambda stub: stub.Replication, request, timeout_s)
+        if node not in replies:
+            raise Unreachable(f"node {node} does not answer on {self._addresses[node]}")
+        reply: admin_pb2.ReplicationReply = replies[node]
+        return reply
+
+    def source(
+        self, nodes: Sequence[NodeId], request: admin_pb2.SourceRequest, timeout_s: float = 25.0
+    ) -> dict[NodeId, admin_pb2.SourceReply]:
+        """Return the state of a migration's source, as read by each of `nodes` that answers."""
+        return self._ask_all(nodes, lambda stub: stub.Source, request, timeout_s)
+
     def snapshot(
         self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 600.0
     ) -> None:

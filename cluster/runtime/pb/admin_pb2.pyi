@@ -479,7 +479,7 @@ class ReplicationStatus(_message.Message):
     def __init__(self, state: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., started_ms: _Optional[int] = ..., reason: _Optional[str] = ..., sources: _Optional[_Iterable[_Union[SourceProgress, _Mapping]]] = ...) -> None: ...
 
 class SourceProgress(_message.Message):
-    __slots__ = ("name", "slots", "has_copy", "replication_id", "offset", "copies", "copy_reason", "phase", "address", "source_offset", "lag_ms", "copied_bytes", "copied_fraction", "copy_ms", "problem", "refused")
+    __slots__ = ("name", "slots", "has_copy", "replication_id", "offset", "copies", "copy_reason", "phase", "address", "source_offset", "lag_ms", "copied_bytes", "copied_fraction", "copy_ms", "problem", "refused", "omissions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     HAS_COPY_FIELD_NUMBER: _ClassVar[int]
@@ -496,6 +496,7 @@ class SourceProgress(_message.Message):
     COPY_MS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     REFUSED_FIELD_NUMBER: _ClassVar[int]
+    OMISSIONS_FIELD_NUMBER: _ClassVar[int]
     name: str
     slots: str
     has_copy: bool
@@ -512,7 +513,8 @@ class SourceProgress(_message.Message):
     copy_ms: int
     problem: str
     refused: bool
-    def __init__(self, name: _Optional[str] = ..., slots: _Optional[str] = ..., has_copy: _Optional[bool] = ..., replication_id: _Optional[str] = ..., offset: _Optional[int] = ..., copies: _Optional[int] = ..., copy_reason: _Optional[str] = ..., phase: _Optional[str] = ..., address: _Optional[str] = ..., source_offset: _Optional[int] = ..., lag_ms: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., copied_fraction: _Optional[float] = ..., copy_ms: _Optional[int] = ..., problem: _Optional[str] = ..., refused: _Optional[bool] = ...) -> None: ...
+    omissions: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., slots: _Optional[str] = ..., has_copy: _Optional[bool] = ..., replication_id: _Optional[str] = ..., offset: _Optional[int] = ..., copies: _Optional[int] = ..., copy_reason: _Optional[str] = ..., phase: _Optional[str] = ..., address: _Optional[str] = ..., source_offset: _Optional[int] = ..., lag_ms: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., copied_fraction: _Optional[float] = ..., copy_ms: _Optional[int] = ..., problem: _Optional[str] = ..., refused: _Optional[bool] = ..., omissions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReplicationRequest(_message.Message):
     __slots__ = ("action", "id", "connection", "sources", "started_ms", "force", "discard")
@@ -582,15 +584,17 @@ class SourceServer(_message.Message):
     def __init__(self, slots: _Optional[str] = ..., address: _Optional[str] = ..., info: _Optional[str] = ..., primary_address: _Optional[str] = ..., primary_info: _Optional[str] = ..., primary_problem: _Optional[str] = ..., output_buffer_limit: _Optional[str] = ...) -> None: ...
 
 class SourceReply(_message.Message):
-    __slots__ = ("accepted", "reason", "servers", "addresses", "known_ids")
+    __slots__ = ("accepted", "reason", "servers", "addresses", "known_ids", "refused")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     SERVERS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     KNOWN_IDS_FIELD_NUMBER: _ClassVar[int]
+    REFUSED_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
     servers: _containers.RepeatedCompositeFieldContainer[SourceServer]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     known_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., servers: _Optional[_Iterable[_Union[SourceServer, _Mapping]]] = ..., addresses: _Optional[_Iterable[str]] = ..., known_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    refused: bool
+    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., servers: _Optional[_Iterable[_Union[SourceServer, _Mapping]]] = ..., addresses: _Optional[_Iterable[str]] = ..., known_ids: _Optional[_Iterable[str]] = ..., refused: _Optional[bool] = ...) -> None: ...
