@@ -9,7 +9,7 @@
    that does not read.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from azimuth.cluster.errors import AzimuthError
@@ -134,18 +134,27 @@ class LogReader:
             self.offset = stream.offset
         return entries
 
-    def read_effects(self, bytes_max: int = READ_BYTES) -> bytes:
+    def read_effects(self, bytes_max: int = READ_BYTES, rewrite: Callable[[bytes], bytes] = bytes) -> bytes:
         """Return the effects of the entries that `read` would return, from `offset` on. They end between two
-        commands, outside any transaction. The result is also empty if those entries hold no effects."""
+        commands, outside any transaction. The result is also empty if those entries hold no effects.
+
+        `rewrite` may change the effects, but not their length. It always receives whole commands.
+        """
         skipped = self.offset - self.position.offset
         entries = self.read(bytes_max)
         effects = (entry.payload[HEADER_BYTES:] for entry in entries if entry.kind is EntryKind.EFFECTS)
-        return b"".join(effects)[skipped:]
+        return rewrite(b"".join(effects))[skipped:]
 
     @property
     def has_caught_up(self) -> bool:
         """Whether every entry that the node knows to be committed has been read."""
         return self.position.index >= self._owner.replica.stream.index
+
+    def check(self) -> None:
+        """Raise LogPositionGone if the next entry has been compacted."""
+        next_index, first_index = self.position.index + 1, self._owner.raft.first_index
+        if next_index < first_index:
+            raise LogPositionGone(f"log entry {next_index} was compacted: the log begins at {first_index}")
 
     def _next_entries(self, bytes_max: int) -> Sequence[Entry]:
         owner, position = self._owner, self.position
@@ -153,11 +162,8 @@ class LogReader:
             owner.refresh()
         if self.has_caught_up or owner.installing:
             return ()
+        self.check()
         raft = owner.raft
-        if position.index < raft.first_index - 1:
-            raise LogPositionGone(
-                f"log entry {position.index + 1} was compacted: the log begins at entry {raft.first_index}"
-            )
         if raft.term_at(position.index) != position.term:
             raise LogPositionGone(f"the position is from another log: entry {position.index} differs")
         last = min(owner.replica.stream.index, position.index + SLICE_ENTRIES_MAX)

@@ -20,8 +20,9 @@ class _AwaitsReplicas:
 
 
 class Replicas:
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, followers: Callable[[], list[ReplicaInfo]] = list) -> None:
         self._context = context
+        self._followers = followers
         self._awaiting: list[_AwaitsReplicas] = []  # pending WAIT commands
 
     @property
@@ -30,14 +31,14 @@ class Replicas:
 
     def replication(self) -> Replication:
         """Return the replication state for INFO. A replica reports its primary's address, and a primary
-        reports its responsive replicas."""
+        reports its responsive replicas. Both report their followers."""
         context = self._context
         context.refresh()
         raft, stream = context.raft, context.replica.stream
         if not self._context.is_primary or not raft.is_leader:
             leader = None if raft.leader == self._context.node_id else context.topology.find(raft.leader)
             primary = None if leader is None else leader.client_address
-            return Replication(primary=primary, offset=stream.offset)
+            return Replication(tuple(self._followers()), primary, stream.offset)
         matched, filled = raft.match_indexes(), raft.waits_for_snapshot
         live = {*raft.successors(), *filled}
         return Replication(
@@ -49,7 +50,8 @@ class Replicas:
                 )
                 for node in context.shard.nodes
                 if node.id in live and not node.journal_only
-            ),
+            )
+            + tuple(self._followers()),
             offset=stream.offset,
         )
 

@@ -1,0 +1,69 @@
+"""The options that a follower sets with REPLCONF before it sends PSYNC or SYNC."""
+
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from azimuth.cluster.errors import ConfigError, Err
+from azimuth.cluster.front.protocol.resp import strict_integer
+from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
+
+_HOST: Final = re.compile(rb"[\w.:%-]{1,255}")  # it is shown in INFO, so it must not contain a separator
+_SLOTS_BYTES_MAX: Final = 128 << 10
+_IGNORED: Final = frozenset({b"version", b"set-cluster-node-id"})
+
+
+@dataclass(slots=True)
+class Options:
+    """The REPLCONF options of one connection."""
+
+    host: str = ""  # the address to show in INFO, if not that of the connection
+    port: int = 0
+    has_psync2: bool = False  # it expects the replication id in +CONTINUE
+    is_rdb_only: bool = False
+    is_functions_only: bool = False
+    # Azimuth's own option. The follower is disconnected when the shard no longer owns all of these slots.
+    slots: tuple[SlotRange, ...] = ()
+
+    def set(self, name: bytes, value: bytes) -> None:
+        """Set the option `name`, given in lower case. Raises Err if it is unknown or `value` is invalid."""
+        match name:
+            case b"listening-port":
+                self.port = _integer(value, 65535)
+            case b"ip-address":
+                if not _HOST.fullmatch(value):
+                    raise Err("REPLCONF ip-address is not a host name or an address")
+                self.host = value.decode()
+            case b"capa":  # unknown capabilities are ignored
+                self.has_psync2 |= value.lower() == b"psync2"
+            case b"rdb-only":
+                self.is_rdb_only = bool(_integer(value, 1))
+            case b"rdb-filter-only":
+                if value.lower().split() != [b"functions"]:
+                    raise Err(f"Unrecognized rdb-filter-only option: {_shown(value)}")
+                self.is_functions_only = True
+            case b"slots":
+                self.slots = _slot_ranges(value)
+            case _ if name not in _IGNORED:
+                raise Err(f"Unrecognized REPLCONF option: {_shown(name)}")
+
+
+def _integer(value: bytes, maximum: int) -> int:
+    number = strict_integer(value)
+    if number is None or not 0 <= number <= maximum:
+        raise Err("value is not an integer or out of range")
+    return number
+
+
+def _slot_ranges(value: bytes) -> tuple[SlotRange, ...]:
+    """Parse slot ranges such as `0-5460,7000`. Raises Err if they are invalid."""
+    if len(value) > _SLOTS_BYTES_MAX:
+        raise Err("REPLCONF slots: the list is too long")
+    try:
+        return tuple(parse_slot_range(text) for text in value.decode(errors="replace").split(","))
+    except ConfigError as error:
+        raise Err(f"REPLCONF slots: {error}") from None
+
+
+def _shown(word: bytes) -> str:
+    return word[:128].decode(errors="replace")

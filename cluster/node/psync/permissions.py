@@ -1,0 +1,70 @@
+"""Decides what a user may see of the replication stream, from the user's access string.
+
+The engine checks the right to PSYNC and SYNC, but those commands name no keys, so it would let a user who is
+limited to some keys read all of them. A follower therefore also needs the right to read all keys in all
+databases. Without the right to all channels it gets the stream with the published messages masked.
+
+Only the root permissions count, not those of selectors.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+import hiredis
+
+_ALL_KEYS: Final = re.compile(r"allkeys|(%w*r[rw]*)?~\*")
+_PUBLISH: Final = re.compile(rb"\*3\r\n\$[78]\r\n(?i:s?publish)\r\n")  # a quick filter; values can match too
+_PIECE_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every command
+
+
+class Visibility(NamedTuple):
+    """The parts of the replication stream that a user may read."""
+
+    all_keys: bool  # in all databases
+    all_channels: bool
+
+
+@lru_cache(maxsize=256)
+def visibility_of(access: str, databases: int) -> Visibility:
+    """Evaluate the access string of a user, in a cluster with `databases` databases."""
+    all_keys = all_channels = False
+    all_databases = True
+    for rule in _root_rules(access.lower()):
+        if _ALL_KEYS.fullmatch(rule) or rule == "resetkeys":
+            all_keys = rule != "resetkeys"
+        elif rule in ("allchannels", "&*", "resetchannels"):
+            all_channels = rule != "resetchannels"
+        elif rule in ("alldbs", "resetdbs"):
+            all_databases = rule == "alldbs"
+        elif rule.startswith("db="):
+            all_databases = set(map(str, range(databases))) <= set(rule.removeprefix("db=").split(","))
+    return Visibility(all_keys and all_databases, all_channels)
+
+
+def _root_rules(access: str) -> Iterator[str]:
+    """Yield the rules of an access string that are outside the parentheses of selectors."""
+    in_selector = False
+    for rule in access.split():
+        if in_selector or rule.startswith("("):
+            in_selector = not rule.endswith(")")
+        else:
+            yield rule
+
+
+def mask_messages(effects: bytes) -> bytes:
+    """Overwrite the channel and message of every PUBLISH and SPUBLISH in `effects` with dashes.
+
+    `effects` must consist of whole commands. The length does not change, because followers count offsets.
+    """
+    if _PUBLISH.search(effects) is None:
+        return effects
+    reader, masked = hiredis.Reader(), []
+    for start in range(0, len(effects), _PIECE_BYTES):
+        reader.feed(effects[start : start + _PIECE_BYTES])
+        while (words := reader.gets()) is not False:
+            if words[0].lower() in (b"publish", b"spublish"):
+                words[1:] = [b"-" * len(word) for word in words[1:]]
+            masked.append(hiredis.pack_command(tuple(words)))
+    return b"".join(masked)
