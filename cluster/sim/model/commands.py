@@ -35,6 +35,7 @@ config; -2; ; 0 0 0; @slow; ;
 config|get; -3; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; ;
 config|set; -4; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; req:all_nodes,resp:all_ok;
 dbsize; 1; readonly fast; 0 0 0; @keyspace @read @fast; req:all_shards,resp:agg_sum;
+debug; -2; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; ;
 decr; 2; write denyoom fast; 1 1 1; @write @string @fast; ; RW access update
 decrby; 3; write denyoom fast; 1 1 1; @write @string @fast; ; RW access update
 del; -2; write; 1 -1 1; @keyspace @write @slow; req:multi_shard,resp:agg_sum; RM delete
@@ -77,8 +78,10 @@ pexpire; -3; write fast; 1 1 1; @keyspace @write @fast; ; RW update
 pexpireat; -3; write fast; 1 1 1; @keyspace @write @fast; ; RW update
 pexpiretime; 2; readonly fast; 1 1 1; @keyspace @read @fast; ; RO access
 ping; -1; fast; 0 0 0; @fast @connection; req:all_shards,resp:all_ok;
+psync; -3; admin noscript no_async_loading no_multi; 0 0 0; @admin @slow @dangerous; ;
 pttl; 2; readonly fast; 1 1 1; @keyspace @read @fast; nondeterministic_output; RO access
 publish; 3; pubsub loading stale fast; 0 0 0; @pubsub @fast; ;
+replconf; -1; admin noscript loading stale allow_busy; 0 0 0; @admin @slow @dangerous; ;
 restore; -4; write denyoom; 1 1 1; @keyspace @write @slow @dangerous; ; OW update
 role; 1; noscript loading stale fast; 0 0 0; @admin @fast @dangerous; ;
 rpop; -2; write fast; 1 1 1; @write @list @fast; ; RW access delete
@@ -103,6 +106,7 @@ ssubscribe; -2; pubsub noscript loading stale; 1 -1 1; @pubsub @slow; ; not_key
 strlen; 2; readonly fast; 1 1 1; @read @string @fast; ; RO
 subscribe; -2; pubsub noscript loading stale; 0 0 0; @pubsub @slow; ;
 sunsubscribe; -1; pubsub noscript loading stale; 1 -1 1; @pubsub @slow; ; not_key
+sync; 1; admin noscript no_async_loading no_multi; 0 0 0; @admin @slow @dangerous; ;
 ttl; 2; readonly fast; 1 1 1; @keyspace @read @fast; nondeterministic_output; RO access
 type; 2; readonly fast; 1 1 1; @keyspace @read @fast; ; RO
 unlink; -2; write fast; 1 -1 1; @keyspace @write @fast; req:multi_shard,resp:agg_sum; RM delete

@@ -132,6 +132,14 @@ def _config(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     return {name: value for name, value in sorted(engine.parameters.items()) if name in argv[2:]}
 
 
+def _debug(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
+    """Handle DEBUG REPLICATE, the only subcommand in the model."""
+    if argv[1].lower() != b"replicate" or len(argv) < 3:
+        raise Refused("ERR this DEBUG subcommand is not in the model")
+    engine.replicate(argv[2:])
+    return OK
+
+
 def _blpop(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     try:
         timeout_s = float(argv[-1])
@@ -206,6 +214,7 @@ HANDLERS: dict[bytes, _Handler] = {
     b"acl": _acl,
     b"auth": _auth,
     b"blpop": _blpop,
+    b"debug": _debug,
     b"eval": _eval,
     b"evalsha": _eval,
     b"script": _script,

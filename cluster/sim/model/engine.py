@@ -47,7 +47,7 @@ from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.effects import as_stream
 from azimuth.cluster.sim.model.keyspace import Keyspace
 from azimuth.cluster.sim.model.lane import ModelLane
-from azimuth.cluster.sim.model.parser import CommandReader, cut_whole
+from azimuth.cluster.sim.model.parser import CommandReader, cut_whole, pack
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, encode
 from azimuth.cluster.sim.model.snapshot import SnapshotFiles
 from azimuth.cluster.types import Clock, Offset
@@ -410,6 +410,14 @@ class ModelEngine:
         stream, self._stream_database = as_stream(effects, self._stream_database, newer=self._is_newer)
         self._offset = Offset(self._offset + len(stream))
         self._write_tap(stream)
+
+    def replicate(self, argv: Sequence[bytes]) -> None:
+        """Append a command to a primary's replication stream, without executing it or selecting a
+        database."""
+        if self._state is _State.PRIMARY:
+            stream = pack(argv)
+            self._offset = Offset(self._offset + len(stream))
+            self._write_tap(stream)
 
     def _write_tap(self, stream: bytes) -> None:
         self.events.on_effects(stream)
