@@ -107,6 +107,7 @@ class _Shard:
     committed_in: list[int] = field(default_factory=list)  # term in which each entry was committed
     votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term) -> candidate
     effects_bytes: int = 0  # of all committed entries
+    stream: bytearray = field(default_factory=bytearray)  # by offset; a restored file counts as zeros
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
     arguments: set[bytes] = field(default_factory=set)  # of committed commands, each up to its first colon
 
@@ -494,12 +495,14 @@ class Safety(Watcher):
                         f"entry {index} ends inside a command (13)"
                     )
                     shard.effects_bytes += len(entry.payload) - HEADER_BYTES
+                    shard.stream += entry.payload[HEADER_BYTES:]
                     shard.values.update(VALUE.findall(entry.payload))
                     for argv, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ():
                         shard.arguments.update(word.partition(b":")[0] for word in argv[2:])
                 elif entry.kind is EntryKind.LOAD:
                     shard.loads.add(index)
                     shard.effects_bytes += decode_load(entry.payload)[1].size
+                    shard.stream += bytes(shard.effects_bytes - len(shard.stream))
                 elif entry.kind is EntryKind.SLOTS:
                     self._owners.on_committed(process.spec.shard, entry.payload)
                 newest = index

@@ -75,6 +75,7 @@ class SimConfig:
     op_timeout_us: int = 1_500_000
     restless: float = 0.0  # chance of asking a random node next, which finds a new primary early
     replica_readers: int = 0  # clients in addition to those of the workloads
+    followers: int = 0  # clients that send PSYNC (sim/follower.py); they need snapshots
     sync_min_us: int = 60
     sync_max_us: int = 400
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
