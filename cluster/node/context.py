@@ -17,6 +17,7 @@ from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.member_directory import Roster
 from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 
 
@@ -30,8 +31,9 @@ class HandoffManager(Protocol):
 
 
 class NodeContext(ABC):
-    raft: RaftNode  # `raft` and `replica` are recreated when a snapshot is installed
+    raft: RaftNode  # `raft`, `replica` and `snapshots` are recreated when a snapshot is installed
     replica: ShardReplica
+    snapshots: ShardSnapshots | None
     users: Admission
     moves: SlotMoves
     functions: ClusterFunctions

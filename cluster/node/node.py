@@ -116,6 +116,9 @@ class Node(NodeContext):
         self.clients.parameters.follow(self.cluster_settings)
         self._command_table = CommandTableUpdater(self.clients, self.users, self.cluster_settings)
         self._gossip = Gossiping(self, self.clients.parameters, self.cluster_settings)
+        probes = self.clients.followers.probes
+        probes.send_gossip = lambda peer, message: self._gossip.send(peer, probe=message)
+        self._gossip.on_probe = probes.on_message
         self.bootstrap = ShardBootstrap(
             self, self._gossip, None if snapshot_setup is None else snapshot_setup.history_store
         )
@@ -179,7 +182,7 @@ class Node(NodeContext):
             start=start,
             has_databases=not self.clients.cluster_enabled,
         )
-        self.snapshots: ShardSnapshots | None = None
+        self.snapshots = None
         if self._snapshot_setup is not None:
             self.snapshots = ShardSnapshots(
                 host=self,

@@ -632,6 +632,7 @@ class NodeProcess:
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.checker is None else self.checker.counters()),
             **self.node.bootstrap.counters(),
+            **self.node.clients.followers.counters(),
             **self._history_files.counters(),
         }
 

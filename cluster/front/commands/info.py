@@ -4,7 +4,7 @@ The engine runs standalone and knows nothing of the node's clients, zone, cluste
 tools (`redis-cli --cluster`) use INFO to discover these. So the following lines of the engine's reply are
 rewritten, and no others:
 
-    connected_slaves, slave0 …                      → the shard's replicas; the engine sees only its node
+    connected_slaves, slave0 …                      → the shard's replicas, and followers
     master_host, master_port, master_link_status    → the shard's primary; the engine sees only its node
     redis_mode, cluster_enabled, tcp_port, connected_clients, availability_zone …   → `SessionHost.facts`
     process_id, used_cpu_user, tls_… , rdb_saves …  → see cluster/runtime/info_fields.py
@@ -47,10 +47,14 @@ class Plus(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaInfo:
+    """A member of the shard or a follower, as a line of INFO replication shows it."""
+
     host: str
     port: int
     state: str  # "online", or "send_bulk" while it receives a snapshot
     offset: int  # the offset in the effect stream that is durable on the replica
+    lag_s: int = 0  # since a follower's last acknowledgement
+    kind: str = "replica"  # or "follower"
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,8 +164,8 @@ def _replica_lines(replication: Replication) -> bytes:
     lines = [f"connected_slaves:{len(replication.replicas)}\r\n"]
     for number, each in enumerate(replication.replicas):
         lines.append(
-            f"slave{number}:ip={each.host},port={each.port},state={each.state},offset={each.offset},lag=0,"
-            "type=replica\r\n"
+            f"slave{number}:ip={each.host},port={each.port},state={each.state},offset={each.offset},"
+            f"lag={each.lag_s},type={each.kind}\r\n"
         )
     return "".join(lines).encode()
 

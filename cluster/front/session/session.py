@@ -68,6 +68,7 @@ class Session:
         self.protocol = 2
         self.database = 0
         self.readonly = False
+        self.is_follower = False  # it has sent PSYNC or SYNC
         self.capabilities = ""  # CLIENT CAPA
         self.accepts_indoubt = False  # the client accepts the error INDOUBT even in a plain cluster
         self.no_evict = False  # only reported: no client is evicted for its memory in the engine
@@ -154,9 +155,9 @@ class Session:
 
     @property
     def awaits_output(self) -> bool:
-        """Whether the client is waiting for output rather than idle: it is subscribed, blocked, or waits for
-        a primary."""
-        is_blocked = self.is_blocked or self.native.status.blocked
+        """Whether the client is waiting for output rather than idle: it is subscribed, blocked, a follower,
+        or waits for a primary."""
+        is_blocked = self.is_blocked or self.native.status.blocked or self.is_follower
         return self.subscriber.is_subscribed or is_blocked or self.pipeline.stall is Stall.UNAVAILABLE
 
     @property
@@ -184,6 +185,7 @@ class Session:
         in_c = self.native.status
         flags = {
             "O": self._host.monitors.has(self),
+            "S": self.is_follower,
             "P": self.subscriber.is_subscribed,
             "x": self.transactions.current is not None or in_c.queued >= 0,
             "b": self.is_blocked or in_c.blocked,

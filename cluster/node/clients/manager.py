@@ -45,6 +45,7 @@ from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.psync.server import Followers
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Offset, Slot
@@ -81,7 +82,8 @@ class Clients:
         self.rewrite_slow_log, self.on_slow = slow_clients.rewrite, slow_clients.note
         self.cross_shard = CrossShardEffects(context, self.lanes, self.sessions, self.keys_of)
         self.now_us = context.host.now_us
-        self._replicas = Replicas(context)
+        self.followers = Followers(context, self.lanes, self.databases)
+        self._replicas = Replicas(context, partial(self.followers.info, of_all_members=connect is not None))
         self.replication, self.replicas_with_all = self._replicas.replication, self._replicas.with_all
         self.wait_for_replicas = self._replicas.wait_for
         users = context.users
@@ -186,6 +188,7 @@ class Clients:
         self.totals.add_closed(session)
         session.connection_lost()
         self.monitors.remove(session)
+        self.followers.on_session_closed(session)
         if self.sessions.pop(session.id, None) is not None:
             self._count_host(session.address, -1)
 
@@ -256,6 +259,13 @@ class Clients:
         self.monitors.add(session)
         self._follow_scripts()
         self.update_native_path()
+
+    def configure_follower(self, session: Session, args: list[bytes]) -> bytes:
+        return self.followers.configure(session, args)
+
+    def start_follower(self, session: Session, args: list[bytes]) -> None:
+        assert self.table is not None, "the command was looked up"
+        self.followers.start(session, self.table.lookup(args), args)
 
     def _follow_scripts(self) -> None:
         """Select the engine that reports commands run by Lua scripts to MONITOR clients. A primary uses its
@@ -334,7 +344,7 @@ class Clients:
 
     def facts(self) -> Mapping[str, object]:
         self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
-        return self.info.now()
+        return self.info.now() | self.followers.info_fields()
 
     def _memory_check(self) -> HostAnswer | None:
         has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"

@@ -177,6 +177,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     grace_us=message.grace_us,
                     scripts=message.scripts,
                     settings=message.settings,
+                    probe=message.probe,
                     founder_id=message.founder_id,
                     parameters=[
                         pb.ParameterChange(name=name, version=version, is_over=is_over, value=value)
@@ -380,6 +381,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
         body.scripts,
         _number(body.founder_id, "founder_id"),
         body.settings,
+        probe=body.probe,
     )
 
 

@@ -254,6 +254,13 @@ class ShardSnapshots:
             if not self._stopped:
                 self._prune()
 
+    def read_chunk(
+        self, snapshot: Snapshot, position: int, on_done: Callable[[bytes | Exception], None]
+    ) -> None:
+        """Read the chunk at `position` of a snapshot obtained from `take`, in the background."""
+        size = self._policy.chunk_bytes
+        self._files.run(partial(store.read_chunk, snapshot=snapshot, position=position, size=size), on_done)
+
     def _begin(self) -> None:
         stream, newest = self._replica.stream, self.newest
         index = stream.whole_index
@@ -341,7 +348,7 @@ class ShardSnapshots:
             if self._lacked_space:
                 self._prune()
             if job.base is not None and job.failed_in is Phase.FILL:
-                self._reverify(job.base)
+                self.reverify(job.base)
             self._notify_waiters(None, reason)
             return
         self.made += 1
@@ -433,7 +440,7 @@ class ShardSnapshots:
     def kept_as(self, name: str) -> Snapshot | None:
         return next((one for one in self.kept if one.name == name), None)
 
-    def _reverify(self, snapshot: Snapshot) -> None:
+    def reverify(self, snapshot: Snapshot) -> None:
         """Verify a suspect snapshot in the background, and quarantine it if it is damaged."""
         if self._reverifying is None and not self._stopped:
             self._reverifying = snapshot.name
@@ -451,7 +458,7 @@ class ShardSnapshots:
         """
         filled_from = self._replica.filled_from
         if filled_from in self.kept:
-            self._reverify(filled_from)
+            self.reverify(filled_from)
         elif all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:
             reason = "the log continues no snapshot that is left, and the engine has to be rebuilt"
             self._log.error("engine_lost", reason=reason)
@@ -511,10 +518,10 @@ class ShardSnapshots:
         transfer = (sender, snapshot.name)
         if fetch.position == 0 and transfer in self._sent_all:  # the follower rejected the complete file
             self._sent_all.remove(transfer)
-            self._reverify(snapshot)
+            self.reverify(snapshot)
         if fetch.position + fetch.size >= snapshot.size:
             self._sent_all.add(transfer)
-        self._sender.answer(sender, fetch, snapshot, partial(self._reverify, snapshot))
+        self._sender.answer(sender, fetch, snapshot, partial(self.reverify, snapshot))
 
     def _on_offer(self, sender: NodeId, offer: SnapshotOffer) -> None:
         raft = self._raft
