@@ -8,4 +8,11 @@ shards connects to the sources as a replica does, and keeps the keys of its own 
 | `record` | the replicated state: the definition, the outcome and each source's position |
 | `link` | the interface to the connection with a source, which the runtime or the simulator supplies |
 | `status` | what a node reports about the migration |
+| `manager` | the committed record, and the requests to start, promote and cancel |
+| `source_follower` | the steps for one source: connect, copy, apply the stream, reconnect |
+| `connection` | the data of one link that is not applied yet, and backpressure |
+| `stream_parser` | offsets, transactions, databases and flushes in the stream |
+| `command_filter` | this shard's part of a command, with `scope`, `rewrites` and `libraries` |
+| `applier` | executing batches on the engine, and keeping failed ones out of the log |
+| `lag` | the source's own offset, for the status and for promotion |
 """

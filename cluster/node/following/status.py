@@ -2,9 +2,10 @@
 
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.following.record import State
+from azimuth.cluster.node.following.record import Position, Source, State
 
 
 class FollowingRefused(AzimuthError):
@@ -17,8 +18,7 @@ class Phase(Enum):
     STREAMING = "streaming"
 
 
-@dataclass(frozen=True, slots=True)
-class SourceStatus:
+class SourceStatus(NamedTuple):
     name: str
     phase: Phase
     has_copy: bool  # a complete copy is committed
@@ -33,6 +33,19 @@ class SourceStatus:
     total_bytes: int = 0  # of the current copy; 0 if unknown
     copy_ms: int = 0  # the duration of the current copy so far
     problem: str = ""  # why the link or the engine makes no progress; the node retries
+
+    @classmethod
+    def of(cls, source: Source, committed: Position) -> "SourceStatus":
+        """Return the status that every member of the shard knows."""
+        return cls(
+            name=source.name,
+            phase=Phase.CONNECTING,
+            has_copy=bool(committed.replication_id),
+            replication_id=committed.replication_id,
+            offset=committed.offset,
+            copies=committed.copies,
+            copy_reason=committed.copy_reason,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,8 @@ class Keyspace:
         self.primary = False
         self.newer = False  # dumps use the newer format, which older engines reject
         self.fed = False  # the unit comes from the feed
+        self.import_mode = False  # a primary hides expired keys, but does not delete them
+        self.is_import_source = False  # the unit's connection sees expired keys in import mode
         self.effects: list[tuple[int, Sequence[bytes]]] = []  # of the unit so far, with their databases
         self.changes = 0
         self.rewrite: Sequence[bytes] | None = None
@@ -96,15 +98,15 @@ class Keyspace:
     def is_expired(self, key: bytes, database: int | None = None) -> bool:
         """Return whether `key` has expired in `database`, by default the selected one.
 
-        Always returns False while a command from the replication stream is being applied.
+        Always returns False for a command from the replication stream or from an import source.
         """
         expires = self.expires if database is None else self._databases.get(database, ({}, {}))[1]
-        return key in expires and self.now_ms > expires[key] and not self.fed
+        return key in expires and self.now_ms > expires[key] and not (self.fed or self.is_import_source)
 
     def find(self, key: bytes) -> Value | None:
         if not self.is_expired(key):
             return self.data.get(key)
-        if self.primary:
+        if self.primary and not self.import_mode:
             self.expire_now(key)
         return None
 
@@ -150,7 +152,7 @@ class Keyspace:
         self.on_touched(key)
 
     def already_past(self, when_ms: int) -> bool:
-        return when_ms <= self.now_ms and self.primary
+        return when_ms <= self.now_ms and self.primary and not self.import_mode
 
     def clear(self) -> None:
         keys = list(self.data)

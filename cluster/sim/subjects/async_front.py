@@ -63,6 +63,7 @@ class AsyncFront:
         self.table: CommandTable | None = None
         self.is_paused = self.holds_all = False  # there is no CLIENT PAUSE
         self.holds_whole = False  # slots never move
+        self.write_refusal = ""  # it never follows another server
         self.is_forwarding, self.cluster_enabled = False, True  # no plain cluster
         self.engine_mark = 0  # its clients get Valkey's own cursors
         self.engine_version, self.may_be_busy = "", False  # no long-running scripts
