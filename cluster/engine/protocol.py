@@ -177,6 +177,11 @@ class Engine(OpensLanes, Protocol):
         """
         ...
 
+    def set_import_mode(self, enabled: bool) -> None:
+        """Turn Valkey's `import-mode` on or off, in which a primary expires and evicts nothing. It takes
+        effect soon on a primary, and before any later promotion, also after a restart of the engine."""
+        ...
+
     def demote(self) -> None:
         """Make the engine a replica again, which closes all client connections to it and stops it from
         accepting writes. The engine then requests the replication stream from its current offset

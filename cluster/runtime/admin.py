@@ -264,7 +264,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             with closing(open_data_file(path, self._process.file_keys)) as file:
                 # Users belong to a cluster, not to its data.
                 yield admin_pb2.SnapshotReply(
-                    manifest=replace(snapshot, access="", members="", members_index=0).encode()
+                    manifest=replace(snapshot, access="", members="", members_index=0, following="").encode()
                 )
                 position = 0
                 while chunk := await asyncio.to_thread(file.read, position, CHUNK_BYTES):

@@ -18,7 +18,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from azimuth.cluster.errors import SnapshotInvalid
@@ -65,6 +65,7 @@ class Snapshot:
     members: str = ""  # the membership at `index` (raft/membership.py) in hex; "" if it never changed
     members_index: int = 0  # index of the entry that set this membership
     moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
+    following: str = field(default="", repr=False)  # node/following/record.py in hex; may hold a password
 
     @property
     def name(self) -> str:
@@ -77,6 +78,8 @@ class Snapshot:
 
     def encode(self) -> bytes:
         record = {"format": FORMAT_VERSION, **asdict(self), "slots": list(self.slots)}
+        if not self.following:  # older releases refuse keys that they do not know
+            del record["following"]
         record[CHECKSUM] = checksum(record, CHECKSUM)
         return json.dumps(record, indent=1, sort_keys=True).encode() + b"\n"
 
@@ -107,7 +110,7 @@ def decode(data: bytes) -> Snapshot:
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
     del record["format"], record[CHECKSUM]
     # Older manifests lack these fields.
-    for name, empty in (("members", ""), ("members_index", 0), ("moves", "")):
+    for name, empty in (("members", ""), ("members_index", 0), ("moves", ""), ("following", "")):
         record.setdefault(name, empty)
     for name, kind in _KINDS.items():
         if type(record.get(name)) is not kind:
@@ -121,7 +124,7 @@ def decode(data: bytes) -> Snapshot:
         raise SnapshotInvalid("the manifest's 'slots' are no strings")
     if not _HEX40.fullmatch(record["digest"]) or not _HEX64.fullmatch(record["sha256"]):
         raise SnapshotInvalid("the manifest's digests are no hex numbers of the right length")
-    for name in ("access", "members", "moves"):
+    for name in ("access", "members", "moves", "following"):
         if not _HEX.fullmatch(record[name]):
             raise SnapshotInvalid(f"the manifest's {name!r} is no hex number")
     return Snapshot(**{**record, "slots": tuple(record["slots"])})
@@ -145,6 +148,7 @@ _KINDS: dict[str, type[Any]] = {
     "members": str,
     "members_index": int,
     "moves": str,
+    "following": str,
 }
 
 
