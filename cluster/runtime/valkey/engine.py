@@ -75,7 +75,7 @@ class ValkeyEngine(EngineState):
     def use_modules(self, names: Collection[str]) -> None:
         """Load the installed modules with these `names` into the running process, and into every later
         one."""
-        files = tuple(module.file for module in self.installed_modules if module.name in names)
+        files = tuple(module.file for module in self.installed_modules if module.identity in names)
         if files != self.modules:
             self.modules = files
             if self._incarnation is not None:
@@ -136,6 +136,11 @@ class ValkeyEngine(EngineState):
     def promote(self) -> None:
         if self._incarnation is not None:
             self._incarnation.promote()
+
+    def set_import_mode(self, enabled: bool) -> None:
+        self.import_mode = enabled
+        if self._incarnation is not None:
+            self._incarnation.send_import_mode()
 
     def demote(self) -> None:
         if self._incarnation is not None:

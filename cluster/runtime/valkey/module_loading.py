@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey.modules import listed_modules
+from azimuth.cluster.runtime.valkey.modules import listed_modules, versions_of
 from azimuth.cluster.runtime.valkey.state import EngineState
 
 RETRY_S: Final = 0.05
@@ -33,5 +33,5 @@ async def sync_modules(engine: EngineState, ask: Callable[..., Awaitable[object]
             await asyncio.sleep(RETRY_S)
             continue
         if not absent and wanted == engine.modules:
-            engine.loaded_modules = {module.name: module.version for module in listed}
+            engine.loaded_modules = versions_of(listed)
             return commands

@@ -16,6 +16,7 @@ from azimuth.cluster.runtime.system.directory import expanded
 
 # The path ends with the suffix of a shared library, so it may contain spaces without being quoted.
 _PATH_AND_ARGUMENTS: Final = re.compile(r"(.*?\.(?:so|dylib)(?:\.\d+)*)\s+(.*)", re.DOTALL)
+_ARGUMENTS_MAY_DIFFER: Final = frozenset({"search"})  # its arguments affect indexes and queries, but no key
 
 
 class ModuleFile(NamedTuple):
@@ -40,9 +41,19 @@ class InstalledModule(NamedTuple):
     name: str
     version: int
 
+    @property
+    def identity(self) -> str:
+        """The name under which nodes compare this module, such as "search" or "bf(ERROR_RATE 0.001)".
+
+        Commands are logged as they were typed. So arguments that may change what a command stores, such as a
+        Bloom filter's default size, must be the same wherever the log is applied.
+        """
+        arguments = () if self.name in _ARGUMENTS_MAY_DIFFER else self.file.arguments
+        return f"{self.name}({shlex.join(arguments)})" if arguments else self.name
+
 
 def versions_of(installed: Iterable[InstalledModule]) -> dict[str, int]:
-    return {module.name: module.version for module in installed}
+    return {module.identity: module.version for module in installed}
 
 
 def listed_modules(reply: object, files: Iterable[ModuleFile]) -> tuple[InstalledModule, ...]:

@@ -63,6 +63,7 @@ class EngineState:
     loaded_modules: Mapping[str, int] = field(default_factory=dict, init=False)  # versions, by name
     # Called with the reply to COMMAND after a booted process has loaded more modules.
     on_modules_loaded: Callable[[object], None] = lambda command_table: None
+    import_mode: bool | None = field(default=None, init=False)  # None: it was never turned on
     run_id: str = field(default="", init=False)
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why the engine last died; "" once it has booted again
