@@ -11,6 +11,7 @@ from rich.text import Text
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.modules import module_captions
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}
@@ -86,6 +87,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
             }
             table.add_row(*(row[name] for name in columns), end_section=index == len(shard["nodes"]) - 1)
     captions = [f"engine: {', '.join(sorted(engines))}"] if engines else []
+    captions += module_captions(overview["shards"])
     if overview["plain"]:
         captions.append("plain: every address is the same Redis")
     if paths:

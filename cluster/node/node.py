@@ -32,6 +32,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
+from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_host import ShardHost
 from azimuth.cluster.node.users import Admission
@@ -115,7 +116,9 @@ class Node(NodeContext):
         self.cluster_settings = ClusterSettings(self, snapshot_setup, self.clients.wall_ms)
         self.clients.parameters.follow(self.cluster_settings)
         self._command_table = CommandTableUpdater(self.clients, self.users, self.cluster_settings)
-        self._gossip = Gossiping(self, self.clients.parameters, self.cluster_settings)
+        self.modules = ClusterModules(self, self.cluster_settings)
+        self.modules.on_change = self._update_origin
+        self._gossip = Gossiping(self, self.clients.parameters, self.cluster_settings, self.modules)
         probes = self.clients.followers.probes
         probes.send_gossip = lambda peer, message: self._gossip.send(peer, probe=message)
         self._gossip.on_probe = probes.on_message
@@ -198,14 +201,20 @@ class Node(NodeContext):
         self._follow_members()
 
     def _origin(self) -> Origin:
-        """Return the metadata for a new snapshot: the cluster id, the shard id and the committed slot
-        ownership."""
+        """Return the metadata for a new snapshot: the cluster id, the shard id, the committed slot
+        ownership and the modules."""
         moves = self.moves.record.encode().hex() if self.moves.record.version else ""
-        return Origin(self.topology.cluster_id, self.shard.id, tuple(self.moves.owned()), moves)
+        modules = tuple(self.modules.in_use.items())
+        return Origin(self.topology.cluster_id, self.shard.id, tuple(self.moves.owned()), moves, modules)
+
+    def _update_origin(self) -> None:
+        if self.snapshots is not None:
+            self.snapshots.origin = self._origin()
 
     # -- lifecycle -------------------------------------------------------------------------------------------
 
     def start(self) -> None:
+        self.modules.start()
         self.replica.start()
         self.touch()
 
@@ -257,6 +266,7 @@ class Node(NodeContext):
             self._tick_as_primary(now_us)
         self._sync_engine_users()
         self.cluster_settings.on_tick()
+        self.modules.on_tick()
         self.clients.on_tick(now_us)
         self.moves.on_tick()
         if now_us >= self._next_sweep_us:
@@ -402,6 +412,7 @@ class Node(NodeContext):
         self._led_term = self._noticed = None
         self.shard_map.lose(self.shard.id)
         self._build(self.replica.engine, [snapshot])
+        self.modules.start()
         self._shell.on_snapshot_installed()
         self.log.info("began_anew", index=snapshot.index, offset=snapshot.offset)
         self.snapshots.forget(before)
@@ -500,8 +511,7 @@ class Node(NodeContext):
                 self.cluster_settings.on_committed(entry)
         self.replica.on_committed(committed)
         if slots_changed:
-            if self.snapshots is not None:
-                self.snapshots.origin = self._origin()
+            self._update_origin()
             self.moves.on_committed(leads=self.raft.is_leader)
 
     def _on_durable(self, ready: Ready) -> None:
@@ -761,10 +771,19 @@ class Node(NodeContext):
     def on_booted(self, version: str, command_table: object) -> None:
         assert self.replica.engine is not None, "it has booted"
         self.clients.engine_mark = mark_of(self.replica.engine.run_id)
-        self._command_table.on_commands(command_table)
         self.users.forget_engine()
-        self._sync_engine_users()
+        self.on_commands(command_table)
         self.replica.on_booted(version, command_table)
+
+    def on_modules_loaded(self, command_table: object) -> None:
+        """Handle the new commands of modules that the running engine has loaded."""
+        self.on_commands(command_table)
+        self.replica.on_feed_drained()  # the feed has waited for the modules
+
+    def on_commands(self, command_table: object) -> None:
+        """Use the engine's reply to COMMAND, after the engine has booted or has loaded modules."""
+        self._command_table.on_commands(command_table)
+        self._sync_engine_users()
 
     def on_died(self, reason: str) -> None:
         self.users.forget_engine()

@@ -104,6 +104,9 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             learners=sorted(node.raft.membership.learners),
             version=__version__,
             problems=process.problems(),
+            installed_modules=node.modules.installed,
+            needed_modules=node.modules.needed,
+            loaded_modules=node.modules.loaded,
             blocked=bool(process.engine_pid and process.engine is not None and process.engine.busy_reply),
         )
 

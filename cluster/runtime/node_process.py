@@ -86,7 +86,8 @@ from azimuth.cluster.runtime.system.process_setup import (
 )
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.modules import find_modules
+from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
+from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
@@ -112,7 +113,7 @@ def _peers_in(topology: Topology, node_id: NodeId) -> dict[NodeId, str]:
 class NodeProcess:
     """The runtime of one node, which provides its clock, log storage, network and engine on an asyncio loop.
 
-    Construction has no side effects. `start` binds the ports before it opens the WAL, so a node that cannot
+    Construction leaves nothing behind. `start` binds the ports before it opens the WAL, so a node that cannot
     listen leaves no data behind. `close` releases all resources.
     """
 
@@ -145,7 +146,9 @@ class NodeProcess:
         self._next_sync_marker_us = 0
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
-        self.modules = find_modules(config.modules, config_path.parent)
+        self.modules = identify_modules(
+            self._binary, find_modules(config.modules, config_path.parent), encrypted=bool(config.encryption)
+        )
         self._listener: Listener | None = None
         self._config_path = config_path.absolute()
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self.loop, self.log)
@@ -261,7 +264,8 @@ class NodeProcess:
         def make_engine(node: Node) -> ValkeyEngine:
             self.engine = ValkeyEngine(
                 binary=self._binary,
-                modules=self.modules,
+                installed_modules=self.modules,
+                on_modules_loaded=node.on_modules_loaded,
                 directory=self.data / "engine",
                 replication_id=replication_id(self.topology.cluster_id, self.spec.shard),
                 events=node,
@@ -318,6 +322,7 @@ class NodeProcess:
             make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,
         )
+        self.node.modules.install(versions_of(self.modules), self.engine)
         self.node.end_quiescence = self._ticks.end_quiescence
         native_path = self.node.clients.native_path
         if isinstance(native_path, ThreadedNativePath):
@@ -591,6 +596,8 @@ class NodeProcess:
         ]
         if self.engine is not None and self._crash_loop is not None:
             found += engine_problems(self.node, self.engine, self._crash_loop)
+        elif self.node.replica.outdated:
+            found.append(f"it cannot take snapshots, because it {self.node.replica.outdated}")
         if self.keys is not None and self.keys.lost:
             found.append(f"it could not restart, because it cannot get its master key ({self.keys.lost})")
         if self.checker is not None:

@@ -23,7 +23,7 @@ Rules:
 4. The feed never continues on an engine that executed uncommitted effects. This is decided by (index, term),
    not by offset.
 5. An engine is never fed effects of a newer engine version (engine_version.py). It is taken out of service
-   until the node restarts with a newer engine.
+   until the node restarts with a newer engine. The same holds for modules (node/modules.py).
 
 A rebuild starts from the newest snapshot, or from an empty engine if there is none (`start_from`).
 """
@@ -43,6 +43,7 @@ from azimuth.cluster.shard.engine_version import (
     major_minor_of,
     major_minor_text,
     selecting,
+    with_modules,
 )
 from azimuth.cluster.shard.gate import ReplyGate
 from azimuth.cluster.shard.leader_transfer import RETRY_US, LeaderTransfer
@@ -111,13 +112,16 @@ class ShardReplica:
         self.engine_version = ""
         self.lost_because = ""  # error text for clients when a client's command causes an engine restart
         self.undone_from: Offset | None = None  # set while lanes close: no effect from there on was proposed
-        self.outdated = ""  # why the engine was stopped as too old for the log; "" if it was not
+        self.outdated = ""  # why the engine was stopped as unable to apply the log; "" if it was not
+        self.may_feed: Callable[[], bool] = lambda: True  # both are false while modules are being loaded
+        self.may_promote: Callable[[], bool] = lambda: True
         self.command_table: object = None
         self.applied_offset = Offset(0)  # offset that the engine is known to have applied
         self.draining_to: NodeId | None = None  # the next primary during a drain; may be this node
         self._when_drained: Callable[[], bool] = lambda: False
         self._major_minor = UNKNOWN  # version of the local engine
         self._has_databases = has_databases
+        self._has_modules = False
         self._host = host
         self._clock = clock
         self._log = log
@@ -144,7 +148,7 @@ class ShardReplica:
     # -- lifecycle --
 
     def start(self) -> None:
-        if self.engine is not None:
+        if self.engine is not None and not self.outdated:
             self.engine.boot()
 
     def stop(self) -> None:
@@ -154,6 +158,11 @@ class ShardReplica:
     @property
     def commit_offset(self) -> Offset:
         return self.stream.offset
+
+    @property
+    def rebuilds_from(self) -> Snapshot | None:
+        """The snapshot from which the engine's data will next be rebuilt."""
+        return self._snapshot
 
     @property
     def loads(self) -> bool:
@@ -309,6 +318,8 @@ class ShardReplica:
             # instead.
             return
         if self.stream.index != raft.commit_index or self._fed_index != self.stream.index:
+            return
+        if not self.may_promote():
             return
         if self.applied_offset == self.stream.offset:
             self._promote_sent = True
@@ -531,7 +542,7 @@ class ShardReplica:
         """Send committed log entries to the engine over its replication connection, until the connection's
         buffer is full or all are sent."""
         engine = self.engine
-        if engine is None or not self._feeding:
+        if engine is None or not self._feeding or not self.may_feed():
             return
         if self._fed_index < self.raft.first_index - 1:
             # The log was compacted past the feed while the engine stalled for two snapshots. Rebuild it from
@@ -606,7 +617,18 @@ class ShardReplica:
         self.engine_version = version
         self.command_table = command_table
         self._major_minor = major_minor_of(version)
-        self.batcher.major_minor = selecting(self._major_minor) if self._has_databases else self._major_minor
+        self._label_stream()
+
+    def mark_modules_in_stream(self) -> None:
+        """Mark all later entries of this node as possibly holding the commands of modules."""
+        if not self._has_modules:
+            self._has_modules = True
+            self.raft.reclaim_log()  # the C extension has a copy of the label
+            self._label_stream()
+
+    def _label_stream(self) -> None:
+        label = selecting(self._major_minor) if self._has_databases else self._major_minor
+        self.batcher.major_minor = with_modules(label) if self._has_modules else label
 
     def on_effects(self, data: bytes) -> None:
         if self.serving is Serving.PRIMARY and self._leader_term is not None:
@@ -720,16 +742,21 @@ class ShardReplica:
         if can_apply(self._major_minor, major_minor):
             return True
         self._log.error("engine_too_old", engine=self.engine_version, stream=major_minor_text(major_minor))
-        self.outdated = (
+        self.stop_engine(
             f"is too old: it is {self.engine_version}, and {major_minor_text(major_minor)} wrote the log"
         )
-        self._end_engine()
         return False
+
+    def stop_engine(self, reason: str) -> None:
+        """Take the engine out of service until the node restarts, because it cannot apply the log."""
+        self.outdated = reason
+        if self.engine is not None:
+            self._end_engine()
 
     def restart_engine(self) -> None:
         assert self.engine is not None
         self._end_engine()
-        self._host.call_later(REBOOT_BACKOFF_US, self.engine.boot)
+        self._host.call_later(REBOOT_BACKOFF_US, self.start)
 
     def _replace_engine(self) -> None:
         self.restart_engine()

@@ -8,7 +8,7 @@ The result has the form of `azimuth status --json`:
             "applied_offset",
              "lag", "engine", "pid", "engine_pid", "engine_trouble", "uptime_ms", "isolated_from",
             "serving_after_ms", "recovering", "snapshot_index", "snapshot_offset", "log_bytes",
-            "installing", "path", "problems", "blocked"}]}]}
+            "installing", "path", "problems", "blocked", "modules", "modules_not_loaded"}]}]}
 
 * `alive`: whether the process exists. Either the launcher started it, or it answers at its address as this
   node of this cluster. In the second case a supervisor started it, and `pid` is null.
@@ -22,6 +22,8 @@ The result has the form of `azimuth status --json`:
 * `path`: how simple commands are executed, "native" (in C) or "python". The replies are the same.
 * `problems`: faults that an answering node reports, such as failing snapshots.
 * `blocked`: whether a script keeps the engine from serving.
+* `modules`: the version of each module in the engine. `modules_not_loaded` names those that the node has,
+  but that wait for other nodes.
 * `verdict`: `down` if some shard serves no writes, `degraded` if all serve but a member is missing or has a
   problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots. `reason` explains the
   verdict.
@@ -41,6 +43,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.region_status import with_regions
 from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
@@ -88,6 +91,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
     shards = [describe_shard(shard, seen.running, seen.held, seen.answers) for shard in topology.shards]
     for spec, shard in zip(topology.shards, shards, strict=True):
         shard["problem"] = shard_problem(launcher, spec, seen.answers)
+    add_module_status(shards, seen.answers)
     isolated = list(launcher.state().isolated)
     verdict, reason = judge(shards, isolated)
     if verdict != "down" and (missing := ", ".join(map(str, unowned_slots(shards)))):

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from azimuth.cluster.az.regions import Region, Regions, default_replicas
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
-from azimuth.cluster.control.local.engine_check import try_engine
 from azimuth.cluster.control.local.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
 from azimuth.cluster.control.local.new_cluster import removed_on_error
 from azimuth.cluster.control.local.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.modules import await_modules, lacking_modules
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError, EngineError
@@ -44,6 +44,7 @@ from azimuth.cluster.runtime.security.master_keys import (
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules
+from azimuth.cluster.runtime.valkey.trial import try_engine
 from azimuth.cluster.types import Az, NodeId
 from azimuth.cluster.wal.encryption import KEY_BYTES
 
@@ -202,6 +203,10 @@ def _start_all(
     failed = launcher.wait_serving(None, timeout_s, on_progress, spare_the_rest=spare_the_rest)
     if launcher.state().isolated:
         launcher.apply_isolation()
+    elif launcher.config.modules:
+        await_modules(launcher, on_progress)
+    if spare_the_rest:
+        failed |= lacking_modules(launcher, started)
     return [node for node in started if node not in failed], failed
 
 
@@ -263,7 +268,7 @@ def plan(options: UpOptions) -> ClusterConfig:
     if options.election_timeout_ms is None and durability == "journal":
         config = with_scaled_timeouts(config, given() or 1)
     check_ports_free(config)
-    try_engine(engine, modules=modules)
+    try_engine(engine, modules=modules, encrypted=bool(config.encryption))
     return config
 
 

@@ -178,6 +178,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     scripts=message.scripts,
                     settings=message.settings,
                     probe=message.probe,
+                    modules=message.modules,
                     founder_id=message.founder_id,
                     parameters=[
                         pb.ParameterChange(name=name, version=version, is_over=is_over, value=value)
@@ -382,6 +383,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
         _number(body.founder_id, "founder_id"),
         body.settings,
         probe=body.probe,
+        modules=body.modules,
     )
 
 

@@ -11,8 +11,29 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "version", "problems", "blocked", "replication")
+    __slots__ = ("cluster_id", "node", "shard", "az", "raft_role", "serving", "term", "leader", "commit_index", "last_index", "commit_offset", "applied_offset", "engine_version", "engine_pid", "isolated_from", "uptime_ms", "counters", "engine_trouble", "engine_deaths", "confirmed", "tells_slots", "slots", "voters", "learners", "version", "problems", "blocked", "installed_modules", "needed_modules", "loaded_modules", "replication")
     class CountersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class InstalledModulesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class NeededModulesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class LoadedModulesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -46,6 +67,9 @@ class StatusReply(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    INSTALLED_MODULES_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_MODULES_FIELD_NUMBER: _ClassVar[int]
+    LOADED_MODULES_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node: str
@@ -74,8 +98,11 @@ class StatusReply(_message.Message):
     version: str
     problems: _containers.RepeatedScalarFieldContainer[str]
     blocked: bool
+    installed_modules: _containers.ScalarMap[str, int]
+    needed_modules: _containers.ScalarMap[str, int]
+    loaded_modules: _containers.ScalarMap[str, int]
     replication: ReplicationStatus
-    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[str] = ..., node: _Optional[str] = ..., shard: _Optional[str] = ..., az: _Optional[str] = ..., raft_role: _Optional[str] = ..., serving: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., commit_index: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_offset: _Optional[int] = ..., applied_offset: _Optional[int] = ..., engine_version: _Optional[str] = ..., engine_pid: _Optional[int] = ..., isolated_from: _Optional[_Iterable[str]] = ..., uptime_ms: _Optional[int] = ..., counters: _Optional[_Mapping[str, int]] = ..., engine_trouble: _Optional[str] = ..., engine_deaths: _Optional[int] = ..., confirmed: _Optional[bool] = ..., tells_slots: _Optional[bool] = ..., slots: _Optional[_Iterable[str]] = ..., voters: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., problems: _Optional[_Iterable[str]] = ..., blocked: _Optional[bool] = ..., installed_modules: _Optional[_Mapping[str, int]] = ..., needed_modules: _Optional[_Mapping[str, int]] = ..., loaded_modules: _Optional[_Mapping[str, int]] = ..., replication: _Optional[_Union[ReplicationStatus, _Mapping]] = ...) -> None: ...
 
 class EngineInfoRequest(_message.Message):
     __slots__ = ()

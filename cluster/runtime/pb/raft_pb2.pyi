@@ -163,7 +163,7 @@ class Leadership(_message.Message):
     def __init__(self, shard: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Gossip(_message.Message):
-    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us", "scripts", "founder_id", "settings", "probe")
+    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us", "scripts", "founder_id", "settings", "probe", "modules")
     LEADERSHIPS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -176,6 +176,7 @@ class Gossip(_message.Message):
     FOUNDER_ID_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
+    MODULES_FIELD_NUMBER: _ClassVar[int]
     leaderships: _containers.RepeatedCompositeFieldContainer[Leadership]
     access_version: int
     members: _containers.RepeatedCompositeFieldContainer[MembersVersion]
@@ -188,7 +189,8 @@ class Gossip(_message.Message):
     founder_id: int
     settings: bytes
     probe: bytes
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ..., founder_id: _Optional[int] = ..., settings: _Optional[bytes] = ..., probe: _Optional[bytes] = ...) -> None: ...
+    modules: bytes
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ..., founder_id: _Optional[int] = ..., settings: _Optional[bytes] = ..., probe: _Optional[bytes] = ..., modules: _Optional[bytes] = ...) -> None: ...
 
 class ParameterChange(_message.Message):
     __slots__ = ("name", "version", "is_over", "value")

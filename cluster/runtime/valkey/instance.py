@@ -30,6 +30,7 @@ from azimuth.cluster.runtime.memory.engine import EngineMemory
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, command_line, parse_info, version_in_info
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
+from azimuth.cluster.runtime.valkey.module_loading import sync_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
@@ -73,6 +74,7 @@ class EngineInstance:
         self._version = ""
         self._stream_database = 0  # the database selected in the feed when the engine was detached
         self._offset_awaited = False
+        self._module_lock = asyncio.Lock()
         self._promotions = 0  # distinguishes late replies to an earlier promotion
         self._admin: Admin | None = None
         self._memory: EngineMemory | None = None
@@ -129,6 +131,7 @@ class EngineInstance:
             engine.backlog,
             compares_snapshots=engine.crc32c_of is None,
             modules=engine.modules,
+            loads_more_modules=len(engine.installed_modules) > len(engine.modules),
         )
         self.process.start(argv, engine.guard, engine.nice, self._on_exit)
 
@@ -152,7 +155,6 @@ class EngineInstance:
         """
         info = parse_info(await self._ask("INFO", "server"))
         version = version_in_info(info)
-        command_table = await self._ask("COMMAND")
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]
         try:  # Valkey 8.1 and later only
@@ -171,6 +173,7 @@ class EngineInstance:
                 self._note_answer(name, value, "")
             except EngineError as error:
                 self._note_answer(name, value, str(error))
+        command_table = await sync_modules(self.engine, self._ask)  # last, because the modules may change
         if self.state is not State.BOOTING:
             return
         if self.engine.guard == "pipe":
@@ -184,6 +187,18 @@ class EngineInstance:
         self.events.on_booted(version, command_table)
         if self.state is State.REPLICA:
             self._send("REPLICAOF", "127.0.0.1", self._feed_port)
+
+    def load_modules(self) -> None:
+        """Load the modules that were added since the boot. A booting engine loads them anyway."""
+
+        async def load() -> None:
+            async with self._module_lock:
+                command_table = await sync_modules(self.engine, self._ask)
+                self.log.info("modules_loaded", modules=sorted(self.engine.loaded_modules))
+                self.engine.on_modules_loaded(command_table)
+
+        if self.state not in (State.BOOTING, State.OVER):
+            self._spawn_task(load())
 
     # -- memory
 
@@ -214,9 +229,9 @@ class EngineInstance:
     # -- the admin connection
 
     def _ask(self, *words: bytes | str | int) -> Awaitable[object]:
-        """Send a command to the booting engine and return a future for its reply. The future raises
-        EngineError for an error reply. Use this only during the boot, because it has no timeout of its
-        own."""
+        """Send a command to the engine and return a future for its reply. The future raises EngineError for
+        an error reply. It has no timeout of its own, so await it only in a task that ends with this
+        instance."""
         assert self._admin is not None
         future: asyncio.Future[object] = self.loop.create_future()
 

@@ -268,6 +268,9 @@ class ShardSnapshots:
         if newest is not None and newest.index >= index:
             self._notify_waiters(newest, "")
             return
+        if self._replica.outdated:
+            self._notify_waiters(None, f"its engine {self._replica.outdated}")
+            return
         if index == 0:
             self._notify_waiters(None, "nothing has been committed yet")
             return

@@ -22,6 +22,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.shard.modules import checked_versions
 from azimuth.cluster.types import Index, Offset, Term
 
 FORMAT_VERSION = 1
@@ -66,6 +67,7 @@ class Snapshot:
     members_index: int = 0  # index of the entry that set this membership
     moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
     following: str = field(default="", repr=False)  # node/following/record.py in hex; may hold a password
+    modules: tuple[tuple[str, int], ...] = ()  # name and version of those that the engine had loaded, sorted
 
     @property
     def name(self) -> str:
@@ -80,6 +82,9 @@ class Snapshot:
         record = {"format": FORMAT_VERSION, **asdict(self), "slots": list(self.slots)}
         if not self.following:  # older releases refuse keys that they do not know
             del record["following"]
+        del record["modules"]
+        if self.modules:  # release 0.2.0 refuses a manifest with this key
+            record["modules"] = dict(self.modules)
         record[CHECKSUM] = checksum(record, CHECKSUM)
         return json.dumps(record, indent=1, sort_keys=True).encode() + b"\n"
 
@@ -109,6 +114,10 @@ def decode(data: bytes) -> Snapshot:
     if record.get(CHECKSUM) != checksum(record, CHECKSUM):
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
     del record["format"], record[CHECKSUM]
+    try:
+        modules = tuple(sorted(checked_versions(record.pop("modules", {})).items()))
+    except ValueError as error:
+        raise SnapshotInvalid(f"the manifest's 'modules' are {error}") from None
     # Older manifests lack these fields.
     for name, empty in (("members", ""), ("members_index", 0), ("moves", ""), ("following", "")):
         record.setdefault(name, empty)
@@ -127,7 +136,7 @@ def decode(data: bytes) -> Snapshot:
     for name in ("access", "members", "moves", "following"):
         if not _HEX.fullmatch(record[name]):
             raise SnapshotInvalid(f"the manifest's {name!r} is no hex number")
-    return Snapshot(**{**record, "slots": tuple(record["slots"])})
+    return Snapshot(**{**record, "slots": tuple(record["slots"]), "modules": modules})
 
 
 _KINDS: dict[str, type[Any]] = {
