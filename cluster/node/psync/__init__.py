@@ -13,4 +13,5 @@ followers, with the same replication id and offsets.
 | `probes.py` | asking the primary for its commit index and for keep-alives |
 | `options.py` | REPLCONF |
 | `permissions.py` | which users may follow, and what they may see |
+| `stream_edits.py`, `compatibility.py` | masking messages, and relabeling data for older servers |
 """

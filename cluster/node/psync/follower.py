@@ -6,7 +6,7 @@
 1. Nothing is answered until this node has every entry that was committed when the request arrived
    (probes.py). So a snapshot includes all writes acknowledged before the request, and an offset that the
    follower got from another member is not mistaken for one from another history.
-2. The stream is the committed effects, byte for byte. A follower's offset is the shard's offset.
+2. The stream is the committed effects, with nothing added or removed, so a follower's offset is the shard's.
 3. Whatever cannot continue ends the connection. The follower then reconnects, and resumes or copies again.
 4. No data is read for a follower while its socket is full.
 """
@@ -27,10 +27,12 @@ from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.psync.full_sync import SnapshotDownload, functions_rdb
+from azimuth.cluster.node.psync.compatibility import functions_rdb
+from azimuth.cluster.node.psync.full_sync import SnapshotDownload
 from azimuth.cluster.node.psync.options import Options
-from azimuth.cluster.node.psync.permissions import Visibility, mask_messages, visibility_of
+from azimuth.cluster.node.psync.permissions import Visibility, visibility_of
 from azimuth.cluster.node.psync.probes import Probes
+from azimuth.cluster.node.psync.stream_edits import edit_effects
 from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import parse_slot_range
@@ -150,7 +152,7 @@ class Follower:
         """Describe the follower for INFO and ROLE."""
         return ReplicaInfo(
             host=self._options.host or self._session.address.rpartition(":")[0],
-            port=self._options.port,
+            port=self._options.port or 0,
             state=_INFO_STATES.get(self.state, "wait_bgsave"),
             offset=self._acknowledged or 0,
             lag_s=(self._now_us() - self._acknowledged_us) // 1_000_000,
@@ -247,7 +249,9 @@ class Follower:
             if context.snapshots is None:
                 raise SnapshotInvalid("this node takes no snapshots")
             log = None if self._options.is_rdb_only else context.committed_log
-            self._download = SnapshotDownload(context.snapshots, log)
+            self._download = SnapshotDownload(
+                context.snapshots, log, for_redis_7_0=self._options.may_be_redis_7_0
+            )
 
     def _maybe_continue(self) -> bool:
         """Begin a partial sync if the log continues the follower's position. Returns whether it does."""
@@ -260,7 +264,9 @@ class Follower:
             return False
         services.statistics.partial_syncs += 1
         self._log_start("partial", request.offset)
-        self._write(b"+CONTINUE%b\r\n" % (b" " + services.replication_id if self._options.has_psync2 else b""))
+        self._write(
+            b"+CONTINUE%b\r\n" % (b" " + services.replication_id if self._options.has_psync2 else b"")
+        )
         self._enter(State.STREAMING)
         return True
 
@@ -268,9 +274,9 @@ class Follower:
         download = self._download
         if download is None:
             self._request_functions()
-        elif download.snapshot is not None:
+        elif (snapshot := download.prepare()) is not None:
             self._reader = download.reader
-            self._begin_file(Offset(download.snapshot.offset), download.snapshot.size)
+            self._begin_file(Offset(snapshot.offset), snapshot.size)
         elif self._now_us() - self.progress_us >= NEWLINE_US:
             self._write(b"\n")
 
@@ -336,9 +342,15 @@ class Follower:
             return False
         if not self._buffer:
             if reader.has_caught_up:
-                self._check_progress(PRIMARY_TIMEOUT_US, "this node has lost contact with its shard's primary")
+                self._check_progress(
+                    PRIMARY_TIMEOUT_US, "this node has lost contact with its shard's primary"
+                )
                 return False
-            rewrite = bytes if visibility.all_channels else mask_messages
+            rewrite = partial(
+                edit_effects,
+                masks_messages=not visibility.all_channels,
+                relabels_payloads=not self._options.knows_engine_format,
+            )
             self._buffer = memoryview(reader.read_effects(bytes_max, rewrite))
         self._write_buffered(bytes_max)
         return bool(self._buffer) or not reader.has_caught_up

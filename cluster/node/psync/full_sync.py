@@ -1,41 +1,31 @@
-"""The RDB file that a follower receives in a full sync."""
-
-from typing import Final
+"""Takes the snapshot for a full sync, and reads its file in chunks."""
 
 import google_crc32c
 
 from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.node.psync.compatibility import CHECKSUM_BYTES, REDIS_7_0_HEADER, Redis70Check
 from azimuth.cluster.shard.log_reader import CommittedLog, LogReader
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 
-_FUNCTIONS_HEAD: Final = b"REDIS0010"  # the first version with functions
-_END_WITHOUT_CHECKSUM: Final = b"\xff" + bytes(8)
-_DUMP_TRAILER_BYTES: Final = 10  # the RDB version and a CRC-64
-
-
-def functions_rdb(dump: bytes) -> bytes:
-    """Convert the payload of FUNCTION DUMP to an RDB file with the same libraries and no keys."""
-    return _FUNCTIONS_HEAD + dump[:-_DUMP_TRAILER_BYTES] + _END_WITHOUT_CHECKSUM
-
 
 class SnapshotDownload:
-    """A snapshot of everything that is committed now, read one chunk at a time. It must be closed.
+    """A snapshot of everything that is committed now, for one follower. It must be closed.
 
-    `snapshot` is None until it has been taken. `reader` is opened at that moment, so that the log after the
-    snapshot is kept during the download. Closing the download does not close `reader`.
+    `reader` is opened as soon as the snapshot exists, so that the log after it is kept during the download.
+    Closing the download does not close `reader`.
     """
 
-    def __init__(self, snapshots: ShardSnapshots, log: CommittedLog | None) -> None:
-        """Request the snapshot. `log` is None if no reader is needed."""
-        self.snapshot: Snapshot | None = None
+    def __init__(self, snapshots: ShardSnapshots, log: CommittedLog | None, *, for_redis_7_0: bool) -> None:
+        """Request the snapshot. `log` is None if no reader is needed. With `for_redis_7_0`, the file gets the
+        RDB version of Redis 7.0 if its contents allow that."""
         self.reader: LogReader | None = None
         self._snapshots = snapshots
         self._log = log
+        self._file: _ChunkReader | None = None
+        self._version_check = Redis70Check() if for_redis_7_0 else None
+        self._is_relabeled = self._is_closed = False
         self._failure = ""
-        self._chunk = b""  # read, but not yet returned
-        self._position = self._crc = 0  # of all that has been read
-        self._is_reading = self._is_closed = False
         snapshots.take(self._on_taken)
 
     def _on_taken(self, snapshot: Snapshot | None, reason: str) -> None:
@@ -44,50 +34,93 @@ class SnapshotDownload:
         elif self._is_closed:
             self._snapshots.release(snapshot)
         else:
-            self.snapshot = snapshot
+            self._file = _ChunkReader(self._snapshots, snapshot)
             self.reader = None if self._log is None else self._log.read_after(snapshot.point)
+
+    def check(self) -> None:
+        """Raise SnapshotInvalid if the snapshot could not be taken or read, or is damaged."""
+        if failure := self._failure or (self._file is not None and self._file.failure):
+            raise SnapshotInvalid(failure)
+
+    def prepare(self) -> Snapshot | None:
+        """Do the next piece of work that precedes the download. Returns the snapshot once it is ready, and
+        None until then."""
+        file, version_check = self._file, self._version_check
+        if file is None:
+            return None
+        if version_check is not None:
+            version_check.feed(file.next_chunk())
+            if version_check.result is None and not file.is_complete:
+                return None
+            file.is_closed = True
+            self._file = _ChunkReader(self._snapshots, file.snapshot)
+            self._version_check, self._is_relabeled = None, bool(version_check.result)
+        return file.snapshot
 
     @property
     def is_complete(self) -> bool:
         """Whether `next_chunk` has returned the whole file."""
-        return self.snapshot is not None and self._position == self.snapshot.size and not self._chunk
-
-    def check(self) -> None:
-        """Raise SnapshotInvalid if the snapshot could not be taken or read, or is damaged."""
-        if self._failure:
-            raise SnapshotInvalid(self._failure)
+        return self._file is not None and self._file.is_complete
 
     def next_chunk(self) -> bytes:
-        """Return the next chunk of the file, or b"" if it is still being read, and start reading the one
-        after it. The last chunk of a damaged file is never returned."""
-        assert self.snapshot is not None, "it has been taken"
-        chunk, self._chunk = self._chunk, b""
-        if not self._is_reading and self._position < self.snapshot.size:
-            self._is_reading = True
-            self._snapshots.read_chunk(self.snapshot, self._position, self._on_read)
+        """Return the next chunk of the prepared file, or b"" if it is still being read."""
+        file = self._file
+        assert file is not None, "it is prepared"
+        start, chunk = file.returned_bytes, file.next_chunk()
+        if self._is_relabeled and chunk:
+            if start == 0:
+                chunk = REDIS_7_0_HEADER + chunk[len(REDIS_7_0_HEADER) :]
+            before_checksum = max(0, file.snapshot.size - CHECKSUM_BYTES - start)
+            chunk = chunk[:before_checksum].ljust(len(chunk), b"\0")  # it covered the old header
         return chunk
-
-    def _on_read(self, result: bytes | Exception) -> None:
-        snapshot = self.snapshot
-        assert snapshot is not None
-        if self._is_closed:
-            return
-        if isinstance(result, Exception) or not result:
-            self._fail(snapshot, f"the snapshot cannot be read: {result or 'it is too short'}")
-            return
-        position, crc = self._position + len(result), google_crc32c.extend(self._crc, result)
-        if position >= snapshot.size and (position, crc) != (snapshot.size, snapshot.crc32c):
-            self._fail(snapshot, "the snapshot does not match its checksum")
-            return
-        self._chunk, self._position, self._crc = result, position, crc
-        self._is_reading = False
-
-    def _fail(self, snapshot: Snapshot, reason: str) -> None:
-        self._failure = reason
-        self._snapshots.reverify(snapshot)  # or the follower's next attempt would get the same file
 
     def close(self) -> None:
         """Allow the snapshot to be deleted. Idempotent."""
-        if not self._is_closed and self.snapshot is not None:
-            self._snapshots.release(self.snapshot)
+        if not self._is_closed and self._file is not None:
+            self._file.is_closed = True
+            self._snapshots.release(self._file.snapshot)
         self._is_closed = True
+
+
+class _ChunkReader:
+    """One pass over a snapshot's file, which reads one chunk ahead. The last chunk of a damaged file is never
+    returned, so a follower cannot load that file."""
+
+    def __init__(self, snapshots: ShardSnapshots, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
+        self.returned_bytes = 0
+        self.failure = ""
+        self.is_closed = False
+        self._snapshots = snapshots
+        self._chunk = b""  # read, but not yet returned
+        self._crc = 0
+        self._is_reading = False
+
+    @property
+    def is_complete(self) -> bool:
+        return self.returned_bytes == self.snapshot.size
+
+    def next_chunk(self) -> bytes:
+        """Return the chunk that has been read, or b"" if there is none yet, and start reading the next."""
+        chunk, self._chunk = self._chunk, b""
+        self.returned_bytes += len(chunk)
+        if not self._is_reading and not self.is_complete:
+            self._is_reading = True
+            self._snapshots.read_chunk(self.snapshot, self.returned_bytes, self._on_read)
+        return chunk
+
+    def _on_read(self, result: bytes | Exception) -> None:
+        if self.is_closed:
+            return
+        if isinstance(result, Exception) or not result:
+            self._fail(f"the snapshot cannot be read: {result or 'it is too short'}")
+            return
+        end, self._crc = self.returned_bytes + len(result), google_crc32c.extend(self._crc, result)
+        if end >= self.snapshot.size and (end, self._crc) != (self.snapshot.size, self.snapshot.crc32c):
+            self._fail("the snapshot does not match its checksum")
+        else:
+            self._chunk, self._is_reading = result, False
+
+    def _fail(self, reason: str) -> None:
+        self.failure = reason
+        self._snapshots.reverify(self.snapshot)  # or the follower's next attempt would get the same file

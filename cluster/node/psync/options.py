@@ -10,7 +10,7 @@ from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
 
 _HOST: Final = re.compile(rb"[\w.:%-]{1,255}")  # it is shown in INFO, so it must not contain a separator
 _SLOTS_BYTES_MAX: Final = 128 << 10
-_IGNORED: Final = frozenset({b"version", b"set-cluster-node-id"})
+_VALKEY_9_OR_NEWER: Final = re.compile(rb"(9|[1-9]\d+)\.")
 
 
 @dataclass(slots=True)
@@ -18,12 +18,24 @@ class Options:
     """The REPLCONF options of one connection."""
 
     host: str = ""  # the address to show in INFO, if not that of the connection
-    port: int = 0
+    port: int | None = None
+    version: bytes = b""  # only Valkey sends it, from release 8 on
+    is_redis_8: bool = False
     has_psync2: bool = False  # it expects the replication id in +CONTINUE
     is_rdb_only: bool = False
     is_functions_only: bool = False
     # Azimuth's own option. The follower is disconnected when the shard no longer owns all of these slots.
     slots: tuple[SlotRange, ...] = ()
+
+    @property
+    def knows_engine_format(self) -> bool:
+        """Whether the follower certainly reads the RDB version of Valkey 9."""
+        return _VALKEY_9_OR_NEWER.match(self.version) is not None
+
+    @property
+    def may_be_redis_7_0(self) -> bool:
+        """Whether the options are those of a server, not a tool, and do not show that it is newer."""
+        return self.port is not None and self.has_psync2 and not (self.version or self.is_redis_8)
 
     def set(self, name: bytes, value: bytes) -> None:
         """Set the option `name`, given in lower case. Raises Err if it is unknown or `value` is invalid."""
@@ -36,6 +48,9 @@ class Options:
                 self.host = value.decode()
             case b"capa":  # unknown capabilities are ignored
                 self.has_psync2 |= value.lower() == b"psync2"
+                self.is_redis_8 |= value.lower() == b"rdb-channel-repl"
+            case b"version":
+                self.version = value[:32]
             case b"rdb-only":
                 self.is_rdb_only = bool(_integer(value, 1))
             case b"rdb-filter-only":
@@ -44,7 +59,9 @@ class Options:
                 self.is_functions_only = True
             case b"slots":
                 self.slots = _slot_ranges(value)
-            case _ if name not in _IGNORED:
+            case b"set-cluster-node-id":
+                pass
+            case _:
                 raise Err(f"Unrecognized REPLCONF option: {_shown(name)}")
 
 

@@ -12,11 +12,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-import hiredis
-
 _ALL_KEYS: Final = re.compile(r"allkeys|(%w*r[rw]*)?~\*")
-_PUBLISH: Final = re.compile(rb"\*3\r\n\$[78]\r\n(?i:s?publish)\r\n")  # a quick filter; values can match too
-_PIECE_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every command
 
 
 class Visibility(NamedTuple):
@@ -51,20 +47,3 @@ def _root_rules(access: str) -> Iterator[str]:
             in_selector = not rule.endswith(")")
         else:
             yield rule
-
-
-def mask_messages(effects: bytes) -> bytes:
-    """Overwrite the channel and message of every PUBLISH and SPUBLISH in `effects` with dashes.
-
-    `effects` must consist of whole commands. The length does not change, because followers count offsets.
-    """
-    if _PUBLISH.search(effects) is None:
-        return effects
-    reader, masked = hiredis.Reader(), []
-    for start in range(0, len(effects), _PIECE_BYTES):
-        reader.feed(effects[start : start + _PIECE_BYTES])
-        while (words := reader.gets()) is not False:
-            if words[0].lower() in (b"publish", b"spublish"):
-                words[1:] = [b"-" * len(word) for word in words[1:]]
-            masked.append(hiredis.pack_command(tuple(words)))
-    return b"".join(masked)
