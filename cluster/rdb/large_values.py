@@ -20,7 +20,15 @@ from azimuth.cluster.rdb.encoding import (
     read_time,
 )
 from azimuth.cluster.rdb.payload import make_payload
-from azimuth.cluster.rdb.values import ID_BYTES, NO_EXPIRY, SINGLE_STRING_TYPES, Kind, Section, Type
+from azimuth.cluster.rdb.values import (
+    ID_BYTES,
+    NO_EXPIRY,
+    PLAIN_NODE,
+    SINGLE_STRING_TYPES,
+    Kind,
+    Section,
+    Type,
+)
 
 Command = list[bytes]
 
@@ -30,7 +38,6 @@ _ELEMENTS_MAX: Final = 1000  # in one command
 _ID: Final = struct.Struct(">QQ")
 _PENDING: Final = struct.Struct(">16sqQ")  # id, time and count of delivery
 _DELETED, _SAME_FIELDS = 1, 2  # flags of a stream entry
-_PLAIN_NODE: Final = 1  # a list node that is one element instead of a listpack
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
 
 
@@ -243,7 +250,7 @@ def _unpacked(unpack: Callable[[bytes], list[bytes]]) -> _Decode:
 def _list_node(data: bytes, at: int) -> tuple[list[bytes], int]:
     container, at = read_length(data, at)
     node, at = _one_string(data, at)
-    return node if container == _PLAIN_NODE else packed.listpack(node[0]), at
+    return node if container == PLAIN_NODE else packed.listpack(node[0]), at
 
 
 # The command that adds elements, its words for each element, and the decoder.

@@ -6,10 +6,12 @@ Each function raises RdbError if its input is damaged.
 
 from collections.abc import Callable, Iterator
 from functools import wraps
+from itertools import pairwise
 from typing import Final
 
 from azimuth.cluster.rdb.encoding import RdbError
 
+PADDED_BYTES_MIN: Final = 16_383  # a smaller listpack has no padding
 _END: Final = 0xFF
 _LONG: Final = 0xFE  # in ziplists and zipmaps, a size of 4 bytes follows
 _LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
@@ -33,30 +35,52 @@ def _integer(data: bytes, at: int, size: int) -> bytes:
     return b"%d" % int.from_bytes(data[at : at + size], "little", signed=True)
 
 
-@_checked
-def listpack(data: bytes) -> Iterator[bytes]:
+def _listpack_entries(data: bytes) -> Iterator[tuple[bytes, int]]:
+    """Yield each element of a listpack, and the position of the size that follows it."""
     at = 6
     while (first := data[at]) != _END:
         if first < 0x80:
-            size = 1
-            yield b"%d" % first
+            size, element = 1, b"%d" % first
         elif first < 0xC0:
             size = 1 + (first & 0x3F)
-            yield data[at + 1 : at + size]
+            element = data[at + 1 : at + size]
         elif first < 0xE0:
-            size, number = 2, (first & 0x1F) << 8 | data[at + 1]
-            yield b"%d" % (number if number < 1 << 12 else number - (1 << 13))
+            number = (first & 0x1F) << 8 | data[at + 1]
+            size, element = 2, b"%d" % (number if number < 1 << 12 else number - (1 << 13))
         elif first < 0xF0:
             size = 2 + ((first & 0x0F) << 8 | data[at + 1])
-            yield data[at + 2 : at + size]
+            element = data[at + 2 : at + size]
         elif first == 0xF0:
             size = 5 + int.from_bytes(data[at + 1 : at + 5], "little")
-            yield data[at + 5 : at + size]
+            element = data[at + 5 : at + size]
         else:
             size = 1 + _LISTPACK_INTEGER_BYTES[first]
-            yield _integer(data, at + 1, size - 1)
-        # Each element ends with its own size, in 1 to 5 bytes.
-        at += size + (1 if size < 128 else 2 + (size >= 16_383) + (size >= 2_097_151) + (size >= 268_435_455))
+            element = _integer(data, at + 1, size - 1)
+        at += size
+        yield element, at
+        at += (data[at] == 0) + (size.bit_length() + 6) // 7  # 7 bits in each byte; see `without_padding`
+
+
+@_checked
+def listpack(data: bytes) -> Iterator[bytes]:
+    return (element for element, _ in _listpack_entries(data))
+
+
+def without_padding(data: bytes) -> bytes:
+    """Return a listpack in the form that Valkey 9.1 requires. Returns `data` itself if it has that form.
+
+    Each element is followed by its size. Older servers, such as Redis 7.0, write the sizes 16,383 and
+    2,097,151 with a leading zero byte, and Valkey 9.1 takes such a listpack for damaged.
+    """
+    if b"\0\xff\xff" not in data:
+        return data
+    try:
+        zeros = [at for _, at in _listpack_entries(data) if data[at] == 0]
+    except (IndexError, KeyError):
+        raise RdbError("damaged: a listpack cannot be decoded") from None
+    parts = (data[after + 2 : before] for after, before in pairwise([2, *zeros, len(data)]))
+    # 00 FF becomes 7F: a set high bit means that the size has another byte before this one.
+    return (len(data) - len(zeros)).to_bytes(4, "little") + b"\x7f".join(parts) if zeros else data
 
 
 @_checked

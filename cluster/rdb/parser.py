@@ -21,13 +21,16 @@ from azimuth.cluster.rdb.encoding import (
     read_length,
     read_lengths,
     read_string,
+    read_string_header,
     read_time,
     skip_bytes,
     skip_length,
     skip_string,
 )
+from azimuth.cluster.rdb.packed import PADDED_BYTES_MIN
 from azimuth.cluster.rdb.values import (
     NO_EXPIRY,
+    SINGLE_LISTPACK_TYPES,
     SINGLE_STRING_TYPES,
     Kind,
     Section,
@@ -41,7 +44,7 @@ HEADER_BYTES: Final = 9
 RECORD_BYTES_MAX: Final = 1 << 20  # the default size above which a value is passed on in sections
 FUNCTION, MODULE_AUX, AUX, RESIZE, EXPIRES, SELECT, END = 0xF5, 0xF7, 0xFA, 0xFB, 0xFC, 0xFE, 0xFF  # opcodes
 _SLOT_INFO, _PRERELEASE_FUNCTION, _IDLE, _FREQUENCY, _EXPIRES_S = 0xF4, 0xF6, 0xF8, 0xF9, 0xFD
-_NO_EVICT, _HASH_TEMPLATE, _KEY_METADATA = 0xF1, 0xF2, 0xF3  # only in Redis
+_NO_EVICT, _HASH_TEMPLATE, KEY_METADATA = 0xF1, 0xF2, 0xF3  # only in Redis
 _SLOT_IMPORT: Final = 0xF3  # only in Valkey
 _FIRST_OPCODE: Final = 0xF0
 _CHECKSUM_VERSION: Final = 5  # earlier versions have no checksum
@@ -117,15 +120,17 @@ class Parser:
         *,
         record_bytes_max: int = RECORD_BYTES_MAX,
         element_bytes_max: int | None = None,
+        removes_padding: bool = True,
     ) -> None:
         """`module_types` are the names of the data types of the cluster's modules. An element of a collection
-        that is larger than `element_bytes_max` is an error."""
+        that is larger than `element_bytes_max` is an error. `removes_padding` is described in packed.py."""
         self.version = 0  # known after the header
         self.is_complete = False  # the end has been read, and the checksum is right
         self.has_expiring_fields = False  # the records need version 80 instead of 11
         self.declared_keys: dict[int, int] = {}  # by database; old files do not declare them
         self._buffer = Buffer(element_bytes_max)
         self._module_types = module_types
+        self._removes_padding = removes_padding
         self._record_bytes_max = record_bytes_max
         self._values = ValueReader(self._buffer, is_valkey=False, module_types=module_types)
         self._batch = Records(0, [], [])
@@ -136,6 +141,11 @@ class Parser:
     def omissions(self) -> list[str]:
         """Descriptions of the data that has been left out so far, although no key was refused for it."""
         return sorted(self._values.omissions)
+
+    @property
+    def has_converted(self) -> bool:
+        """Whether any value so far differs from the one in the file."""
+        return self._values.has_converted
 
     @property
     def rest(self) -> bytes:
@@ -167,7 +177,12 @@ class Parser:
         buffer = self._buffer
         self.version = parse_header((yield from buffer.raw(skip_bytes(HEADER_BYTES))))
         is_valkey = self.version >= VALKEY_VERSION
-        self._values = ValueReader(buffer, is_valkey=is_valkey, module_types=self._module_types)
+        self._values = ValueReader(
+            buffer,
+            is_valkey=is_valkey,
+            module_types=self._module_types,
+            removes_padding=self._removes_padding,
+        )
         expiry = b""  # of the next key
         while True:
             if not expiry:
@@ -175,7 +190,7 @@ class Parser:
             if self._batch_bytes >= _BATCH_BYTES:
                 yield self._batch
                 continue
-            opcode = yield from buffer.read(_read_byte)
+            opcode = yield from buffer.read(read_byte)
             if opcode < _FIRST_OPCODE:
                 yield from self._key(opcode, expiry)
                 expiry = b""
@@ -202,10 +217,11 @@ class Parser:
         data, begin = self._buffer.data, self._buffer.at
         _, keys, records = self._batch
         size, bytes_max, limit = len(data), self._record_bytes_max, begin + _BATCH_BYTES
+        checked = SINGLE_LISTPACK_TYPES if self._removes_padding else frozenset()
         try:
             while begin < limit:
                 at = begin + 1 + TIME_BYTES if data[begin] == EXPIRES else begin
-                if data[at] not in SINGLE_STRING_TYPES:
+                if (number := data[at]) not in SINGLE_STRING_TYPES:
                     break
                 if (length := data[at + 1]) < 64:
                     at += 2 + length
@@ -214,6 +230,8 @@ class Parser:
                     key, at = read_string(data, at + 1)
                 end = skip_string(data, at)
                 if end > size or end - begin > bytes_max:
+                    break
+                if number in checked and read_string_header(data, at)[0][1] >= PADDED_BYTES_MIN:
                     break
                 keys.append(key)
                 records.append(data[begin:end])
@@ -281,7 +299,7 @@ class Parser:
                 "it was saved while slots were moving to the server, so it has only some of their keys; "
                 "save it again when the move has ended"
             )
-        elif not is_valkey and opcode == _KEY_METADATA:
+        elif not is_valkey and opcode == KEY_METADATA:
             yield from skip_key_metadata(buffer, self._values)
         elif not is_valkey and opcode == _HASH_TEMPLATE:
             yield from self._values.read_template()
@@ -326,5 +344,5 @@ def skip_key_metadata(buffer: Buffer, values: ValueReader) -> Reading[None]:
         yield from discarded(values.module_data())
 
 
-def _read_byte(data: bytes, at: int) -> tuple[int, int]:
+def read_byte(data: bytes, at: int) -> tuple[int, int]:
     return data[at], at + 1

@@ -1,11 +1,130 @@
 """The payloads of DUMP and RESTORE: a type, a value, the RDB version in 2 bytes, and a checksum."""
 
-from azimuth.cluster.rdb.encoding import COMMON_VERSION, VALKEY_VERSION, crc64
-from azimuth.cluster.rdb.values import Type
+from collections.abc import Container, Generator
+from itertools import islice
+from typing import Final
+
+from azimuth.cluster.rdb.buffer import Buffer
+from azimuth.cluster.rdb.encoding import (
+    COMMON_VERSION,
+    VALKEY_VERSION,
+    RdbError,
+    crc64,
+    is_known_version,
+    read_length,
+)
+from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadata
+from azimuth.cluster.rdb.values import Type, ValueReader, module_refusal, module_type_name
+
+_TRAILER_BYTES: Final = 10
+_OLDEST_ENGINE_VERSION: Final = 10  # of Redis 7.0
+_NEWER_TYPES: Final[dict[int, int]] = {
+    Type.SET_LISTPACK: COMMON_VERSION,
+    Type.STREAM_3: COMMON_VERSION,
+    Type.HASH_EXPIRING: VALKEY_VERSION,
+}
+# A listpack is decoded in one step, during which a node does nothing else. Redis's default limit is 64 kB.
+_LISTPACK_BYTES_MAX: Final = 4 << 20
+_LISTPACK_TYPES: Final = range(Type.STREAM_1, Type.STREAM_3 + 1)
+_REDIS_EXPIRING_TYPES: Final = range(22, 26)
+_INCOMPLETE: Final = "damaged: it is incomplete"
+_STEP_WORK, _SECTION_WORK = 32 << 10, 32  # work is counted in bytes; a section costs as much as that many
 
 
-def make_payload(value_type: Type, value: bytes) -> bytes:
-    """Build the RESTORE payload of a value in the engine's format, with the oldest version that fits."""
-    version = VALKEY_VERSION if value_type is Type.HASH_EXPIRING else COMMON_VERSION
-    body = b"%c%b%c\0" % (value_type, value, version)
+def make_payload(value_type: int, value: bytes) -> bytes:
+    """Build the RESTORE payload of a value in the engine's format, for as many engines as possible."""
+    body = b"%c%b%c\0" % (value_type, value, _NEWER_TYPES.get(value_type, _OLDEST_ENGINE_VERSION))
     return body + crc64(body).to_bytes(8, "little")
+
+
+def payload_version(payload: bytes) -> int:
+    """Return the RDB version of a payload, or 0 if it is too short to have a value."""
+    return int.from_bytes(payload[-_TRAILER_BYTES:-8], "little") if len(payload) > _TRAILER_BYTES else 0
+
+
+def payload_module_type(payload: bytes) -> str:
+    """Return the name of the module type of a payload's value, or "" if it is no module's value."""
+    if len(payload) <= _TRAILER_BYTES or payload[:2] != bytes([Type.MODULE, 0x81]):  # an id has 64 bits
+        return ""
+    return module_type_name(read_length(payload, 1)[0])
+
+
+def convert_payload(payload: bytes, module_types: Container[str] | None = None) -> bytes:
+    """Return a payload of any Redis or Valkey in the engine's format. Raises RdbError with the reason if its
+    value must not be restored. A module's value is refused unless its type is in `module_types`, if given."""
+    name = payload_module_type(payload)
+    if name and module_types is not None and name not in module_types:
+        raise RdbError(module_refusal(name))
+    steps = conversion(payload)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as done:
+        converted: bytes = done.value
+        return converted
+
+
+def conversion(
+    payload: bytes, *, keeps_redis_types: bool = False, removes_padding: bool = True
+) -> Generator[None, None, bytes]:
+    """Convert a payload as `convert_payload` does, and yield after each few milliseconds of work.
+
+    A payload with an unknown version or a wrong checksum is returned unchanged, for the engine to report.
+    `keeps_redis_types` is for an engine that is Redis 7.4 or later: its own types are only checked.
+    `removes_padding` must be False for an engine that needs it (packed.py).
+    """
+    version = payload_version(payload)
+    if not is_known_version(version):
+        return payload
+    is_redis = COMMON_VERSION < version < VALKEY_VERSION  # with the type numbers of Redis 7.4 and later
+    is_readable = version <= COMMON_VERSION or version == VALKEY_VERSION or (is_redis and keeps_redis_types)
+    number = payload[0]
+    must_parse = (
+        number == Type.HASH_EXPIRING
+        or (is_redis and (number in _REDIS_EXPIRING_TYPES if is_readable else number > Type.HASH_EXPIRING))
+        or (removes_padding and number in _LISTPACK_TYPES and version != VALKEY_VERSION)
+    )
+    if is_readable and not must_parse:
+        return payload
+    checksum = int.from_bytes(payload[-8:], "little")
+    if checksum != crc64(memoryview(payload)[:-8]) and (checksum or not is_redis):  # Redis 8.4 may omit it
+        return payload
+    if not must_parse:
+        return make_payload(number, payload[1:-_TRAILER_BYTES]) if number < Type.HASH_EXPIRING else payload
+    buffer = Buffer()
+    buffer.feed(payload[:-_TRAILER_BYTES])
+    values = ValueReader(
+        buffer,
+        is_valkey=not is_redis,
+        removes_padding=removes_padding,
+        listpack_bytes_max=_LISTPACK_BYTES_MAX,
+    )
+    value_type, value = yield from _read_value(buffer, values)
+    is_kept = is_readable and (is_redis or not values.has_converted)
+    return payload if is_kept else make_payload(value_type, value)
+
+
+def _read_value(buffer: Buffer, values: ValueReader) -> Generator[None, None, tuple[int, bytes]]:
+    """Return the type and the value in `buffer`, converted to the engine's format."""
+    if buffer.data[0] == KEY_METADATA:
+        buffer.at = 1
+        if list(islice(skip_key_metadata(buffer, values), 1)) or buffer.at == len(buffer.data):
+            raise RdbError(_INCOMPLETE)
+    number, buffer.at = read_byte(buffer.data, buffer.at)
+    if number == Type.MODULE:  # only the engine knows which modules it has
+        return number, buffer.data[buffer.at :]
+    value_type, sections = values.read(number)
+    parts, work = [], 0
+    for section in sections:
+        if section is None:
+            raise RdbError(_INCOMPLETE)
+        if values.refusal:
+            break
+        parts.append(section.data)
+        work += len(section.data) + _SECTION_WORK
+        if work > _STEP_WORK:
+            work = 0
+            yield
+    if values.refusal:
+        raise RdbError(values.refusal)
+    return value_type, b"".join(parts)

@@ -8,8 +8,9 @@ engine validates them.
 |---|---|
 | hash with expiring fields (7.4) | Valkey's hash with expiring fields |
 | hash with a template (8.10) | a plain hash |
-| stream (8.6, 8.8) | a stream without its idempotent producers; an unnamed consumer gets entries released by XNACK |
+| stream (8.6, 8.8) | a stream without idempotent producers; an unnamed consumer gets what XNACK released |
 | array (8.8) | refused |
+| any listpack with padding (7.0) | a listpack without it: see `packed.without_padding` |
 """
 
 from collections.abc import Callable, Container, Generator, Iterator
@@ -72,6 +73,8 @@ class Type(IntEnum):
 
 # The types whose value is a single string.
 SINGLE_STRING_TYPES: Final = frozenset({0, 9, 10, 11, 12, 13, 16, 17, 20})
+SINGLE_LISTPACK_TYPES: Final = frozenset({16, 17, 20})
+PLAIN_NODE: Final = 1  # the prefix of a list node that is one element instead of a listpack
 _MODULE_PRERELEASE, _STREAM_4, _STREAM_5 = 6, 26, 27
 
 
@@ -101,6 +104,10 @@ def module_type_name(module_id: int) -> str:
     return "".join(_MODULE_NAME_LETTERS[module_id >> shift & 63] for shift in range(58, 9, -6))
 
 
+def module_refusal(name: str) -> str:
+    return f"it is a value of the module type {name}, and the cluster has no module for that type"
+
+
 class ValueReader:
     """A reader of the values of one RDB file or DUMP payload.
 
@@ -108,9 +115,21 @@ class ValueReader:
     describes what conversions have left out so far.
     """
 
-    def __init__(self, buffer: Buffer, *, is_valkey: bool, module_types: Container[str]) -> None:
+    def __init__(
+        self,
+        buffer: Buffer,
+        *,
+        is_valkey: bool,
+        module_types: Container[str] = (),
+        removes_padding: bool = True,
+        listpack_bytes_max: int = 64 << 20,
+    ) -> None:
+        """`listpack_bytes_max` limits the decompressed size of the listpacks that a conversion decodes."""
         self.refusal = ""
         self.omissions: set[str] = set()
+        self.has_converted = False  # some value so far differs from its input
+        self._removes_padding = removes_padding
+        self._listpack_bytes_max = listpack_bytes_max
         self._buffer = buffer
         self._types = _VALKEY_TYPES if is_valkey else _REDIS_TYPES
         self._module_types = module_types
@@ -123,6 +142,7 @@ class ValueReader:
             raise RdbError(f"its value has type {number}, which Azimuth does not know")
         self.refusal = ""
         converted, read = self._types[number]
+        self.has_converted |= self._types is _REDIS_TYPES and number >= Type.HASH_EXPIRING
         return converted, read(self)
 
     # -- types that are copied --
@@ -142,6 +162,38 @@ class ValueReader:
             yield None if run is None else Section(kind, run)
         return count
 
+    def _single_listpack(self) -> Sections:
+        if not self._removes_padding:
+            yield from self._string()
+            return
+        yield Section(Kind.BYTES, self._without_padding((yield from self._buffer.raw(skip_string))))
+
+    def _listpack_nodes(self, skip_prefix: Skip) -> Sections:
+        """Copy the nodes of a list or a stream. Each has a prefix and then a listpack, except for a list's
+        plain nodes."""
+        for section in self._collection(skip_all(skip_prefix, skip_string)):
+            if section is None or section.kind is Kind.COUNT or not self._removes_padding:
+                yield section
+                continue
+            data, at, parts = section.data, 0, list[bytes]()
+            while at < len(data):
+                begin = skip_prefix(data, at)
+                prefix, at = data[at:begin], skip_string(data, begin)
+                is_plain = prefix == bytes([PLAIN_NODE])
+                parts += (prefix, data[begin:at] if is_plain else self._without_padding(data[begin:at]))
+            yield Section(Kind.ELEMENTS, b"".join(parts))
+
+    def _without_padding(self, string: bytes) -> bytes:
+        """Remove the padding from a listpack that is given and returned as an encoded string."""
+        (_, size), _ = read_string_header(string, 0)
+        if not packed.PADDED_BYTES_MIN <= size <= self._listpack_bytes_max:
+            return string
+        listpack = packed.without_padding(read_string(string, 0)[0])
+        if len(listpack) == size:
+            return string
+        self.has_converted = True
+        return encode_string(listpack)
+
     def _valkey_expiring_hash(self) -> Sections:
         def skip_field(data: bytes, at: int) -> int:
             expire_ms, end = read_time(data, skip_string(data, skip_string(data, at)))
@@ -160,12 +212,18 @@ class ValueReader:
                     f"the name of a hash field that expires exceeds {EXPIRING_FIELD_BYTES_MAX} bytes"
                 )
 
+    def _listpack(self) -> Reading[list[bytes]]:
+        string = yield from self._buffer.raw(skip_string)
+        if read_string_header(string, 0)[0][1] > self._listpack_bytes_max:
+            raise RdbError(f"it is a listpack of more than {self._listpack_bytes_max >> 20} MB")
+        return packed.listpack(read_string(string, 0)[0])
+
     # -- modules --
 
     def _module(self) -> Sections:
         module_id = yield from self._buffer.read(read_length)
         if (name := module_type_name(module_id)) not in self._module_types:
-            self.refusal = f"it is a value of the module type {name}, and the cluster has no such module"
+            self.refusal = module_refusal(name)
         yield Section(Kind.BYTES, encode_length(module_id))
         yield from self.module_data()
 
@@ -208,7 +266,7 @@ class ValueReader:
         """Convert a listpack of name, value and absolute expiry, which is 0 for none."""
         if has_minimum:
             yield from self._buffer.read(read_time)
-        items = packed.listpack((yield from self._buffer.read(read_string)))
+        items = yield from self._listpack()
         if len(items) % 3 or not all(time.isdigit() and len(time) < 20 for time in items[2::3]):
             raise RdbError("damaged: a hash field has no valid expiry")
         yield Section(Kind.COUNT, encode_length(len(items) // 3))
@@ -240,9 +298,9 @@ class ValueReader:
         if not is_reference and (yield from self._buffer.read(read_length)):
             names = yield from self._strings((yield from self._buffer.read(read_length)))
         elif not is_reference:
-            names = list(map(encode_string, packed.listpack((yield from self._buffer.read(read_string)))))
+            names = list(map(encode_string, (yield from self._listpack())))
         if is_packed:  # the first item is the template's number
-            items = packed.listpack((yield from self._buffer.read(read_string)))
+            items = yield from self._listpack()
             if is_reference and items and items[0].isdigit():
                 names = self._templates.get(int(items[0][:20]))
             values = list(map(encode_string, items[1:]))
@@ -259,7 +317,7 @@ class ValueReader:
 
     def _stream(self, number: int) -> Sections:
         buffer, is_first = self._buffer, number == Type.STREAM_1
-        yield from self._collection(_skip_two_strings)
+        yield from self._listpack_nodes(skip_string)
         yield Section(Kind.STREAM_STATE, (yield from buffer.raw(_skip_lengths(3 if is_first else 8))))
         groups = yield from buffer.read(read_length)
         yield Section(Kind.COUNT, encode_length(groups))
@@ -364,6 +422,7 @@ _MODULE_ITEMS: Final = {1: skip_length, 2: skip_length, 3: skip_bytes(4), 4: ski
 _Readers = dict[int, tuple[Type, Callable[[ValueReader], Sections]]]
 _COPIED: Final[dict[int, Callable[[ValueReader], Sections]]] = {
     **dict.fromkeys(SINGLE_STRING_TYPES, ValueReader._string),
+    **dict.fromkeys(SINGLE_LISTPACK_TYPES, ValueReader._single_listpack),
     Type.LIST: _copy(skip_string),
     Type.SET: _copy(skip_string),
     Type.ZSET_TEXT: _copy(skip_all(skip_string, _skip_text_score)),
@@ -371,7 +430,7 @@ _COPIED: Final[dict[int, Callable[[ValueReader], Sections]]] = {
     Type.ZSET: _copy(lambda data, at: skip_string(data, at) + 8),
     Type.MODULE: ValueReader._module,
     Type.LIST_QUICKLIST_1: _copy(skip_string),
-    Type.LIST_QUICKLIST_2: _copy(skip_all(skip_length, skip_string)),
+    Type.LIST_QUICKLIST_2: partial(ValueReader._listpack_nodes, skip_prefix=skip_length),
     **{it: partial(ValueReader._stream, number=it) for it in (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3)},
 }
 _COMMON_TYPES: Final[_Readers] = {int(number): (Type(number), read) for number, read in _COPIED.items()}

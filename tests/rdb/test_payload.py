@@ -1,0 +1,81 @@
+"""Tests of converting DUMP payloads."""
+
+import pytest
+
+from azimuth.cluster.rdb.encoding import RdbError, encode_time
+from azimuth.cluster.rdb.payload import conversion, convert_payload
+from tests.rdb.samples import (
+    AT_MS,
+    BINARIES,
+    MODULE_ITEMS,
+    compressed_run,
+    contents,
+    dump,
+    fill,
+    lengths,
+    listpack,
+    module_id,
+    server_of,
+    strings,
+)
+
+LONG_FIELD = compressed_run(65_737) + strings(b"v")
+
+
+@pytest.mark.parametrize("kind", BINARIES)
+def test_every_payload_of_a_real_server_can_be_restored(kind, tmp_path_factory):
+    with (
+        server_of(kind, tmp_path_factory.mktemp("from")) as source,
+        server_of("valkey", tmp_path_factory.mktemp("to")) as target,
+    ):
+        fill(source.client, kind)
+        for key in source.client.keys("*"):
+            payload, expire_ms = source.client.dump(key), max(source.client.pexpiretime(key), 0)
+            converted = convert_payload(payload)
+            assert converted is payload or kind != "valkey"
+            target.client.restore(key, expire_ms, converted, absttl=True)
+        assert contents(target.client) == contents(source.client)
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [b"", b"\x16", dump(99, 0, strings(b"v")), dump(14, 0, strings(b"v"))[:-1] + b"?", dump(81, 23, b"new")],
+)
+def test_payload_that_only_the_engine_can_judge_is_unchanged(payload):
+    assert convert_payload(payload) is payload
+
+
+@pytest.mark.parametrize(
+    ("payload", "message"),
+    [
+        (dump(80, 22, lengths(1), LONG_FIELD, encode_time(AT_MS)), "exceeds 65536 bytes"),
+        (dump(11, 22, lengths(1), LONG_FIELD, encode_time(AT_MS)), "exceeds 65536 bytes"),
+        (dump(12, 24, encode_time(AT_MS), lengths(1, 1), LONG_FIELD), "exceeds 65536 bytes"),
+        (dump(12, 25, encode_time(AT_MS), compressed_run(264 * 20_000 + 1)), "listpack of more than"),
+        (dump(12, 25, encode_time(AT_MS), listpack(b"a", b"b", b"soon")), "no valid expiry"),
+        (dump(12, 24, encode_time(AT_MS), lengths(2, 1), strings(b"a", b"b")), "incomplete"),
+        (dump(14, 28, lengths(1, 0, 0, 0), strings(b"x")), "array"),
+        (dump(13, 243, b"\1meta"), "incomplete"),
+        (dump(14, 7, module_id("vectorset"), MODULE_ITEMS), "module type vectorset"),
+    ],
+)
+def test_payload_is_refused_with_the_reason(payload, message):
+    with pytest.raises(RdbError, match=message):
+        convert_payload(payload, module_types={"ReJSON-RL"})
+
+
+def test_key_metadata_is_left_out():
+    payload = dump(13, 243, b"\1meta", MODULE_ITEMS, b"\0", strings(b"v"))
+    assert convert_payload(payload) == dump(10, 0, strings(b"v"))
+
+
+def test_redis_engine_keeps_its_own_types():
+    payload = dump(12, 25, encode_time(AT_MS), listpack(b"a", b"b", AT_MS))
+    with pytest.raises(StopIteration) as done:
+        next(conversion(payload, keeps_redis_types=True))
+    assert done.value.value is payload
+
+
+def test_large_payload_is_converted_in_steps():
+    fields = (lengths(1) + strings(b"%d" % n, b"v") for n in range(30_000))
+    assert len(list(conversion(dump(12, 24, encode_time(AT_MS), lengths(30_000), *fields)))) > 2
