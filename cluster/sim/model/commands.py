@@ -20,6 +20,7 @@ client; -2; ; 0 0 0; @slow; ;
 client|capa; -3; noscript loading stale allow_busy; 0 0 0; @slow @connection; ;
 client|getname; 2; noscript loading stale allow_busy; 0 0 0; @slow @connection; ;
 client|id; 2; noscript loading stale allow_busy; 0 0 0; @slow @connection; ;
+client|import-source; 3; noscript loading stale; 0 0 0; @slow @connection; ;
 client|kill; -3; admin noscript loading stale; 0 0 0; @admin @slow @dangerous @connection; ;
 client|list; -2; admin noscript loading stale; 0 0 0; @admin @slow @dangerous @connection; nondeterministic_output;
 client|pause; -3; admin noscript loading stale; 0 0 0; @admin @slow @dangerous @connection; ;

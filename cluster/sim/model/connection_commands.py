@@ -107,6 +107,11 @@ def _client(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     match argv[1].lower():
         case b"id":
             return lane.client_id
+        case b"import-source":
+            if argv[2].lower() == b"on" and not engine.import_mode:
+                raise Refused("ERR Server is not in import mode")
+            lane.is_import_source = argv[2].lower() == b"on"
+            return OK
         case b"getname":
             return lane.name or None
         case b"setname":

@@ -98,6 +98,7 @@ class ModelEngine:
         self.run_id = "0" * 40  # all model engines scan in the same order
         self.busy_reply = b""  # the model runs no long scripts, but a test can set a BUSY reply
         self.parameters: dict[bytes, bytes] = {}
+        self.import_mode = False
         self._version = version
         self._is_newer = version == NEWER_VERSION
         self._clock = clock
@@ -369,6 +370,9 @@ class ModelEngine:
         self.events.on_promoted(self._offset)
         self._answer_waiting()
 
+    def set_import_mode(self, enabled: bool) -> None:
+        self.import_mode = enabled
+
     def demote(self) -> None:
         if self._state is _State.STOPPED:
             return  # as in promote
@@ -389,6 +393,8 @@ class ModelEngine:
 
     def _expire(self) -> None:
         self._begin_unit()
+        if self.import_mode:
+            return
         for database in self._db.databases:
             self._db.select(database)
             for key in sorted(self._db.expires):
@@ -400,6 +406,7 @@ class ModelEngine:
         self._db.select(database)
         self._db.now_ms = self._clock.now_us() // 1000
         self._db.primary = self._state is _State.PRIMARY
+        self._db.import_mode, self._db.is_import_source = self.import_mode, False
 
     def _end_unit(self) -> None:
         """Send the writes of the command, transaction or key expiry that just ran to the replication stream,
@@ -450,6 +457,7 @@ class ModelEngine:
         """Execute one command from the client connection `lane`, replicate its writes and return its
         reply."""
         self._begin_unit(lane.database)
+        self._db.is_import_source = self.import_mode and lane.is_import_source
         reply = self._execute(lane, argv)
         self._end_unit()
         if self._blocked:

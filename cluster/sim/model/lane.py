@@ -18,6 +18,7 @@ class LaneHost(Protocol):
     parameters: dict[bytes, bytes]
     scripts: dict[bytes, bytes]  # texts by digest
     users: Users
+    import_mode: bool
 
     @property
     def is_primary(self) -> bool: ...
@@ -55,6 +56,7 @@ class ModelLane:
         self.user = DEFAULT
         self.database = 0
         self.resp3 = False
+        self.is_import_source = False
         self.queued: list[list[bytes]] | None = None  # inside MULTI
         self.abort = False  # a command was refused while queueing
         # (database, key) -> whether the key was expired but not yet deleted at WATCH
