@@ -24,7 +24,7 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.shard.acl import Access
 
 _FLAGS: Final = frozenset("OSMPxbtRBdcuAUreTIN")
-# Only the first two can match a client
+# No client is a master or a primary
 _TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")
 _CAPABILITIES: Final = frozenset("r")
 
@@ -158,7 +158,9 @@ def _by_type(value: bytes, view: ClientsView) -> Matches:
     kind = value.decode(errors="replace").lower()
     if kind not in _TYPES:
         raise Err(f"Unknown client type '{kind}'")
-    return lambda one: ("pubsub" if "P" in one.flags else "normal") == kind
+    if kind in ("replica", "slave"):
+        return lambda one: one.is_follower
+    return lambda one: not one.is_follower and ("pubsub" if "P" in one.flags else "normal") == kind
 
 
 def _by_text(text_of: Callable[[Session, ClientsView], str]) -> Callable[[bytes, ClientsView], Matches]:

@@ -78,6 +78,14 @@ class NodeView(ClientsView, Protocol):
     @property
     def is_primary(self) -> bool: ...
     def monitor(self, session: Session) -> None: ...
+    def configure_follower(self, session: Session, args: list[bytes]) -> bytes:
+        """Answer REPLCONF."""
+        ...
+
+    def start_follower(self, session: Session, args: list[bytes]) -> None:
+        """Handle PSYNC or SYNC, whose reply is sent later. Raises ReplyError if the request is refused."""
+        ...
+
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         """Handle AZIMUTH.CLIENT, the handshake of a node that forwards a client's commands to this node. The
         session takes on that client's ID, address and name. Returns False if the arguments `words` are
@@ -223,6 +231,15 @@ def monitor(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return OK
 
 
+def replconf(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    return view.configure_follower(session, args)
+
+
+def sync(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    view.start_follower(session, args)
+    return b""
+
+
 def reset(session: Session, args: list[bytes], view: NodeView) -> bytes:
     session.reset()
     return b"+RESET\r\n"
@@ -235,6 +252,7 @@ def role(session: Session, args: list[bytes], view: NodeView) -> bytes:
         replicas = [
             encode_array([encode_bulk(str(word).encode()) for word in (one.host, one.port, one.offset)])
             for one in replication.replicas
+            if one.kind == "replica" or one.state == "online"
         ]
         return encode_array([encode_bulk(b"master"), offset, encode_array(replicas)])
     host, port = replication.primary or ("", 0)
@@ -309,6 +327,9 @@ ANSWERS: dict[str, Answer] = {
     "auth": auth,
     "hello": hello,
     "monitor": monitor,
+    "psync": sync,
+    "sync": sync,
+    "replconf": replconf,
     "reset": reset,
     "quit": quit_,
     "role": role,

@@ -164,7 +164,7 @@ class TransactionCommands:
         ):
             raise Err("tokens are not accepted inside MULTI")
         transaction.changes_state |= name in STATE_COMMANDS
-        if "no_multi" in spec.flags or name == "client|reply":
+        if "no_multi" in spec.flags or name in ("client|reply", "replconf"):  # these may send no reply
             raise _not_in_transaction(name)
         if spec.disposition is Disposition.REFUSED:
             raise Err(spec.refusal)
