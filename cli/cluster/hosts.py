@@ -84,6 +84,14 @@ def address_options(*names: str) -> Callable[[_Command], _Command]:
 @click.option(
     "--encrypt", metavar="KEY", help="Encrypt all files, with a key that every host has: see `azimuth keys`."
 )
+@click.option(
+    "--module",
+    "modules",
+    metavar="PATH",
+    multiple=True,
+    help="Load an engine module; repeatable. An absolute path must exist on every host. With --out, a file "
+    "with a relative path is copied into each host's folder.",
+)
 @click.option("--no-tls", is_flag=True, help="Neither encryption nor users: only for a network of your own.")
 @click.option(
     "--out", type=GivenPath(), help="Write all files to this directory, with one folder to copy to each host."
@@ -101,6 +109,7 @@ def plan(
     plain: bool,
     sentinel_master_name: str,
     encrypt: str | None,
+    modules: tuple[str, ...],
     no_tls: bool,
     out: Path | None,
     restore: str | None,
@@ -139,6 +148,7 @@ def plan(
         encryption=encrypt or "",
         regions=Regions(regions, preferred_region or ""),
         round_trip_ms=round_trip_ms,
+        modules=modules,
     )
     if len({node.host for node in config.topology.nodes}) == 1:
         click.echo("azimuth: all zones are on one host, so the cluster does not survive its loss", err=True)
@@ -148,6 +158,7 @@ def plan(
         raise click.UsageError("--restore needs --out and --store")
     else:
         (packed, data), then = write_restored(config, out, restore, store), START_RESTORED
+    if out is not None:
         config = Launcher(out).config
     if as_json:
         by_host = [{path.name: str(path) for path in paths} for paths in (packed, data)]

@@ -332,6 +332,13 @@ replica_command(
 
 @click.command()
 @click.option("--engine", metavar="PATH", help="From now on use this Valkey.  [default: the one in use]")
+@click.option(
+    "--module",
+    "modules",
+    metavar="PATH",
+    multiple=True,
+    help="Add this engine module, or replace the one with the same name. Repeatable; as for `azimuth up`.",
+)
 @click.option("--all", "all_nodes", is_flag=True, help="Also restart nodes that run this version already.")
 @click.option(
     "--restart",
@@ -340,7 +347,14 @@ replica_command(
 )
 @dir_option
 @json_option
-def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory: Path, as_json: bool) -> None:
+def upgrade(
+    engine: str | None,
+    modules: tuple[str, ...],
+    all_nodes: bool,
+    restart: str | None,
+    directory: Path,
+    as_json: bool,
+) -> None:
     """Restart the nodes one at a time with the installed version, while clients keep working.
 
     Install the new version first. Replicas restart first. Each primary hands over before its turn. If the
@@ -351,22 +365,33 @@ def upgrade(engine: str | None, all_nodes: bool, restart: str | None, directory:
     Examples:
         pip install . && azimuth upgrade       in a newer checkout
         azimuth upgrade --engine /opt/valkey-9.2/bin/valkey-server
+        azimuth upgrade --module /opt/modules/rejson.so
         azimuth upgrade --all       restart everything, one node at a time
         azimuth upgrade --restart 'ssh root@{host} systemctl restart azimuth-{node}'
     """
     from azimuth.cluster.control.operations.upgrade import upgrade as upgrade_cluster
 
     with progress("upgrading") as on_progress:
-        done = upgrade_cluster(Launcher(directory), engine, on_progress, all_nodes=all_nodes, restart=restart)
+        done = upgrade_cluster(
+            Launcher(directory), engine, on_progress, all_nodes=all_nodes, restart=restart, modules=modules
+        )
     if as_json:
         moved = [described(each) for each in done.moved]
         print_json(
-            {"version": done.version, "engine": done.engine, "restarted": done.restarted, "moved": moved}
+            {
+                "version": done.version,
+                "engine": done.engine,
+                "modules": done.modules,
+                "restarted": done.restarted,
+                "moved": moved,
+            }
         )
         return
     for each in done.moved:
         print_failover(each)
     what = f"version {done.version} with {done.engine}"
+    if done.modules:
+        what += f" and the modules {', '.join(sorted(done.modules))}"
     if done.restarted:
         click.echo(f"restarted {', '.join(done.restarted)}; every node runs {what}")
     else:

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
@@ -18,18 +19,18 @@ from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile, 
 from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard import modules
 from azimuth.cluster.shard.modules import Versions
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, ShardId
 
 LOAD_S: Final = 60.0
 POLL_S: Final = 0.05
 
 
-def configured_modules(launcher: Launcher) -> tuple[InstalledModule, ...]:
+def configured_modules(launcher: Launcher, *, encrypted: bool = False) -> tuple[InstalledModule, ...]:
     """Return the modules that the cluster's cluster.toml names. Raises EngineError if one of them does not
-    load on this machine."""
+    load on this machine, or does not suit encryption at rest if `encrypted` is set."""
     config = launcher.config
     files = find_modules(config.modules, launcher.directory)
-    return identify_modules(find_engine(config.engine_path), files) if files else ()
+    return identify_modules(find_engine(config.engine_path), files, encrypted=encrypted) if files else ()
 
 
 def with_added_modules(launcher: Launcher, engine: Path, added: Sequence[str]) -> tuple[str, ...]:
@@ -58,10 +59,11 @@ def check_has_modules(label: str, needed: Versions, present: Versions, remedy: s
 def check_none_removed(needed: Versions, installed: Iterable[InstalledModule]) -> None:
     """Raise ConfigError if the cluster needs a module that is not among `installed`."""
     check_has_modules(
-        "the cluster's data",
+        "the cluster",
         needed,
         versions_of(installed),
-        "keep it in `modules` under [engine] in cluster.toml; a module cannot be removed or downgraded",
+        "keep it in `modules` under [engine] in cluster.toml. "
+        "A module cannot be removed, downgraded or given other arguments",
     )
 
 
@@ -81,15 +83,14 @@ def reported_requirements(answers: Iterable[StatusReply]) -> Versions:
     return modules.highest(*(answer.needed_modules for answer in answers))
 
 
-def check_can_take_slots(source: StatusReply, targets: Iterable[StatusReply]) -> None:
-    """Raise ConfigError if one of the nodes `targets` could not hold the keys of the node `source`."""
-    for target in targets:
-        check_has_modules(
-            f"shard {source.shard}",
-            source.needed_modules,
-            target.installed_modules,
-            f"install it on node {target.node} first",
-        )
+def check_can_take_slots(launcher: Launcher, admin: AdminClient, source: ShardId, to: ShardId) -> None:
+    """Raise ConfigError if a node of the shard `to` lacks a module that the keys of `source` may need."""
+    sources, targets = (
+        admin.statuses([node.id for node in launcher.topology.shard(shard).nodes]) for shard in (source, to)
+    )
+    needed = modules.highest(*(it.loaded_modules for it in sources.values() if it.serving == "primary"))
+    for node, answer in sorted(targets.items()):
+        check_has_modules(f"shard {source}", needed, answer.installed_modules, f"install it on {node} first")
 
 
 def yet_to_load(answers: Sequence[StatusReply]) -> dict[str, list[str]]:

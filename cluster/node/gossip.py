@@ -20,7 +20,7 @@ class Gossiping:
         context: NodeContext,
         parameters: Parameters,
         settings: ClusterSettings,
-        modules: ClusterModules | None = None,
+        modules: ClusterModules,
     ) -> None:
         self._context = context
         self._parameters = parameters
@@ -30,8 +30,7 @@ class Gossiping:
         settings.send = lambda peer, update: self.send(peer, settings=update)
         self.on_probe: Callable[[NodeId, bytes], None] = lambda sender, message: None
         self._modules = modules
-        if modules is not None:
-            modules.send_gossip = self.send
+        modules.send_gossip = self.send
         parameters.memory.send_to_members = self._send_to_members
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
@@ -57,7 +56,7 @@ class Gossiping:
             scripts=self._scripts.update_for(peer),
             founder_id=self._founder_id,
             settings=settings or self._settings.update(),
-            modules=b"" if self._modules is None else self._modules.for_gossip(),
+            modules=self._modules.for_gossip(),
             probe=probe,
         )
         context.host.send(peer, gossip)
@@ -112,8 +111,7 @@ class Gossiping:
         else:
             self._settings.merge(from_old_gossip(gossip.parameters, self._settings.record))
         self._parameters.memory.on_gossip(sender, gossip.parameters)
-        if self._modules is not None:
-            self._modules.on_gossip(sender, gossip.modules)
+        self._modules.on_gossip(sender, gossip.modules)
         self._scripts.on_update(sender, gossip.scripts)
         if gossip.probe:
             self.on_probe(sender, gossip.probe)

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-Versions = Mapping[str, int]  # by the name that a module reports in MODULE LIST
+Versions = Mapping[str, int]  # by the name in MODULE LIST, and any arguments: "bf(ERROR_RATE 0.001)"
 PREFIX: Final = "modules."
 ALL_SHARDS: Final = "all"
 
@@ -46,6 +46,11 @@ def common(first: Versions, *others: Versions) -> dict[str, int]:
 def missing(needed: Versions, present: Versions) -> dict[str, int]:
     """Return the `needed` modules that `present` lacks, or has in an older version."""
     return {name: version for name, version in sorted(needed.items()) if present.get(name, -1) < version}
+
+
+def without_arguments(versions: Versions) -> dict[str, int]:
+    """Return `versions` by the modules' plain names. Arguments matter for a log, but not for an RDB file."""
+    return {name.partition("(")[0]: version for name, version in versions.items()}
 
 
 def describe(versions: Versions) -> str:

@@ -34,6 +34,7 @@ from azimuth.cluster.control.kubernetes.rollout import Rollout, pod_name
 from azimuth.cluster.control.kubernetes.state import StoredCluster
 from azimuth.cluster.control.kubernetes.waiting import Waiter
 from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.modules import await_modules
 from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebalance, read_owners
 from azimuth.cluster.control.operations.shards import add_shard, remove_shard
 from azimuth.cluster.control.operations.users import change_access, read_access
@@ -86,6 +87,7 @@ class Hooks:
         self._with_values(old)  # raises if the value `config` is invalid
         self._provide_certificates(old)  # no node answers to an expired certificate
         preflight.check_no_downgrade(stored.launcher(), self._state)
+        preflight.check_modules(release, stored.launcher())
         self._log("the values are accepted")
         self._complete_removals()
         self._remove_surplus_shards()
@@ -93,6 +95,7 @@ class Hooks:
 
     def _create_cluster(self) -> None:
         release = self._release
+        preflight.check_modules(release, None)
         preflight.check_no_old_volumes(self._api, release, range(1, release.shards + 1))
         topology = release.new_topology(release.value("clusterId") or secrets.token_hex(8))
         self._store(release.config(topology))
@@ -201,6 +204,8 @@ class Hooks:
             self._retry(partial(self._add_shard, state.adding[0]))
             self._log(f"added shard {state.adding.pop(0)}")
             stored.save()
+        if self._release.modules:
+            await_modules(stored.launcher())
         self._retry(self._apply_settings)  # first, so that no client logs in before the network rules apply
         self._retry(self._create_first_user)
         if state.needs_rebalance:

@@ -9,10 +9,13 @@ from azimuth.cluster.control.kubernetes.release import IMMUTABLE_IN_STATEFULSET,
 from azimuth.cluster.control.kubernetes.state import ReleaseState, StoredCluster
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.modules import check_has_modules, reported_requirements
 from azimuth.cluster.control.operations.upgrade import check_no_step_back
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
+from azimuth.cluster.runtime.valkey.trial import identify_modules
 
 
 def check_immutable_values(
@@ -48,6 +51,23 @@ def check_no_downgrade(launcher: Launcher, state: ReleaseState | None = None) ->
         check_no_step_back(answers, __version__, check_engine(find_engine(None)))
     except ConfigError as error:
         raise ConfigError(f"this image would be a downgrade: {error}") from None
+
+
+def check_modules(release: Release, launcher: Launcher | None) -> None:
+    """Refuse a module that this image lacks or cannot load, and the removal of one that the cluster of
+    `launcher` needs. `launcher` is None before the installation."""
+    encrypted = bool(release.value("config.encryption"))
+    try:
+        installed = identify_modules(find_engine(None), find_modules(release.modules), encrypted=encrypted)
+    except EngineError as error:
+        raise ConfigError(f"modules: {error}") from None
+    if launcher is not None:
+        with launcher.admin() as admin:
+            needed = reported_requirements(ask(launcher.topology, admin, launcher.node_ids()).values())
+        remedy = (
+            "keep it in the value `modules`. A module cannot be removed, downgraded or given other arguments"
+        )
+        check_has_modules("the cluster", needed, versions_of(installed), remedy)
 
 
 def check_no_old_volumes(api: KubernetesApi, release: Release, positions: Iterable[int]) -> None:

@@ -74,6 +74,10 @@ class Release:
     def shards(self) -> int:
         return int(self.values["shards"])
 
+    @property
+    def modules(self) -> tuple[str, ...]:
+        return tuple(self.value("modules") or ())
+
     def settings(self) -> dict[str, str]:
         """Return the cluster-wide settings that the values ask for, by name. Raises ConfigError if an engine
         parameter or a network is invalid."""
@@ -151,7 +155,9 @@ class Release:
     def config(self, topology: Topology) -> ClusterConfig:
         """Return the configuration of a cluster with `topology` and the release's values. Raises ConfigError
         if the value `config` is invalid."""
-        base = ClusterConfig(topology, tls=TLS_NAME, plain=self.values["plain"], supervised=True)
+        base = ClusterConfig(
+            topology, tls=TLS_NAME, plain=self.values["plain"], supervised=True, modules=self.modules
+        )
         document = tomllib.loads(render(base))
         del document["raft"], document["limits"]  # their defaults depend on `raft.round_trip_ms`
         with tempfile.NamedTemporaryFile() as file:

@@ -63,6 +63,7 @@ from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.runtime.system.markers import MARKERS_NAME
 from azimuth.cluster.runtime.system.socket_directory import remove_socket_directories
+from azimuth.cluster.shard.modules import missing as missing_modules
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 ENDED_AT_ONCE = "ended at once"  # stands in for the start time of a process that exited immediately
@@ -336,7 +337,11 @@ class Launcher(ClusterDirectory):
         return {node: self.last_words(node) for node in nodes if node not in running}
 
     def _check_engines(self, answers: Sequence[admin_pb2.StatusReply]) -> None:
+        able = {it.shard for it in answers if not missing_modules(it.needed_modules, it.installed_modules)}
         for answer in sorted(answers, key=lambda answer: answer.node):
+            members = {node.id for node in self.topology.shard(ShardId(answer.shard)).nodes}
+            if answer.shard not in able and members <= {it.node for it in answers} and answer.engine_trouble:
+                raise LaunchError(f"the engine of node {answer.node} {answer.engine_trouble}")
             if answer.engine_deaths >= ENGINE_DEATHS_MAX:
                 deaths, problem = answer.engine_deaths, answer.engine_trouble
                 raise LaunchError(

@@ -12,6 +12,7 @@ from typing import Final
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.modules import check_can_take_slots
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -89,6 +90,8 @@ def move_slots(
         if len(missing) != left:
             left, deadline, refusals = len(missing), time.monotonic() + NO_PROGRESS_TIMEOUT_S, 0
         source = owners.owner(missing[0])
+        if launcher.config.modules:
+            check_can_take_slots(launcher, client, source, to)
         mine = [slot for slot in missing if owners.owner(slot) == source][:SLOTS_MAX]
         begun_with = total - left
 

@@ -6,6 +6,7 @@
     DIR/cluster.toml, DIR/tls/    stay with the operator: the keys of the authority and of `azimuth`
     DIR/hosts/HOST/               goes to /etc/azimuth there: cluster.toml, this host's certificates, and
                                   a unit for each of its nodes
+    DIR/modules/                  the engine modules that were named by a relative path; each host gets a copy
     DIR/data/HOST/                only for a restored cluster: goes to /var/lib/azimuth there
 """
 
@@ -14,6 +15,7 @@ import secrets
 import shutil
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -40,10 +42,12 @@ from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, Limits, load
 from azimuth.cluster.runtime.security.master_keys import checked_provider
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.runtime.system.directory import make_directories
+from azimuth.cluster.runtime.valkey.modules import find_modules, parse_module
 from azimuth.cluster.types import Az, NodeId
 
 ZONES_LEAST = 3
 CONFIG_NAME, DATA_NAME = "cluster.toml", "data"
+MODULES_NAME = "modules"
 DATA = "/var/lib/azimuth"
 ONLY_NODE = f"--data {DATA}/node"  # as it appears in the systemd unit
 UNIT = Path(azimuth.__file__).parent / "deploy" / "systemd" / "azimuth.service"
@@ -60,12 +64,13 @@ def plan_hosts(
     encryption: str = "",
     regions: Regions = NO_REGIONS,
     round_trip_ms: int | None = None,
+    modules: Sequence[str] = (),
 ) -> ClusterConfig:
     """Return the configuration of a new cluster on `hosts`, with the nodes of each shard in different zones.
 
     Each host has the form `HOST[,KEY=VALUE…]`. `shards` defaults to the number of hosts in the largest zone.
     Nodes that share a host get different ports. `encryption` is a key provider that every host must have.
-    Raises ConfigError.
+    `modules` are the values of `--module`. Raises ConfigError.
     """
     if len(hosts) < ZONES_LEAST:
         raise ConfigError(f"give hosts in at least {ZONES_LEAST} zones, so that one may be lost: AZ=HOST …")
@@ -95,6 +100,7 @@ def plan_hosts(
         allow_insecure_network=not tls,
         encryption=checked_provider(encryption) if encryption else "",
         supervised=True,
+        modules=tuple(str(parse_module(text)) for text in modules),
     )
     check_new_shard(config, topology, topology.nodes)
     return with_scaled_timeouts(config, given() or 1)
@@ -128,12 +134,34 @@ def write_out(config: ClusterConfig, directory: Path) -> list[Path]:
         raise ConfigError(f"{described} describes another cluster: choose a new directory")
     try:
         make_directories(directory)
-        save(config, described)
+        save(_with_copied_modules(config, directory), described)
         if config.tls:
             ensure_certificates(config.tls_in(directory), config.topology)
         return pack_all(described)
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}") from None
+
+
+def _with_copied_modules(config: ClusterConfig, directory: Path) -> ClusterConfig:
+    """Copy the modules that `config` names relative to the current directory into `directory`, and return
+    `config` with the paths of the copies. Raises EngineError if such a file is missing."""
+    modules = list(map(parse_module, config.modules))
+    for place, module in enumerate(modules):
+        if _is_relative(module.path):
+            [found] = find_modules([config.modules[place]])
+            copy = Path(MODULES_NAME, module.path.name)
+            if copy in [other.path for other in modules[:place]]:
+                raise ConfigError(f"--module: two files are named {copy.name}")
+            make_directories(directory / MODULES_NAME)
+            with suppress(shutil.SameFileError):
+                shutil.copy(found.path, directory / copy)
+            modules[place] = module._replace(path=copy)
+    return replace(config, modules=tuple(map(str, modules)))
+
+
+def _is_relative(path: Path) -> bool:
+    """Return whether a node resolves `path` against the directory of its cluster.toml."""
+    return not str(path).startswith((os.sep, "~", "$"))
 
 
 def write_out_seeded(
@@ -188,6 +216,10 @@ def _pack(described: Path, host: str) -> Path:
     packed = directory / HOSTS_NAME / host
     make_directories(packed)
     shutil.copy(described, packed)
+    for path in (parse_module(text).path for text in config.modules):
+        if _is_relative(path) and os.pardir not in path.parts and (directory / path).is_file():
+            make_directories((packed / path).parent)
+            shutil.copy(directory / path, packed / path)
     own = [node.id for node in config.topology.nodes if node.host == host]
     if config.tls:
         make_directories(packed / TLS_NAME)

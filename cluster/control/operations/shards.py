@@ -26,6 +26,13 @@ from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progre
 from azimuth.cluster.control.local.rejoin import await_serving
 from azimuth.cluster.control.local.status import SERVING_ROLES, ask
 from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.modules import (
+    await_modules,
+    check_none_removed,
+    configured_modules,
+    lacking_modules,
+    reported_requirements,
+)
 from azimuth.cluster.control.monitoring.memorydb_metrics import in_databases
 from azimuth.cluster.control.operations.failover import check_shard
 from azimuth.cluster.control.operations.move_slots import find_primary, read_owners
@@ -112,6 +119,9 @@ def add_shard(
         record = MembersRecord(shard.id, FIRST_VERSION, first_members.encode())
         behind = introduce(admin, launcher.topology.shards, record, on_progress)
         _await_users_and_settings(launcher, admin, shard, on_progress)
+        _check_modules(launcher, shard)
+        if launcher.config.modules:
+            await_modules(launcher, on_progress)
         if is_planned_here:
             launcher.note_begun(ADD, {})
     return Added(shard, time.monotonic() - begin, behind)
@@ -125,7 +135,7 @@ def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[
         launcher.nodes_of_az(az)
     topology, wanted = launcher.topology, None if shard_id is None else _parse_id(shard_id)
     with launcher.admin() as admin:
-        if not ask(topology, admin, launcher.node_ids()):
+        if not (answers := ask(topology, admin, launcher.node_ids())):
             launcher.check_unsupervised()  # says how to start the nodes
             raise ConfigError(f"no node of the cluster in {launcher.directory} answers")
         _check_databases(launcher, admin)
@@ -150,6 +160,8 @@ def plan_shard(launcher: Launcher, shard_id: str | None, hosts: Hosts) -> tuple[
             check_new_shard(launcher.config, topology, shard.nodes)
         if supervised:
             check_upgraded(admin, launcher.topology, CANNOT_STORE)
+        elif needed := reported_requirements(answers.values()):
+            check_none_removed(needed, configured_modules(launcher))
     return shard, supervised
 
 
@@ -286,6 +298,8 @@ def _await_started(
             late = [node for node, answer in answers.items() if answer.serving not in SERVING_ROLES]
             if any(answer.confirmed for answer in answers.values()) and (is_known or not (silent or late)):
                 return
+            if any(answer.engine_trouble for answer in answers.values()):
+                _check_modules(launcher, shard)
             awaited = ", ".join(silent) or f"shard {shard.id} to form"
             if deadline is not None and time.monotonic() > deadline:
                 raise LaunchError(
@@ -295,6 +309,12 @@ def _await_started(
             check_shard(Launcher(launcher.directory), shard.id)
             on_progress(f"waiting for {awaited}")
             time.sleep(POLL_S)
+
+
+def _check_modules(launcher: Launcher, shard: ShardSpec) -> None:
+    """Raise LaunchError if a node of the new `shard` lacks one of the cluster's modules."""
+    for node, reason in lacking_modules(launcher, [node.id for node in shard.nodes]).items():
+        raise LaunchError(f"node {node} does not serve: {reason}. Then run the command again")
 
 
 def _await_users_and_settings(

@@ -6,6 +6,9 @@ so an interrupted upgrade resumes with the remaining nodes, and a finished one d
 do not differ (`--all`, or another binary of the same engine), the start time is saved and older processes are
 restarted.
 
+Modules are added or replaced in the same way. Engines load a new module once the last node has restarted with
+it (cluster/node/modules.py).
+
 Supervised nodes are restarted with the operator's own command, in the same order and with the same waits.
 
 There is no downgrade, because an older version may be unable to read newer logs and snapshots.
@@ -20,10 +23,16 @@ from shlex import quote
 
 from azimuth import __version__
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.engine_check import try_engine
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.rejoin import await_serving
 from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.modules import (
+    await_modules,
+    check_none_removed,
+    lacking_modules,
+    reported_requirements,
+    with_added_modules,
+)
 from azimuth.cluster.control.operations.drain import (
     POLL_S,
     await_caught_up,
@@ -38,7 +47,10 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules, versions_of
+from azimuth.cluster.runtime.valkey.trial import try_engine
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
+from azimuth.cluster.shard.modules import Versions, describe
 from azimuth.cluster.types import NodeId
 
 COMMAND = "upgrade"
@@ -51,6 +63,7 @@ class Upgraded:
     engine: str
     restarted: list[NodeId] = field(default_factory=list)
     moved: list[FailedOver] = field(default_factory=list)
+    modules: Versions | None = None  # None: their files are not on this machine, so they are not compared
 
 
 def upgrade(
@@ -60,11 +73,13 @@ def upgrade(
     *,
     all_nodes: bool,
     restart: str | None = None,
+    modules: Sequence[str] = (),
 ) -> Upgraded:
     """Restart nodes one at a time until all run the installed version and engine.
 
     With `all_nodes`, up-to-date nodes restart too. `restart` is the shell command that restarts a supervised
-    node. Raises AzimuthError; every shard keeps serving, and repeating the command resumes the upgrade.
+    node. `modules` are added to the cluster's, or replace those with the same name. Raises AzimuthError;
+    every shard keeps serving, and repeating the command resumes the upgrade.
     """
     if launcher.config.durability == "async":
         raise ConfigError("an asynchronous cluster cannot be upgraded while it runs: use `down` and `up`")
@@ -85,20 +100,31 @@ def upgrade(
                 how = "start it on its host" if restart else "`azimuth up` starts what is missing"
                 raise LaunchError(f"{', '.join(missing)} must answer first: {how}")
             check_no_step_back(answers.values(), done.version, done.engine)
-            try_engine(path)
+            texts = with_added_modules(launcher, path, modules)
+            if restart and not all(it.path.exists() for it in locate_modules(texts, launcher.directory)):
+                try_engine(path)
+            else:
+                files = find_modules(texts, launcher.directory)
+                installed = try_engine(path, modules=files, encrypted=bool(launcher.config.encryption))
+                check_none_removed(reported_requirements(answers.values()), installed)
+                done.modules = versions_of(installed)
             left = [node for node, it in answers.items() if now_ms - it.uptime_ms <= begun.get(node, 0)]
-            is_other_engine = engine is not None and str(path) != launcher.config.engine_path
+            config = replace(launcher.config, modules=texts)
+            if engine is not None:
+                config = replace(config, engine_path=str(path))
+            is_other_engine = config != launcher.config
             all_nodes = is_other_engine or (all_nodes and not left and not silent)
             due = [node for node, it in answers.items() if all_nodes or node in left or is_old(it, done)]
             for node in due:
                 check_has_successor(launcher, launcher.node(node).shard, [node])
             launcher.note_begun(COMMAND, dict.fromkeys([*silent, *due], now_ms))
             if is_other_engine:
-                launcher.change(replace(launcher.config, engine_path=str(path)))
+                launcher.change(config)
             if silent:
                 _restart_nodes(launcher, admin, silent, done, on_progress, restart)
             restart_each(launcher, admin, due, answers, done, on_progress, restart)
             launcher.note_begun(COMMAND, {})
+            await_modules(launcher, on_progress)
     return done
 
 
@@ -150,8 +176,15 @@ def _restart_nodes(
         launcher.stop(nodes)
         launcher.start(nodes)
         await_serving(launcher, nodes, on_progress)
+    for node, reason in lacking_modules(launcher, nodes).items():
+        raise LaunchError(f"{node} came back, but {reason}")
     await_caught_up(launcher, admin, nodes, on_progress)
     for node, answer in admin.statuses(nodes).items() if restart else ():
+        if _has_other_modules(answer, done):
+            raise LaunchError(
+                f"{node} came back with other modules ({describe(answer.installed_modules) or 'none'}): "
+                f"put the files and this cluster.toml on {launcher.node(node).host}, and try again"
+            )
         if is_old(answer, done):
             raise LaunchError(
                 f"{node} came back with version {answer.version or '0.1'} and "
@@ -180,11 +213,16 @@ def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: Node
 
 
 def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
-    """Return whether a node needs an upgrade, because its Azimuth or engine version differs from `wanted`.
+    """Return whether a node needs an upgrade, because its Azimuth, engine or modules differ from `wanted`.
 
-    `answer` is the node's status. For a node without an engine, only the Azimuth version counts.
+    `answer` is the node's status. For a node without an engine, the engine's version does not count.
     """
-    return answer.version != wanted.version or answer.engine_version not in ("", wanted.engine)
+    has_other_engine = answer.engine_version not in ("", wanted.engine)
+    return answer.version != wanted.version or has_other_engine or _has_other_modules(answer, wanted)
+
+
+def _has_other_modules(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
+    return wanted.modules is not None and dict(answer.installed_modules) != wanted.modules
 
 
 def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, engine: str) -> None:

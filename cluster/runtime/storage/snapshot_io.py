@@ -16,7 +16,7 @@ from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.runtime.valkey.modules import InstalledModule
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.types import Index
@@ -47,7 +47,7 @@ class ProcessSnapshots:
         recovering: bool,
         log: JsonLog,
         loop: asyncio.AbstractEventLoop,
-        modules: tuple[ModuleFile, ...] = (),
+        modules: tuple[InstalledModule, ...] = (),
     ) -> None:
         self.files = files
         self.engine: ValkeyEngine | None = None  # the engine that takes snapshots
@@ -81,7 +81,7 @@ class ProcessSnapshots:
     def make_snapshot_engine(self, events: EngineEvents) -> ValkeyEngine:
         self.engine = ValkeyEngine(
             binary=self._binary,
-            modules=self._modules,
+            installed_modules=self._modules,
             directory=self._data / SNAPSHOT_ENGINE_NAME,
             replication_id=self._replication_id,
             events=events,
@@ -93,6 +93,7 @@ class ProcessSnapshots:
             nice=ENGINE_NICE,
             keys=self._keys,
         )
+        self.engine.use_modules(dict(self._present().origin.modules))
         return self.engine
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:

@@ -331,6 +331,7 @@ class SnapshotJob(EngineEvents):
             members=self._members[0],
             members_index=self._members[1],
             moves=self._origin.moves,
+            modules=self._origin.modules,
         )
         self.phase = Phase.REHEARSE
         self._feeding = False

@@ -39,6 +39,9 @@ tls:
 # Fixed. It is part of the names in the certificates. Default: random.
 clusterId: ""
 
+# Engine modules, such as JSON and search: paths in your image, each followed by its arguments (docs/use/modules.md).
+# Adding one restarts the pods one at a time. A module cannot be removed.
+modules: []
 # Engine parameters, such as `maxmemory-policy: allkeys-lru`. `azimuth parameters list` shows all.
 parameters: {}
 # The networks from which clients may connect, such as 10.0.0.0/16. Default: all.

@@ -66,7 +66,7 @@ securityContext:
 {{- define "azimuth.jobPod" -}}
 {{- $root := index . 0 }}
 {{- $component := index . 1 }}
-{{- $values := pick $root.Values "shards" "plain" "zones" "port" "clusterDomain" "clusterId" "auth" "tls" "parameters" "allowedNetworks" "snapshots" "config" "persistence" "hooks" -}}
+{{- $values := pick $root.Values "shards" "plain" "zones" "port" "clusterDomain" "clusterId" "auth" "tls" "modules" "parameters" "allowedNetworks" "snapshots" "config" "persistence" "hooks" -}}
 metadata:
   labels:
     {{- include "azimuth.selectorLabels" (list $root $component) | nindent 4 }}

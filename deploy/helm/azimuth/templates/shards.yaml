@@ -2,6 +2,10 @@
 {{- range $position := untilStep 1 (int (add1 .Values.shards)) 1 }}
 {{- with $ }}
 {{- $selector := include "azimuth.selectorLabels" (list . "node") | fromYaml | merge (dict "azimuth/shard-position" (toString $position)) }}
+{{- $checksums := dict "azimuth/config-checksum" (toJson .Values.config | sha256sum) }}
+{{- with .Values.modules }}
+{{- $_ := set $checksums "azimuth/modules-checksum" (toJson . | sha256sum) }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -22,7 +26,7 @@ spec:
   template:
     metadata:
       labels: {{ toJson $selector }}
-      annotations: {{ merge (dict "azimuth/config-checksum" (toJson .Values.config | sha256sum)) .Values.podAnnotations | toJson }}
+      annotations: {{ merge $checksums .Values.podAnnotations | toJson }}
     spec:
       serviceAccountName: {{ .Release.Name }}-node
       automountServiceAccountToken: false
