@@ -1,0 +1,60 @@
+"""A cluster of release 0.2.0, with TLS, encryption and users, is upgraded while a client writes."""
+
+import subprocess
+
+import pytest
+
+from azimuth import __version__
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from tests.e2e.working import Worker, said
+from tests.support.programs import AZIMUTH
+from tests.support.releases import install_release
+from tests.support.running_cluster import RunningCluster
+
+pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+
+PASSWORD = "a-long-enough-password"
+LIBRARY = (
+    "#!lua name=lib\nredis.register_function('add', function(keys) return redis.call('incr', keys[1]) end)"
+)
+
+
+def test_a_cluster_of_the_last_release_upgrades_under_load(tmp_path):
+    old = install_release("0.2.0", tmp_path)
+    with TemporaryClusters() as temporary:
+        launcher = temporary.launcher()
+
+        def run(program, *words, stdin=""):
+            command = [*program, *words, "--dir", str(launcher.directory), "--json"]
+            return said(subprocess.run(command, input=stdin, capture_output=True, text=True))
+
+        def versions():
+            status = run(AZIMUTH, "status")
+            return {node["version"] for shard in status["shards"] for node in shard["nodes"]}
+
+        port = free_base_port(2, 2, DEFAULT_AZS)
+        run(old, "up", "--shards", "2", "--port", str(port), "--tls", "--encrypt")
+        run(old, "user", "create", "app", "--password-file", "-", stdin=PASSWORD)
+        cluster = RunningCluster(launcher)
+        login = {"username": "app", "password": PASSWORD}
+        login |= {"ssl": True, "ssl_ca_certs": str(launcher.directory / "tls" / "ca.crt")}
+        try:
+            with cluster.client(**login) as client, Worker(client) as worker:
+                client.function_load(LIBRARY)
+                assert client.fcall("add", 1, "counter") == 1
+                worker.go_on()
+                run(old, "snapshot", "create", "before")
+                assert __version__ not in versions()
+                run(AZIMUTH, "upgrade")
+                assert versions() == {__version__}
+                worker.go_on()
+            run(AZIMUTH, "check")
+            run(AZIMUTH, "snapshot", "verify", "before")
+            run(AZIMUTH, "down")
+            run(AZIMUTH, "up")
+            with cluster.client(**login) as client:
+                worker.check(client)
+                assert client.fcall("add", 1, "counter") == 2
+        finally:
+            cluster.close()

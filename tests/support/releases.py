@@ -1,0 +1,29 @@
+"""Installs an earlier release from the repository's history, for tests of upgrades."""
+
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+
+REPOSITORY = Path(__file__).parents[2]
+COMMITS = {"0.2.0": "47e1f45"}
+
+
+def install_release(version: str, directory: Path) -> tuple[str, ...]:
+    """Build the release in `directory`, and return the words that run its `azimuth` command. It uses the
+    libraries of the current environment. Skips the test if the checkout lacks that commit."""
+    archive = subprocess.run(["git", "-C", REPOSITORY, "archive", COMMITS[version]], capture_output=True)
+    if archive.returncode != 0:
+        pytest.skip(f"this checkout lacks the commit of release {version}")
+    source, environment = directory / "source", directory / "venv"
+    source.mkdir()
+    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+    subprocess.run([sys.executable, "setup.py", "-q", "build_ext", "--inplace"], cwd=source, check=True)
+    subprocess.run([sys.executable, "-m", "compileall", "-q", "cluster", "cli"], cwd=source, check=True)
+    venv.create(environment, symlinks=True)
+    packages = Path(sysconfig.get_path("purelib", "venv", {"base": environment}))
+    (packages / "release.pth").write_text(f"{source / 'src'}\n{sysconfig.get_path('purelib')}\n")
+    return (str(environment / "bin" / "python"), "-P", "-m", "azimuth.cli.main")
