@@ -68,6 +68,7 @@ class Origin:
     slots: tuple[str, ...]
     moves: str = ""  # the slot record in hex, as in a manifest
     modules: tuple[tuple[str, int], ...] = ()  # those that the snapshot's engine loads, as in a manifest
+    following: str = ""  # the record of a migration from another server in hex, as in a manifest
 
 
 class SnapshotJob(EngineEvents):
@@ -332,6 +333,7 @@ class SnapshotJob(EngineEvents):
             members_index=self._members[1],
             moves=self._origin.moves,
             modules=self._origin.modules,
+            following=self._origin.following,
         )
         self.phase = Phase.REHEARSE
         self._feeding = False
