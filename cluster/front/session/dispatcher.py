@@ -26,6 +26,7 @@ from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
+from azimuth.cluster.front.session.restore import RESTORES, RestoreConverter
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import (
     STATE_COMMANDS,
@@ -69,6 +70,7 @@ class Dispatcher:
         self._watch = watch
         self._subscriber = subscriber
         self._state_change = state_change
+        self._restores: RestoreConverter | None = None  # most clients never need one
 
     # -- CommandHandler ------------------------------------------------------------------------------------
 
@@ -133,6 +135,11 @@ class Dispatcher:
         if host.holds_all and spec.full_name != "client|unpause":  # or no client could end the pause
             self._pipeline.wait_for_primary(command)
             return
+        if spec.name in RESTORES:
+            self._restores = self._restores or RestoreConverter(self._pipeline, host.turns)
+            if (converted := self._restores.convert(command, host.table)) is None:
+                return
+            command, spec = converted, host.table.lookup(converted.args)
         disposition, transaction = spec.disposition, self._transactions.current
         if spec.full_name in ABOUT_SCRIPTS and disposition is Disposition.PLAIN and host.is_forwarding:
             self._sender.cache_evaluated_script(command, spec, is_forwarded=True)

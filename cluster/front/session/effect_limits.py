@@ -21,12 +21,11 @@ from typing import Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
+from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 
 # Well below the 72 MB of an entry, because the size of SPOP's effects is an estimate.
 EFFECT_BYTES_MAX: Final = 48 << 20
 CLAIM_BYTES: Final = 240  # of the longest XCLAIM effect, without the names of key, group and consumer
-# The C extension takes no command that is long enough to exceed this, so it need not check.
-EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
 _AUTOCLAIM_DEFAULT_COUNT: Final = 100
 _EXPIRY_OPTIONS: Final = frozenset({b"ex", b"px", b"exat", b"pxat"})
 
@@ -120,6 +119,7 @@ def _limit_xclaim(args: list[bytes]) -> None:
 
 
 def _limit_field_expiry(args: list[bytes]) -> None:
+    # The C extension takes no command that is long enough to exceed the limit, so it need not check.
     name, options = args[0].lower(), [word.lower() for word in args[2:10]]
     if b"fields" not in options:
         return
