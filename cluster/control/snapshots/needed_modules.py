@@ -27,9 +27,12 @@ def needed_by(manifests: Iterable[Snapshot | None]) -> Versions:
 
 
 def modules_in(directory: Path) -> tuple[str, ...]:
-    """Return the modules of the cluster in `directory` as values of `--module`, or () if there is none."""
-    launcher = Launcher(directory)
-    return tuple(map(str, locate_modules(launcher.config.modules, directory))) if launcher.exists() else ()
+    """Return the modules of the cluster in `directory` as values of `--module`, or () if there is none or its
+    cluster.toml cannot be read."""
+    try:
+        return tuple(map(str, locate_modules(Launcher(directory).config.modules, directory)))
+    except ConfigError:
+        return ()
 
 
 def find_needed(

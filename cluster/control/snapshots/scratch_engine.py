@@ -290,7 +290,8 @@ def _load_error(log: Path) -> str:
         found = reason.search(text)
         if found is not None:
             line = found[1] if found.groups() else found[0]
-            return " ".join(line.split())
+            hint = " (load that module with --module PATH)" if "no matching module" in line else ""
+            return " ".join(line.split()) + hint
     return last_words(log) or "it said nothing"
 
 

@@ -1,9 +1,12 @@
 """Verifies that a snapshot can be loaded, without a cluster."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from azimuth.cluster.control.modules import files_of
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest, check_present, fetched, load_set
 from azimuth.cluster.control.snapshots.data_files import open_key
+from azimuth.cluster.control.snapshots.needed_modules import find_needed, needed_by
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
@@ -20,13 +23,19 @@ class Verified:
 
 
 def verify_set(
-    store: SnapshotRepository, name: str, engine: str | None, report: Report, provider: str = ""
+    store: SnapshotRepository,
+    name: str,
+    engine: str | None,
+    report: Report,
+    provider: str = "",
+    modules: Sequence[str] = (),
 ) -> list[Verified]:
     """Verify every data file of snapshot `name` against the manifest. Raises SnapshotInvalid at the first
     mismatch.
 
     The check compares the size, the SHA-256, and the DEBUG DIGEST of the loaded data. `engine` is the engine
-    binary that loads the data, or None for the bundled one.
+    binary that loads the data, or None for the bundled one. It loads `modules`, the values of `--module`, if
+    the snapshot needs any.
 
     `provider` is the trusted key provider for decrypting the snapshot. For security, no other key command is
     run.
@@ -36,13 +45,15 @@ def verify_set(
     check_present(store, found)
     binary = find_engine(engine)
     check_engine(binary)
+    needed = needed_by(piece.snapshot for piece in found.pieces)
+    files = files_of(find_needed(f"snapshot {name}", needed, binary, modules)) if needed else ()
     done = []
     for piece in found.pieces:
         snapshot = piece.snapshot
         label = f"snapshot {name}: shard {snapshot.shard}"
         with (
             fetched(store, name, piece, report, keys) as file,
-            loaded(binary, file, label, report) as scratch,
+            loaded(binary, file, label, report, modules=files) as scratch,
         ):
             check_digest(label, snapshot, scratch.digest())
             done.append(

@@ -35,6 +35,7 @@ from azimuth.cluster.control.snapshots.restore.shard_link import (
 )
 from azimuth.cluster.control.snapshots.scratch_engine import BATCH_KEYS, Scratch
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.valkey.modules import locate_modules
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
@@ -86,6 +87,7 @@ class Target:
         """Prepare a restore's connections to all shards. `undoes` is whether a failed restore is rolled back
         by deleting its keys. If so, disk space is reserved for the rollback."""
         config = self.config = launcher.config
+        self.module_files = locate_modules(config.modules, launcher.directory)  # for temporary engines
         self.disk_space = DiskSpace(launcher)
         self.shard_of = shards_of_slots(ShardMap(config.topology))
         self.undoes = undoes
