@@ -19,6 +19,7 @@ from azimuth.cli.options import (
     GivenPath,
     dir_option,
     json_option,
+    module_option,
 )
 from azimuth.cli.output import make_console, print_json
 from azimuth.cli.snapshot.restore import import_command, restore
@@ -29,6 +30,8 @@ from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, check_name
 from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.needed_modules import modules_in, needed_by
+from azimuth.cluster.shard.modules import describe as describe_modules
 
 engine_option = click.option(
     "--engine", help="Load with another server program.  [default: the bundled Valkey]"
@@ -220,13 +223,17 @@ def copy(
 @snapshot_group.command()
 @click.argument("name")
 @engine_option
+@module_option
 @dir_option
 @store_option
 @json_option
-def verify(name: str, engine: str | None, directory: Path, store: str | None, as_json: bool) -> None:
+def verify(
+    name: str, engine: str | None, modules: tuple[str, ...], directory: Path, store: str | None, as_json: bool
+) -> None:
     """Prove that a snapshot can be used.
 
-    It compares sizes and checksums, loads every file into an engine, and compares the data.
+    It compares sizes and checksums, loads every file into an engine, and compares the data. Without
+    --module, the modules that the snapshot needs are taken from the cluster in --dir.
 
     \b
     Example:
@@ -235,7 +242,8 @@ def verify(name: str, engine: str | None, directory: Path, store: str | None, as
     from azimuth.cluster.control.snapshots.verify import verify_set
 
     with bar() as report:
-        checked = verify_set(open_store(store, directory), name, engine, report, key_provider(directory))
+        source, modules = open_store(store, directory), modules or modules_in(directory)
+        checked = verify_set(source, name, engine, report, key_provider(directory), modules)
     if as_json:
         print_json({"name": name, "ok": True, "shards": [vars_of(each) for each in checked]})
         return
@@ -263,7 +271,7 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
     Example:
         azimuth snapshot export before-upgrade --to rdb
     """
-    from azimuth.cluster.control.snapshots.catalog import export_set
+    from azimuth.cluster.control.snapshots.catalog import export_set, load_set
     from azimuth.cluster.control.snapshots.functions import make_portable
 
     libraries: dict[str, bool] = {}
@@ -276,6 +284,7 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
             key_provider(directory),
             lambda path: libraries.update(make_portable(path)),
         )
+    needed = needed_by(piece.snapshot for piece in load_set(open_store(store, directory), name).pieces)
     rewritten = sorted(library for library, is_portable in libraries.items() if is_portable)
     if as_json:
         files = [str(path.absolute()) for path in paths]
@@ -285,11 +294,14 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
                 "files": files,
                 "functions_only_for_valkey": sorted(libraries),
                 "functions_rewritten": rewritten,
+                "modules": needed,
             }
         )
     else:
         for path in paths:
             click.echo(path)
+        if needed:
+            click.echo(f"azimuth: load these files with the modules {describe_modules(needed)}", err=True)
     for library in sorted(libraries):
         outcome = (
             "the files say `redis.…` instead"
@@ -320,6 +332,7 @@ def summary_json(found: SnapshotSet) -> dict[str, Any]:
         "bytes": found.size,
         "engine_version": found.engine_version,
         "encrypted": found.key is not None,
+        "modules": needed_by(piece.snapshot for piece in found.pieces),
     }
 
 
@@ -369,6 +382,8 @@ def describe_table(found: SnapshotSet) -> Table:
             each.shard, ", ".join(each.slots), str(each.index), str(each.term), str(each.offset),
             size_text(each.size), f"{each.digest[:12]}…", f"{each.sha256[:12]}…", each.engine_version,
         )  # fmt: skip
+    if needed := needed_by(piece.snapshot for piece in found.pieces):
+        table.caption, table.caption_justify = f"needs the modules {describe_modules(needed)}", "left"
     return table
 
 

@@ -14,6 +14,7 @@ from azimuth.cli.options import (
     dir_option,
     encrypt_option,
     json_option,
+    module_option,
     split_timeout,
     split_zones,
 )
@@ -39,6 +40,7 @@ def new_cluster_options(command: Command) -> Command:
             click.option("--azs", callback=split_zones, help="Availability zones, comma-separated."),
             click.option("--port", type=int, help="First client port; nodes count up from it."),
             click.option("--engine", help="Another Valkey or Redis server binary."),
+            module_option,
             click.option(
                 "--election-timeout-ms",
                 metavar="MIN,MAX",
@@ -111,7 +113,8 @@ def restore(
     """Make a new cluster from a snapshot, with any number of shards.
 
     The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
-    deleted. Without --shards it has as many shards as the old one.
+    deleted. Without --shards it has as many shards as the old one. If the snapshot needs modules, give
+    --module; without it they are taken from the cluster in AZIMUTH_DIR or .azimuth.
 
     If there is an empty cluster in --dir, that one is filled; its clients wait while its shards load their
     data. It may run on several hosts. Users are not in a snapshot.
@@ -124,16 +127,22 @@ def restore(
     import os
 
     from azimuth.cluster.control.snapshots.catalog import check_present, load_set
+    from azimuth.cluster.control.snapshots.needed_modules import check_target_has, modules_in, needed_by
     from azimuth.cluster.control.snapshots.restore.run import restore_set
 
-    source = open_store(store, Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY)))
+    current = Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY))
+    source = open_store(store, current)
     found = load_set(source, name)
     launcher = Launcher(directory)
     wanted = wanted_cluster(launcher, options)
     if wanted is not None and wanted.shards is None:
         wanted = replace(wanted, shards=len(found.pieces))
+    needed = needed_by(piece.snapshot for piece in found.pieces)
+    if wanted is not None and needed and not wanted.modules:
+        wanted = replace(wanted, modules=modules_in(current))
     if dry_run:
         check_present(source, found)
+        check_target_has(f"snapshot {name}", needed, launcher, wanted)
         print_dry_run(f"snapshot {name}", found.size, launcher, wanted, as_json)
         return
     login = read_login(user, password_file)
@@ -149,7 +158,7 @@ def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | N
     """
     if not launcher.exists():
         return UpOptions(**options)
-    if any(value not in (None, False) for value in options.values()):
+    if any(value not in (None, False, ()) for value in options.values()):
         raise click.UsageError(
             f"there is a cluster in {launcher.directory}: leave out the options that make a new one"
         )
