@@ -26,6 +26,7 @@ CHANGE_NOTHING: Final = frozenset(
         "acl list",
         "iam key list",
         "keys status",
+        "commands list",
         "network list",
         "parameters list",
     }
