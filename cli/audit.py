@@ -29,6 +29,7 @@ CHANGE_NOTHING: Final = frozenset(
         "commands list",
         "network list",
         "parameters list",
+        "replication status",
     }
     | {"slots list", "user list", "snapshot describe", "snapshot list", "snapshot verify"}
 )

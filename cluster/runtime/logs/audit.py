@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 READS: Final = frozenset(
     {"Status", "EngineInfo", "Digest", "Slots", "Layout", "Events", "Logs", "Check", "ReadAtOffset"}
 )
-CAN_ASK: Final = frozenset({"Access", "Keys", "Settings"})  # read-only if the request is empty
+CAN_ASK: Final = frozenset({"Access", "Keys", "Settings", "Source"})  # read-only if the request is empty
 BY, ACT = "azimuth-by-bin", "azimuth-act"  # gRPC metadata keys
 SYNC_S: Final = 1.0  # a hung disk must not block administration
 TEXT_MAX: Final = 200  # maximum characters of any text from a caller

@@ -1,0 +1,93 @@
+"""The cluster that follows the source, as the commands see it: its primaries, and the requests to them."""
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.types import NodeId, ShardId
+
+ELECTION_S: Final = 15.0
+POLL_S: Final = 0.1
+Primaries = Mapping[ShardId, admin_pb2.StatusReply | None]  # None: the shard has no primary
+ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
+
+
+class Target:
+    """A running cluster, with an open admin client."""
+
+    def __init__(self, launcher: Launcher, admin: AdminClient) -> None:
+        self.launcher = launcher
+        self.admin = admin
+
+    def statuses(self) -> dict[NodeId, admin_pb2.StatusReply]:
+        return ask(self.launcher.topology, self.admin, self.launcher.node_ids())
+
+    def primaries(self) -> Primaries:
+        """Return the status of each shard's primary. Raises ConfigError if no node answers."""
+        answers = self.statuses()
+        if not answers:
+            raise ConfigError("no node answers: start the cluster")
+        confirmed = {answer.shard: answer for answer in answers.values() if answer.confirmed}
+        return {shard.id: confirmed.get(shard.id) for shard in self.launcher.topology.shards}
+
+    def wait_for_primaries(self) -> dict[ShardId, admin_pb2.StatusReply]:
+        """Return the status of each shard's primary, after an election if necessary. Raises AzimuthError if
+        a shard stays without one."""
+        deadline = time.monotonic() + ELECTION_S * slowness()
+        while True:
+            primaries = self.primaries()
+            missing = [shard for shard, status in primaries.items() if status is None]
+            if not missing:
+                return {shard: status for shard, status in primaries.items() if status is not None}
+            if time.monotonic() > deadline:
+                raise AzimuthError(f"shard {', '.join(missing)} has no primary; `azimuth status` says why")
+            time.sleep(POLL_S)
+
+    def change(self, shard: ShardId, request: admin_pb2.ReplicationRequest) -> admin_pb2.ReplicationReply:
+        """Have the primary of `shard` commit `request`, retrying after a failover.
+
+        Raises ConfigError if the shard refuses, and AzimuthError if the outcome is unknown.
+        """
+        deadline = time.monotonic() + ELECTION_S * slowness()
+        failure = "it has no primary"
+        while time.monotonic() < deadline:
+            if (primary := self.primaries()[shard]) is not None:
+                try:
+                    reply = self.admin.replication(NodeId(primary.node), request)
+                except Unreachable as error:
+                    reply = admin_pb2.ReplicationReply(reason=str(error), may_retry=True)
+                if reply.accepted:
+                    return reply
+                if not reply.may_retry:
+                    raise ConfigError(reply.reason)
+                failure = reply.reason
+            time.sleep(POLL_S)
+        raise AzimuthError(f"shard {shard} did not confirm the change ({failure}): run the command again")
+
+    def source(self, request: admin_pb2.SourceRequest | None = None) -> admin_pb2.SourceReply:
+        """Ask a node that follows the source for the source's state. A failure is in the reply."""
+        request = request or admin_pb2.SourceRequest()
+        active = [status for status in self.statuses().values() if status.replication.state in ACTIVE]
+        reply = admin_pb2.SourceReply(reason="no node that follows the source answers")
+        # Primaries come first: they have learned the source's current addresses.
+        for status in sorted(active, key=lambda status: not status.confirmed):
+            node = NodeId(status.node)
+            if node in (replies := self.admin.source([node], request)):
+                return replies[node]
+        return reply
+
+
+@contextmanager
+def open_target(launcher: Launcher) -> Iterator[Target]:
+    """Yield the cluster in the launcher's directory. Raises ConfigError if it cannot follow a source."""
+    if launcher.config.durability == "async":
+        raise ConfigError("an asynchronous cluster has no log, so it cannot follow another server")
+    with launcher.admin() as admin:
+        yield Target(launcher, admin)

@@ -1,0 +1,76 @@
+"""Converts the RDB file of a full copy to the commands that the node applies."""
+
+from collections.abc import Callable, Container, Iterator
+from typing import Final
+
+from azimuth.cluster.node.following.link import CopyCommand
+from azimuth.cluster.rdb.commands import CommandReader, KeyCommands
+from azimuth.cluster.rdb.encoding import RdbError, quoted
+from azimuth.cluster.rdb.parser import Aux, Library, ModuleData, Refused
+from azimuth.cluster.runtime.source.connection import CannotFollow, SourceError
+
+BATCH_BYTES: Final = 256 << 10  # of commands; a compressed value can be far larger than its part of the file
+BATCH_COMMANDS: Final = 1000
+
+
+class CopyDecoder:
+    """The decoder of one RDB file, which is fed with chunks."""
+
+    def __init__(self, wants: Callable[[bytes], bool], module_types: Container[str]) -> None:
+        """`wants(key)` selects the keys. `module_types` names the data types of this cluster's modules."""
+        self.keys = 0  # read so far, wanted or not
+        self.libraries: list[bytes] = []
+        self.database = 0  # selected at the beginning of the stream that follows the file
+        self._wants = wants
+        self._reader = CommandReader(module_types)
+        self._modules_with_data: set[str] = set()
+
+    @property
+    def omissions(self) -> list[str]:
+        """Descriptions of the data outside of keys that is not copied."""
+        of_modules = [f"the data of module type {name} outside of keys" for name in self._modules_with_data]
+        return sorted([*self._reader.parser.omissions, *of_modules])
+
+    def feed(self, chunk: bytes) -> Iterator[list[CopyCommand]]:
+        """Yield the commands that `chunk` completes, in batches; the last one may be empty. Raises
+        CannotFollow if the file or a wanted key cannot be converted."""
+        batch: list[CopyCommand] = []
+        size = 0
+        try:
+            for event in self._reader.feed(chunk):
+                if not isinstance(event, KeyCommands):
+                    self._on_other(event)
+                    continue
+                self.keys += event.is_last
+                if not self._wants(event.key):
+                    continue
+                for words in event.commands:
+                    batch.append(CopyCommand(event.database, event.key, words))
+                    size += sum(map(len, words))
+                if size >= BATCH_BYTES or len(batch) >= BATCH_COMMANDS:
+                    yield batch
+                    batch, size = [], 0
+        except RdbError as error:
+            raise CannotFollow(f"the source's snapshot cannot be read: {error}") from None
+        yield batch
+
+    def finish(self) -> None:
+        """Raise SourceError unless the whole file was read and its checksum is right."""
+        if not self._reader.parser.is_complete:
+            raise SourceError("the source's snapshot is incomplete")
+
+    def _on_other(self, event: Aux | Library | ModuleData | Refused) -> None:
+        match event:
+            case Aux(b"repl-stream-db", value) if value.isdigit():
+                self.database = int(value)
+            case Library(code):
+                self.libraries.append(code)
+            case ModuleData(module_type):
+                self._modules_with_data.add(module_type)
+            case Refused(_, key, reason):
+                self.keys += 1
+                if self._wants(key):
+                    raise CannotFollow(
+                        f"key {quoted(key)} cannot be copied: {reason}. Change or delete it on the source, "
+                        "then run `azimuth replication start` again"
+                    )

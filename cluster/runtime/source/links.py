@@ -1,0 +1,85 @@
+"""The runtime's implementation of `Links` (node/following/link.py)."""
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Sequence
+from typing import Final
+
+from azimuth.cluster.az.topology import SlotRange, Topology, redis_shard_id
+from azimuth.cluster.node.following.link import Link, LinkEvents
+from azimuth.cluster.node.following.record import Definition, Position, Source
+from azimuth.cluster.rdb.encoding import RdbError, read_string
+from azimuth.cluster.rdb.parser import FUNCTION
+from azimuth.cluster.rdb.payload import convert_payload
+from azimuth.cluster.runtime.source.config import SourceConfig, decode_config
+from azimuth.cluster.runtime.source.copy import CopyDecoder
+from azimuth.cluster.runtime.source.discovery import Discovery, Slots
+from azimuth.cluster.runtime.source.link import LinkState, SourceLink
+from azimuth.cluster.types import Slot
+
+PAYLOAD_TRAILER_BYTES: Final = 10  # RDB version and checksum
+
+
+class _AnyType:
+    """All module types. An engine does not list its types, but it refuses a value that it cannot load."""
+
+    def __contains__(self, name: object) -> bool:
+        return True
+
+
+def slots_of(source: Source) -> Slots:
+    return tuple(SlotRange(Slot(first), Slot(last)) for first, last in source.slots)
+
+
+class SourceLinks:
+    """The factory of a node's links. It keeps what outlives a link: the source's addresses, and each source
+    shard's `LinkState`."""
+
+    def __init__(self, topology: Callable[[], Topology], *, has_modules: bool) -> None:
+        self.states: dict[str, LinkState] = defaultdict(LinkState)  # by the source shard's name
+        self._topology = topology
+        self._module_types: Container[str] = _AnyType() if has_modules else ()
+        self._connection = b""
+        self._discovery: Discovery | None = None
+
+    def new_discovery(self, config: SourceConfig) -> Discovery:
+        topology = self._topology()
+        return Discovery(config, {redis_shard_id(topology.cluster_id, shard.id) for shard in topology.shards})
+
+    def discovery_of(self, definition: Definition) -> Discovery:
+        """Return the `Discovery` that all links of a migration share. Raises ConfigError if this version
+        cannot read its settings."""
+        if self._discovery is None or definition.connection != self._connection:
+            self._discovery = self.new_discovery(decode_config(definition.connection))
+            self._connection = definition.connection
+            self.states.clear()
+        return self._discovery
+
+    def open(self, definition: Definition, source: Source, position: Position, events: LinkEvents) -> Link:
+        discovery = self.discovery_of(definition)
+        discovery.known_ids.update(filter(None, [position.replication_id]))
+        return SourceLink(
+            discovery,
+            slots_of(source),
+            position,
+            events,
+            self.states[source.name],
+            lambda: CopyDecoder(events.wants, self._module_types),
+        )
+
+    def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
+        try:
+            return [[*words[:3], convert_payload(words[3], self._module_types), *words[4:]]]
+        except RdbError as error:
+            raise ValueError(str(error)) from None
+
+    def libraries_in(self, payload: bytes) -> Sequence[bytes]:
+        body, at, libraries = payload[:-PAYLOAD_TRAILER_BYTES], 0, []
+        try:
+            while at < len(body):
+                if body[at] != FUNCTION:
+                    raise RdbError("it has something other than function libraries")
+                code, at = read_string(body, at + 1)
+                libraries.append(code)
+        except (RdbError, IndexError) as error:
+            raise ValueError(f"the payload is invalid: {error}") from None
+        return libraries
