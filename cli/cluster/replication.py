@@ -16,16 +16,9 @@ from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.replication import start as starting
-from azimuth.cluster.control.replication.progress import (
-    Report,
-    Watchdog,
-    lag_text,
-    omission_warnings,
-    read_report,
-    summary,
-    wait_until_caught_up,
-)
+from azimuth.cluster.control.replication.progress import Watchdog, read_report, wait_until_caught_up
 from azimuth.cluster.control.replication.promote import Promotion, promote, promote_by_force
+from azimuth.cluster.control.replication.report import Report, lag_text, omission_warnings, summary
 from azimuth.cluster.control.replication.target import open_target
 from azimuth.cluster.control.replication.url import parse_url
 from azimuth.cluster.errors import ConfigError, clipped

@@ -2,7 +2,8 @@
 
 * url.py: parses the source's URL.
 * target.py: the requests to this cluster's primaries.
-* progress.py: combines the shards' states into one report, and waits until they have caught up.
+* report.py: combines the shards' states into one report.
+* progress.py: polls that report until the migration has caught up.
 * preflight.py: the checks before a migration starts.
 * start.py, promote.py: the commands. Each can be repeated after an interruption.
 

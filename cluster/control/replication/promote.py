@@ -15,10 +15,12 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.replication.progress import (
+from azimuth.cluster.control.replication.progress import Watchdog, wait_until_caught_up
+from azimuth.cluster.control.replication.report import (
+    ACTIVE,
     Goals,
+    Primaries,
     Report,
-    Watchdog,
     describe,
     goals_of,
     has_reached,
@@ -26,9 +28,8 @@ from azimuth.cluster.control.replication.progress import (
     omission_warnings,
     source_problem,
     summary,
-    wait_until_caught_up,
 )
-from azimuth.cluster.control.replication.target import ACTIVE, POLL_S, Primaries, Target
+from azimuth.cluster.control.replication.target import POLL_S, Target
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.source.discovery import ServerInfo

@@ -9,8 +9,8 @@ from typing import Final
 
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.replication import preflight
-from azimuth.cluster.control.replication.progress import Report, describe, summary
-from azimuth.cluster.control.replication.target import ACTIVE, POLL_S, Target
+from azimuth.cluster.control.replication.report import ACTIVE, Report, describe, summary
+from azimuth.cluster.control.replication.target import POLL_S, Target
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2

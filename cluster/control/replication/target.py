@@ -1,13 +1,14 @@
 """The cluster that follows the source, as the commands see it: its primaries, and the requests to them."""
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.replication.report import ACTIVE, Primaries
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -15,8 +16,6 @@ from azimuth.cluster.types import NodeId, ShardId
 
 ELECTION_S: Final = 15.0
 POLL_S: Final = 0.1
-Primaries = Mapping[ShardId, admin_pb2.StatusReply | None]  # None: the shard has no primary
-ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
 
 
 class Target:

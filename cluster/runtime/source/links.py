@@ -1,7 +1,7 @@
 """The runtime's implementation of `Links` (node/following/link.py)."""
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange, Topology, redis_shard_id
@@ -26,6 +26,9 @@ class _AnyType:
         return True
 
 
+ANY_TYPE: Final = _AnyType()
+
+
 def slots_of(source: Source) -> Slots:
     return tuple(SlotRange(Slot(first), Slot(last)) for first, last in source.slots)
 
@@ -34,10 +37,9 @@ class SourceLinks:
     """The factory of a node's links. It keeps what outlives a link: the source's addresses, and each source
     shard's `LinkState`."""
 
-    def __init__(self, topology: Callable[[], Topology], *, has_modules: bool) -> None:
+    def __init__(self, topology: Callable[[], Topology]) -> None:
         self.states: dict[str, LinkState] = defaultdict(LinkState)  # by the source shard's name
         self._topology = topology
-        self._module_types: Container[str] = _AnyType() if has_modules else ()
         self._connection = b""
         self._discovery: Discovery | None = None
 
@@ -63,12 +65,12 @@ class SourceLinks:
             position,
             events,
             self.states[source.name],
-            lambda: CopyDecoder(events.wants, self._module_types),
+            lambda: CopyDecoder(events.wants, ANY_TYPE),
         )
 
     def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
         try:
-            return [[*words[:3], convert_payload(words[3], self._module_types), *words[4:]]]
+            return [[*words[:3], convert_payload(words[3]), *words[4:]]]
         except RdbError as error:
             raise ValueError(str(error)) from None
 

@@ -1,0 +1,252 @@
+"""The link against a scripted source, which controls how the bytes are split and when they arrive."""
+
+import asyncio
+import random
+import re
+from contextlib import asynccontextmanager
+
+import hiredis
+import pytest
+
+from azimuth.cluster.front.protocol.resp import encode_bulk
+from azimuth.cluster.node.following.record import Position
+from azimuth.cluster.rdb.encoding import crc64, encode_string
+from azimuth.cluster.runtime.source import link as link_module
+from azimuth.cluster.runtime.source.config import Address, SourceConfig, decode_config
+from azimuth.cluster.runtime.source.connection import SourceError, connect
+from azimuth.cluster.runtime.source.copy import CopyDecoder
+from azimuth.cluster.runtime.source.discovery import ALL_SLOTS, Discovery, parse_cluster_nodes, slots_text
+from azimuth.cluster.runtime.source.link import LinkState, SourceLink
+
+ID, MARK, STREAM = "a" * 40, b"0123456789" * 4, b"*1\r\n$4\r\nPING\r\n"
+FULL = b"\n\n+FULLRESYNC %b 500\r\n\n" % ID.encode()
+
+
+def rdb_file(keys):
+    body = b"REDIS0009\xfe\0" + b"".join(b"\0" + encode_string(key) * 2 for key in keys) + b"\xff"
+    return body + crc64(body).to_bytes(8, "little")
+
+
+class ScriptedSource:
+    """A server that answers PSYNC with `pieces`, and other commands from `replies`."""
+
+    def __init__(self, pieces=(), **replies):
+        self.pieces, self.replies = pieces, replies
+        self.offset = 500
+        self.commands = []
+        self.writers = []
+
+    async def serve(self, reader, writer):
+        self.writers.append(writer)
+        parser = hiredis.Reader(encoding="utf-8")
+        while data := await reader.read(1000):
+            parser.feed(data)
+            while words := parser.gets():
+                self.commands.append(words)
+                if words[0] == "PSYNC":
+                    for piece in self.pieces:
+                        writer.write(piece)
+                        await asyncio.sleep(0.001)
+                elif words[:2] != ["REPLCONF", "ACK"]:
+                    info = f"role:master\r\nmaster_replid:{ID}\r\nmaster_repl_offset:{self.offset}\r\n"
+                    default = encode_bulk(info.encode()) if words[0] == "INFO" else b"+OK\r\n"
+                    writer.write(self.replies.get(words[0], default))
+
+    @property
+    def acknowledged(self):
+        return [int(words[2]) for words in self.commands if words[:2] == ["REPLCONF", "ACK"]]
+
+    @asynccontextmanager
+    async def listening(self):
+        server = await asyncio.start_server(self.serve, "127.0.0.1", 0)
+        try:
+            yield Address(*server.sockets[0].getsockname())
+        finally:
+            server.close()
+            for writer in self.writers:
+                writer.close()
+
+
+class Events:
+    def __init__(self):
+        self.names, self.keys, self.stream, self.reason = [], [], b"", ""
+
+    def wants(self, key):
+        return key != b"foreign"
+
+    def on_copy_started(self, replication_id, offset, total_bytes):
+        self.names.append(("copy", replication_id, offset))
+
+    def on_copy_commands(self, commands, read_bytes):
+        self.keys += [command.key for command in commands]
+
+    def on_copy_finished(self, libraries, database, *, has_keys):
+        self.names.append("copied")
+
+    def on_continued(self, replication_id):
+        self.names.append(("continued", replication_id))
+
+    def on_stream(self, data):
+        self.stream += data
+
+    def on_broken(self, reason):
+        self.reason = f"broken: {reason}"
+
+    def on_failed(self, reason):
+        self.reason = f"failed: {reason}"
+
+
+@asynccontextmanager
+async def linked(source, position=Position(), own_ids=()):  # noqa: B008  # a tuple
+    async with source.listening() as address:
+        events, discovery = Events(), Discovery(SourceConfig(address), own_ids)
+        link = SourceLink(
+            discovery, ALL_SLOTS, position, events, LinkState(), lambda: CopyDecoder(events.wants, ())
+        )
+        try:
+            yield link, events
+        finally:
+            link.close()
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110  # the test has a timeout
+        await asyncio.sleep(0.002)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("diskless", [False, True])
+async def test_copy_and_stream_are_separated_however_the_bytes_are_split(seed, diskless):
+    file = rdb_file([b"a", b"foreign", MARK[:-1]])
+    framed = b"$EOF:%b\r\n%b%b" % (MARK, file, MARK) if diskless else b"$%d\r\n%b" % (len(file), file)
+    data = FULL + framed + STREAM
+    cuts = sorted(random.Random(seed).sample(range(1, len(data)), 12 * seed))
+    source = ScriptedSource([data[begin:end] for begin, end in zip([0, *cuts], [*cuts, None], strict=True)])
+    async with linked(source) as (link, events):
+        await until(lambda: events.reason or (events.stream == STREAM and source.acknowledged))
+        assert (events.reason, events.names) == ("", [("copy", ID, 500), "copied"])
+        assert events.keys == [b"a", MARK[:-1]]
+        assert ["PSYNC", "?", "-1"] in source.commands
+        assert set(source.acknowledged) == {0}, "nothing is committed yet"
+        link.acknowledge(514)
+        await until(lambda: 514 in source.acknowledged)
+
+
+@pytest.mark.parametrize(("reply", "expected"), [(b"", ID), (b" " + b"b" * 40, "b" * 40)])
+async def test_stream_continues_after_the_position(reply, expected):
+    source = ScriptedSource([b"+CONTINUE%b\r\n%b" % (reply, STREAM)])
+    async with linked(source, Position(ID, 486)) as (link, events):
+        await until(lambda: events.stream)
+        assert events.names == [("continued", expected)]
+        assert ["PSYNC", ID, "487"] in source.commands
+        source.offset, answers = 777, []
+        link.ask_offset(lambda *answer: answers.append(answer))
+        await until(lambda: answers)
+        assert answers == [(ID, 777)]
+
+
+async def test_paused_link_delivers_nothing_and_keeps_acknowledging(monkeypatch):
+    monkeypatch.setattr(link_module, "KEEPALIVE_S", 0.002)
+    monkeypatch.setattr(link_module, "STREAM_TIMEOUT_S", 0.001)
+    source = ScriptedSource([b"+CONTINUE\r\n" + STREAM])
+    async with linked(source, Position(ID, 486)) as (link, events):
+        link.pause()
+        await until(lambda: len(source.acknowledged) > 10)
+        assert (events.stream, events.reason) == (b"", "")
+        link.resume()
+        await until(lambda: events.stream)
+
+
+async def test_silent_link_breaks_only_if_the_source_has_more(monkeypatch):
+    monkeypatch.setattr(link_module, "KEEPALIVE_S", 0.002)
+    source = ScriptedSource([b"+CONTINUE\r\n"])
+    async with linked(source, Position(ID, 500)) as (link, events):
+        await until(lambda: events.names)
+
+        async def poll():
+            answers = []
+            link.ask_offset(lambda *answer: answers.append(answer))
+            await until(lambda: answers or events.reason)
+
+        await poll()
+        heard_at = link._alive_at
+        await poll()
+        assert link._alive_at > heard_at, "an idle source counts as alive"
+        source.offset = 600
+        await poll()
+        heard_at = link._alive_at
+        await poll()
+        assert link._alive_at == heard_at
+        monkeypatch.setattr(link_module, "STREAM_TIMEOUT_S", 0.001)
+        await until(lambda: events.reason)
+        assert events.reason.startswith("broken") and "has sent nothing" in events.reason
+
+
+@pytest.mark.parametrize(
+    ("pieces", "expected"),
+    [
+        ([b"-NOMASTERLINK Can't SYNC while not connected\r\n"], "broken: .* is not ready"),
+        ([b"-NOPERM no\r\n"], "broken: the user may not run PSYNC"),
+        ([b"-ERR unknown command 'PSYNC'\r\n"], "broken: .*snapshot import"),
+        ([b"\n-ERR BGSAVE failed, replication can't continue\r\n"], "broken: .*BGSAVE failed"),
+        ([b"-SLOTSMOVED 5\r\n"], "failed: .*resharded"),
+        ([b"+CONTINUE\r\n"], "broken: .*not answer like a Redis"),
+        ([FULL, b"$9\r\nREDIS0009"], "broken: .*incomplete"),
+        ([FULL, b"$9\r\nREDIS0070"], "failed: .*cannot be read"),
+        ([FULL, b"$20\r\n", rdb_file([])[:-1], b"?"], "failed: .*checksum"),
+    ],
+)
+async def test_failure_is_reported_with_its_cause_and_completes_no_copy(pieces, expected):
+    async with linked(ScriptedSource(pieces)) as (_, events):
+        await until(lambda: events.reason)
+        assert re.match(expected, events.reason), events.reason
+        assert "copied" not in events.names
+
+
+async def test_link_never_replicates_from_its_own_cluster():
+    source = ScriptedSource([FULL])
+    async with linked(source, own_ids=[ID]) as (_, events):
+        await until(lambda: events.reason)
+        assert re.match("failed: .*cannot follow itself", events.reason)
+        assert "PSYNC" not in [words[0] for words in source.commands]
+
+
+@pytest.mark.parametrize("known_id", [ID, "b" * 40])
+async def test_other_address_is_used_only_if_the_server_there_has_the_source_s_history(known_id):
+    async with (
+        ScriptedSource(INFO=b"-LOADING\r\n").listening() as given,
+        ScriptedSource().listening() as other,
+    ):
+        discovery = Discovery(SourceConfig(given, other_addresses=(other,), known_ids=(known_id,)), ())
+        if known_id == ID:
+            assert await discovery.layout() == {ALL_SLOTS: other}
+        else:
+            with pytest.raises(SourceError, match=f"{given} is not ready"):
+                await discovery.layout()
+
+
+async def test_error_that_repeats_the_password_is_not_quoted():
+    source = ScriptedSource(AUTH=b"-ERR unknown command 'AUTH', with args beginning with: 'hunter2'\r\n")
+    async with source.listening() as address:
+        config = SourceConfig(address, password="hunter2")
+        with pytest.raises(SourceError, match="rejects the user name or the password") as caught:
+            await connect(config, address)
+    assert "hunter2" not in f"{caught.value} {config} {config.url}"
+    assert decode_config(config.encode()) == config
+
+
+def test_cluster_nodes_are_parsed_in_the_forms_of_all_versions():
+    text = (
+        "a :7000@17000 myself,master - 0 0 1 connected 100-199 5 [5->-b]\n"
+        "b 10.0.0.2:7001 master - 0 0 2 connected 200-16383\n"
+        "c ::1:7002@17002,,shard-id=x slave b 0 0 2 connected\n"
+        "d 10.0.0.4:7003@17003,d.example.com,tls-port=0 slave,fail a 0 0 1 disconnected\n"
+        "e 10.0.0.5:7004@17004 handshake - 0 0 0 connected\n"
+    )
+    nodes = parse_cluster_nodes(text, Address("asked", 1))
+    assert [(str(node.address), slots_text(node.slots), node.moves_slots) for node in nodes] == [
+        ("asked:1", "5,100-199", True),
+        ("10.0.0.2:7001", "200-16383", False),
+        ("[::1]:7002", "", False),
+        ("d.example.com:7003", "", False),
+    ]
