@@ -39,8 +39,8 @@ def check_nodes(target: Target) -> None:
         raise ConfigError(f"the version on {', '.join(old)} cannot follow: run `azimuth upgrade` first")
     if silent := [node for node in target.launcher.node_ids() if node not in answers]:
         raise ConfigError(
-            f"{', '.join(silent)} must be running, so that the version can be checked: start or replace every "
-            "node that is down"
+            f"{', '.join(silent)} must be running, so that the version can be checked: start or replace "
+            "every node that is down"
         )
 
 

@@ -22,6 +22,7 @@ from azimuth.cluster.live.bench.applications import (
 from azimuth.cluster.live.bench.azimuth import our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.failover import p6_failover
+from azimuth.cluster.live.bench.following import measure_following
 from azimuth.cluster.live.bench.jobs import LIBRARIES
 from azimuth.cluster.live.bench.recovery import p10_recovery
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result
@@ -97,6 +98,7 @@ MEASURES: dict[str, Measure] = {
     ),
     "encryption": Measure(p11_encrypted_set, _rounds(2)),
     "tls": Measure(p12_set_with_tls, _rounds(2)),
+    "following": Measure(measure_following, _rounds(2)),
     **{name: Measure(partial(measure_application, name), _rounds(2)) for name in APPLICATIONS},
     **{name: Measure(partial(measure_jobs, name), _rounds(2)) for name in JOB_LIBRARIES},
 }

@@ -1,0 +1,357 @@
+"""Live migration from real servers, through `azimuth replication`: under load, with faults on both sides."""
+
+import json
+import signal
+from contextlib import ExitStack, contextmanager
+
+import pytest
+import redis
+
+from azimuth.cluster.control.replication.report import describe
+from azimuth.cluster.control.replication.target import Target
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.shard.routing.slots import key_slot
+from tests.e2e.conftest import DEADLINE_S, NO_RETRY, RunningCluster, wait_until
+from tests.support.programs import free_port, run_azimuth
+from tests.support.source_servers import (
+    WriteLoad,
+    assert_equal_data,
+    cluster_server,
+    fill,
+    form_cluster,
+    source_server,
+    wait_for_replica,
+)
+from tests.support.stock_engine import redis8_binary, redis_binary, valkey_binary
+
+pytestmark = pytest.mark.e2e
+BINARIES = {"redis-7": redis_binary, "redis-8": redis8_binary, "valkey": valkey_binary}
+SYNC_RIGHTS = ("+psync", "+replconf", "+info", "+cluster|nodes")  # as documented
+
+
+class Migration:
+    """The target cluster of a test, and its `azimuth replication` commands."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.directory = cluster.launcher.directory
+
+    def run(self, *words, stdin=""):
+        return run_azimuth(self.directory, "replication", *words, stdin=stdin)
+
+    def succeed(self, *words, stdin=""):
+        done = self.run(*words, "--json", stdin=stdin)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)
+
+    def fail(self, *words, stdin=""):
+        done = self.run(*words, stdin=stdin)
+        assert done.returncode == 1, (done.stdout, done.stderr)
+        assert "this is a bug" not in done.stderr
+        return done.stderr
+
+    def report(self):
+        return describe(Target(self.cluster.launcher, self.cluster.admin).primaries())
+
+    def wait_for(self, state):
+        wait_until(lambda: self.report()["state"] == state, f"the migration's state is {state}")
+        return self.report()
+
+    def sources(self):
+        return [source for shard in self.report()["shards"] for source in shard["sources"]]
+
+    def primary_client(self, shard="0001", **options):
+        host, port = self.cluster.address(self.cluster.primary(shard))
+        return redis.Redis(host, port, socket_timeout=DEADLINE_S, retry=NO_RETRY, **options)
+
+    def primary_clients(self, **options):
+        return [self.primary_client(shard.id, **options) for shard in self.cluster.launcher.topology.shards]
+
+    def kill_primary_zone(self):
+        zone = self.cluster.az_of(self.cluster.primary())
+        self.cluster.kill_az(zone)
+        return zone
+
+    def promote_and_compare(self, *servers):
+        assert self.succeed("promote")["verified"]
+        assert_equal_data([server.client for server in servers], self.primary_clients())
+
+    def events(self):
+        return run_azimuth(self.directory, "events").stdout
+
+
+@pytest.fixture(scope="module")
+def standing_sharded():
+    with TemporaryClusters() as temporary:
+        cluster = RunningCluster(temporary.launcher())
+        try:
+            cluster.up(shards=2)
+            yield cluster
+        finally:
+            cluster.close()
+
+
+@pytest.fixture
+def sharded(standing_sharded):
+    """Return a healthy and empty cluster of two shards that follows nothing."""
+    migration = Migration(standing_sharded)
+    standing_sharded.launcher.start(standing_sharded.launcher.node_ids())
+    if migration.report()["state"] not in ("none", "promoted", "cancelled"):
+        migration.succeed("cancel")
+    standing_sharded.renew()
+    return migration
+
+
+def binary_of(name):
+    return BINARIES[name]() or pytest.skip(f"{name} is not installed")
+
+
+@contextmanager
+def valkey_cluster(primaries, replicas=0):
+    with ExitStack() as stack:
+        servers = [stack.enter_context(cluster_server(valkey_binary())) for _ in range(primaries + replicas)]
+        form_cluster(servers[:primaries], servers[primaries:])
+        yield servers, stack.enter_context(redis.RedisCluster("127.0.0.1", servers[0].port))
+
+
+def lose_zones_in_copy_and_stream(migration, servers, client):
+    """Migrate under load. Kill the first primary's zone during the copy, and again during the stream."""
+    fill(client)
+    for server in servers:
+        server.client.config_set("rdb-key-save-delay", 50_000)
+        server.client.config_set("rdbcompression", "no")
+    with WriteLoad(client) as load:
+        migration.succeed("start", servers[0].url)
+        wait_until(lambda: any(it["phase"] in ("waiting", "copying") for it in migration.sources()), "a copy")
+        zone = migration.kill_primary_zone()
+        assert not migration.report()["caught_up"]
+        for server in servers:
+            restart_copies_at_full_speed(server)
+        migration.succeed("status", "--wait")
+        migration.cluster.start_az(zone)
+        migration.cluster.launcher.wait_serving()
+        copies = [server.full_copies() for server in servers]
+        load.wait_for_more()
+        migration.kill_primary_zone()
+        load.wait_for_more()
+        migration.succeed("status", "--wait")
+        for server in servers:
+            assert server.call("CLIENT", "KILL", "TYPE", "replica")
+        load.wait_for_more()
+    migration.promote_and_compare(*servers)
+    assert [server.full_copies() for server in servers] == copies, "the stream was resumed, not copied again"
+
+
+def restart_copies_at_full_speed(server):
+    server.client.config_set("rdb-key-save-delay", 0)
+    server.call("CLIENT", "KILL", "TYPE", "replica")
+
+
+@pytest.mark.parametrize(("name", "diskless"), [("redis-7", "no"), ("redis-8", "yes"), ("valkey", "yes")])
+def test_single_server_equals_the_shards_after_zone_losses_and_a_broken_link(sharded, name, diskless):
+    with source_server(binary_of(name), "--repl-diskless-sync", diskless) as server:
+        lose_zones_in_copy_and_stream(sharded, [server], server.client)
+
+
+def test_cluster_equals_the_shards_after_zone_losses_and_a_broken_link(sharded):
+    with valkey_cluster(3) as (servers, client):
+        lose_zones_in_copy_and_stream(sharded, servers, client)
+
+
+def test_cluster_equals_a_plain_cluster_after_zone_losses_and_a_broken_link(make_cluster):
+    with valkey_cluster(3) as (servers, client):
+        lose_zones_in_copy_and_stream(Migration(make_cluster(plain=True)), servers, client)
+
+
+def test_plain_cluster_takes_databases_and_functions_and_resumes_after_a_restart(make_cluster):
+    migration = Migration(make_cluster(plain=True))
+    with source_server(binary_of("redis-7")) as server, server.connect(db=3) as third:
+        fill(third, 20)
+        server.client.function_load("#!lua name=a\nredis.register_function('one', function() return 1 end)")
+        with WriteLoad(third) as load:
+            migration.succeed("start", server.url, "--wait")
+            assert migration.primary_client(db=3).get("string:1") == b"\1"
+            with pytest.raises(redis.ReadOnlyError):
+                migration.primary_client().set("mine", 1)
+            migration.cluster.launcher.kill(migration.cluster.launcher.node_ids())
+            server.client.mset({"a": 1, "b": 2})
+            server.client.rename("a", "c")
+            load.wait_for_more(100)
+            migration.cluster.again()
+            load.wait_for_more()
+        migration.promote_and_compare(server)
+        assert_equal_data([third], migration.primary_clients(db=3))
+        assert server.full_copies() == 1
+    assert migration.primary_client().fcall("one", 0) == 1
+    assert migration.primary_client().set("mine", 1)
+    assert migration.succeed("promote")["changed"] is False
+
+
+def test_lost_backlog_is_reported_and_copied_again_with_a_new_password(sharded):
+    with source_server(valkey_binary(), "--repl-backlog-size", "16kb", password="admin") as server:
+        server.call("ACL", "SETUSER", "sync", "on", ">old", *SYNC_RIGHTS)
+        fill(server.client)
+        login = (server.url, "--user", "sync", "--password-file", "-")
+        started = sharded.succeed("start", *login, "--wait", stdin="old\n")
+        assert any("repl-backlog-size" in warning for warning in started["warnings"])
+        server.call("ACL", "SETUSER", "sync", "resetpass", ">new")
+        server.call("CLIENT", "KILL", "USER", "sync")
+        wait_until(lambda: "rejects the user name" in (sharded.report()["reason"] or ""), "the login fails")
+        assert "is interrupted" in sharded.cluster.overview()["reason"]
+        assert "rejects the user name" in sharded.fail("promote", "--timeout", "1")
+        server.client.delete("string:1", "list:2")
+        for number in range(100):
+            server.client.set(f"filler:{number}", "x" * 10_000)
+        report = sharded.succeed("start", *login, "--wait", stdin="new\n")
+        assert report["id"] == started["id"]
+        assert all("backlog no longer reaches" in source["copy_reason"] for source in sharded.sources())
+        assert "backlog no longer reaches" in sharded.events()
+        sharded.promote_and_compare(server)
+
+
+def test_failover_of_a_source_cluster_is_followed_without_a_new_copy(sharded):
+    with valkey_cluster(2, replicas=1) as ((first, second, replica), client):
+        fill(client)
+        with WriteLoad(client) as load:
+            sharded.succeed("start", first.url, "--wait")
+            wait_for_replica(replica)
+            replica.call("CLUSTER", "FAILOVER")
+            wait_until(lambda: first.client.info()["role"] == "slave", "the source has failed over")
+            first.kill()
+            sharded.kill_primary_zone()  # the next primary knows only the addresses from the start
+            load.wait_for_more()
+        sharded.promote_and_compare(replica, second)
+        assert replica.full_copies() == 0
+
+
+def test_resharding_of_the_source_stops_the_migration(sharded):
+    with valkey_cluster(2) as ((first, second), client):
+        fill(client, 10)
+        sharded.succeed("start", first.url, "--wait")
+        first.call("CLUSTER", "SETSLOT", 5, "MIGRATING", second.call("CLUSTER", "MYID"))
+        assert "have moved or are moving" in sharded.wait_for("stopped")["reason"]
+        assert "have moved or are moving" in sharded.fail("start", first.url)
+        first.call("CLUSTER", "SETSLOT", 5, "STABLE")
+        sharded.succeed("start", first.url, "--wait")
+        sharded.promote_and_compare(first, second)
+
+
+def test_replica_as_source_is_promoted_against_its_primary(sharded):
+    with source_server(valkey_binary()) as primary, source_server(valkey_binary()) as replica:
+        fill(primary.client)
+        replica.call("REPLICAOF", "127.0.0.1", primary.port)
+        wait_for_replica(replica)
+        with WriteLoad(primary.client):
+            sharded.succeed("start", replica.url, "--wait")
+        replica.process.send_signal(signal.SIGSTOP)  # the links must find the primary by themselves
+        primary.client.set("last", 1)
+        sharded.promote_and_compare(primary)
+        assert primary.full_copies() == 1, "only its replica's"
+
+
+def test_promote_refuses_a_source_in_use_and_can_pause_it(sharded):
+    with source_server(valkey_binary()) as server, WriteLoad(server.connect()) as load:
+        load.wait_for_more()
+        sharded.succeed("start", server.url, "--wait")
+        assert "clients still write" in sharded.fail("promote")
+        assert sharded.report()["state"] == "following"
+        result = sharded.succeed("promote", "--pause-source")
+        try:
+            assert result["verified"]
+            assert result["source_paused_until"]
+            assert server.client.info()["paused_actions"] == "write"
+            assert_equal_data([server.client], sharded.primary_clients())
+        finally:
+            server.call("CLIENT", "UNPAUSE")
+
+
+def test_lost_source_needs_force(sharded):
+    with source_server(valkey_binary()) as server:
+        server.client.set("{a}", 1)
+        sharded.succeed("start", server.url, "--wait")
+    assert "--force" in sharded.fail("promote", "--timeout", "1")
+    assert sharded.succeed("status")["state"] == "interrupted"
+    result = sharded.succeed("promote", "--force")
+    assert (result["state"], result["verified"]) == ("promoted", False)
+    with sharded.cluster.client() as client:
+        assert client.incr("{a}") == 2
+
+
+def test_command_across_shards_stops_the_migration_visibly(sharded):
+    assert key_slot(b"b") < 8192 <= key_slot(b"a")
+    with source_server(valkey_binary()) as server:
+        server.client.mset({"a": 1, "other": 2})
+        sharded.succeed("start", server.url, "--wait")
+        server.client.rename("a", "b")
+        assert "RENAME" in sharded.wait_for("stopped")["reason"]
+        assert "RENAME" in sharded.fail("status", "--wait")
+        assert "RENAME" in sharded.fail("promote")
+        overview = sharded.cluster.overview()
+        assert (overview["verdict"], overview["replication"]["state"]) == ("degraded", "stopped")
+        assert "RENAME" in sharded.events()
+        metrics = run_azimuth(sharded.directory, "metrics").stdout.splitlines()
+        assert any(
+            line.startswith("azimuth_following_stopped{") and line.endswith(" 1.0") for line in metrics
+        )
+        assert sharded.succeed("cancel", "--discard")["state"] == "cancelled"
+        assert [client.dbsize() for client in sharded.primary_clients()] == [0, 0]
+        sharded.succeed("start", server.url)
+        sharded.promote_and_compare(server)
+
+
+def test_start_names_the_cause_and_changes_nothing(sharded):
+    before = sharded.report()
+    host, port = sharded.cluster.addresses[1]
+    assert "cannot follow itself" in sharded.fail("start", f"redis://{host}:{port}")
+    assert "connection refused" in sharded.fail("start", f"redis://127.0.0.1:{free_port()}")
+    with source_server(valkey_binary(), "--rename-command", "PSYNC", "") as server:
+        assert "snapshot import" in sharded.fail("start", server.url)
+    with source_server(binary_of("redis-7"), password="admin") as server:
+        address = f"127.0.0.1:{server.port}"
+        server.call("ACL", "SETUSER", "app", "on", ">pw", "+@all", "-psync")
+        assert "requires a password" in sharded.fail("start", server.url)
+        assert "+psync" in sharded.fail("start", f"redis://app:pw@{address}")
+        url = f"redis://:admin@{address}"
+        assert sharded.succeed("start", url, "--dry-run")["done"] is False
+        with server.connect(password="admin", db=2) as second:
+            second.set("a", 1)
+            assert "--plain" in sharded.fail("start", url)
+            second.flushall()
+        with sharded.cluster.client() as client:
+            client.set("mine", 1)
+        assert "must be empty" in sharded.fail("start", url)
+        assert server.full_copies() == 0
+    assert sharded.report() == before
+    assert not sharded.succeed("cancel")["changed"]
+
+
+def test_tls_with_a_client_certificate_into_a_secured_cluster_shows_no_password(make_cluster, short_path):
+    migration = Migration(make_cluster(tls=True, encrypt=f"file:{short_path / 'master.keys'}"))
+    launcher = migration.cluster.launcher
+    files = launcher.config.tls_in(launcher.directory)
+    ca, cert, key = (str(files / name) for name in ("ca.crt", "0001-001.crt", "0001-001.key"))
+    port, secret = free_port(), "s3cr3t-word"
+    tls = ("--tls-port", str(port), "--tls-ca-cert-file", ca, "--tls-cert-file", cert, "--tls-key-file", key)
+    with source_server(binary_of("redis-7"), *tls) as server:
+        server.call("ACL", "SETUSER", "sync", "on", f">@/{secret}", *SYNC_RIGHTS)
+        fill(server.client, 20)
+        url = f"rediss://sync:%40%2F{secret}@127.0.0.1:{port}"
+        trusted = (url, "--cacert", ca, "--cert", cert, "--key", key)
+        outputs = [
+            migration.fail("start", url),
+            migration.fail("start", url, "--cacert", ca),
+            migration.fail("start", *trusted, "--server-name", "other.example"),
+            migration.fail("start", url.replace("rediss", "redis")),
+        ]
+        for output, remedy in zip(outputs, ("--cacert", "--cert", "--server-name", "rediss://"), strict=True):
+            assert remedy in output
+        with WriteLoad(server.client) as load:
+            outputs.append(json.dumps(migration.succeed("start", *trusted, "--wait")))
+            migration.kill_primary_zone()
+            load.wait_for_more()
+        outputs += [json.dumps(migration.succeed("status")), migration.events()]
+        assert migration.succeed("promote")["verified"]
+        assert_equal_data([server.client], migration.primary_clients(ssl=True, ssl_ca_certs=ca))
+    assert secret not in "".join(outputs)
+    files = [path for path in launcher.directory.rglob("*") if path.is_file()]
+    assert [path for path in files if secret.encode() in path.read_bytes()] == []
