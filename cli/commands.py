@@ -37,6 +37,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "parameters": "cluster.parameters:parameters_group",
     "region": "cluster.regions:region_group",
     "replica": "cluster.operations:replica_group",
+    "replication": "cluster.replication:replication_group",
     "scenario": "testing.scenario_run:scenario_group",
     "serve": "serve:serve",
     "shard": "cluster.shard:shard_group",

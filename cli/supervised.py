@@ -35,6 +35,7 @@ _COMMANDS: Final = {
         certs, check, cost, events, failover, iam key create, iam key delete, iam key list, keys enable,
         keys rotate, keys status, logs, metrics, network allow, network deny, network list, network reset,
         node replace, node sync, parameters list, parameters set, region prefer, replica add, replica remove,
+        replication cancel, replication promote, replication start, replication status,
         shard accept-loss, shard add, shard remove, slots list, slots move, slots rebalance, snapshot create,
         snapshot import, snapshot restore, snapshot schedule, status, upgrade, user create, user delete,
         user list, user update""",

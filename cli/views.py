@@ -12,6 +12,7 @@ from rich.text import Text
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.modules import module_captions
+from azimuth.cluster.control.replication.report import summary
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}
@@ -34,7 +35,10 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
     table = status_table(overview, columns)
     if console.measure(table, options=console.options.update(width=WIDE)).maximum > console.width:
         table = status_table(overview, [name for name in columns if name not in FIRST_TO_GO])
-    return Group(verdict, *region_lines(overview), table)
+    lines = region_lines(overview)
+    if "replication" in overview:
+        lines.append(Text(f"writes are refused; {summary(overview['replication'])}", style="yellow"))
+    return Group(verdict, *lines, table)
 
 
 def region_lines(overview: Mapping[str, Any]) -> list[Text]:

@@ -84,6 +84,7 @@ def bench(
     recovery       P10  restart and catch-up of a node with --data-mb of data; GET during a snapshot
     encryption     P11  SET with and without encryption at rest
     tls            P12  SET with and without TLS
+    following           writes of a stock Valkey that `azimuth replication` keeps up with
     \b
     Examples:
         azimuth bench

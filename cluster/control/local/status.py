@@ -28,6 +28,7 @@ The result has the form of `azimuth status --json`:
   problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots. `reason` explains the
   verdict.
 
+A cluster that follows another server has the field `replication` (replication/report.py).
 A cluster with regions has further fields, which region_status.py describes.
 """
 
@@ -45,6 +46,7 @@ from azimuth.cluster.control.local.region_status import with_regions
 from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.control.replication.report import running_migration
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
 
@@ -114,6 +116,8 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         "plain": launcher.config.plain,
         "shards": shards,
     }
+    if migration := running_migration({it["id"]: seen.answers.get(it["primary"]) for it in shards}):
+        overview["replication"] = migration
     if not topology.regions:
         return overview
     working = {

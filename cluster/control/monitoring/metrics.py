@@ -60,6 +60,14 @@ NODE = (
     Figure("follower_full_syncs", "follower_full_syncs", "Snapshots that followers have been sent."),
     Figure("follower_partial_syncs", "follower_partial_syncs", "How often a follower resumed at its offset."),
     Figure("follower_sent_bytes", "follower_sent_bytes", "Sent to followers."),
+    Figure("following_stopped", "following_stopped", "Whether the migration has stopped.", "gauge"),
+    Figure("following_links_down", "following_links_down", "Source shards that are not followed.", "gauge"),
+    Figure("following_links_copying", "following_links_copying", "Source shards being copied.", "gauge"),
+    Figure(
+        "following_full_copies", "following_full_copies", "Full copies that the migration began.", "gauge"
+    ),
+    Figure("following_lag_bytes", "following_lag_bytes", "Of the source, and not committed here.", "gauge"),
+    Figure("following_lag_ms", "following_lag_seconds", "Age of the oldest missing write.", "gauge", 0.001),
     Figure("engine_deaths", "engine_deaths", "How often the node's engine has ended unexpectedly."),
     Figure("key_lost", "master_key_lost", "Whether the node could not start again: no master key.", "gauge"),
     Figure("tls_days_left", "certificate_left_seconds", "Until the certificate ends.", "gauge", DAY_S),
