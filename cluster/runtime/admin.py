@@ -108,6 +108,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             needed_modules=node.modules.needed,
             loaded_modules=node.modules.loaded,
             blocked=bool(process.engine_pid and process.engine is not None and process.engine.busy_reply),
+            replication=process.replication.status(),
         )
 
     async def _is_confirmed(self) -> bool:
@@ -402,6 +403,16 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Settings(self, request: admin_pb2.SettingsRequest, context: Context) -> admin_pb2.SettingsReply:
         await self._admit(context)
         return await answer_settings(self._process.node, self._process.settings, request.changes)
+
+    async def Replication(
+        self, request: admin_pb2.ReplicationRequest, context: Context
+    ) -> admin_pb2.ReplicationReply:
+        await self._admit(context)
+        return await self._process.replication.change(request)
+
+    async def Source(self, request: admin_pb2.SourceRequest, context: Context) -> admin_pb2.SourceReply:
+        await self._admit(context)
+        return await self._process.replication.source(request)
 
     async def ChangeMembers(
         self, request: admin_pb2.ChangeMembersRequest, context: Context

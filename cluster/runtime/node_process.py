@@ -68,6 +68,8 @@ from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.shutdown import leave
+from azimuth.cluster.runtime.source.admin import ReplicationAdmin
+from azimuth.cluster.runtime.source.links import SourceLinks
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME, OpenedData, open_data
 from azimuth.cluster.runtime.storage.layout_file import LayoutFile
 from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
@@ -347,6 +349,8 @@ class NodeProcess:
         self.settings = LiveSettings(config, self.node, self.engine)
         memory.start(self.node.clients.parameters.memory, self.loop)
         self.snapshots.follow(self.node)
+        links = self.node.following.links = SourceLinks(lambda: self.topology)
+        self.replication = ReplicationAdmin(self.node, links)
         if self.engine is not None:
             self._crash_loop = CrashLoop(self.engine)
             self.checker = ConsistencyChecker(
@@ -590,6 +594,7 @@ class NodeProcess:
             *snapshot_problems(self.node),
             *follower_problems(self.node),
             *self._daily.problems(),
+            *self.replication.problems(),
             *self.settings.problems(),
             *self._settings_files.problems(),
             *self._history_files.problems([spec.id for spec in self.node.shard.nodes]),
@@ -639,6 +644,7 @@ class NodeProcess:
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.checker is None else self.checker.counters()),
             **self.node.bootstrap.counters(),
+            **self.replication.counters(),
             **self.node.clients.followers.counters(),
             **self._history_files.counters(),
         }
