@@ -14,6 +14,7 @@ batched.
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
@@ -29,6 +30,8 @@ from azimuth.cluster.node.bootstrap import ShardBootstrap
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.following.manager import Following
+from azimuth.cluster.node.following.record import PREFIX as FOLLOWING_PREFIX
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
@@ -133,6 +136,7 @@ class Node(NodeContext):
         shards = [shard.id for shard in topology.shards]
         self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
         self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
+        self.following = Following(self, self.clients, rng, self._pass_effects)
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
             self.clients.native_path = make_native_path(self.clients)
@@ -159,6 +163,7 @@ class Node(NodeContext):
             self.roster.on_committed(since, membership)
         if start is not None and start.moves:
             self.moves.learn(bytes.fromhex(start.moves))
+        self.following.restore("" if start is None else start.following, engine)
         self.raft = RaftNode(
             node_id=self.node_id,
             membership=membership,
@@ -202,10 +207,11 @@ class Node(NodeContext):
 
     def _origin(self) -> Origin:
         """Return the metadata for a new snapshot: the cluster id, the shard id, the committed slot
-        ownership and the modules."""
+        ownership, the modules and the state of a migration from another server."""
         moves = self.moves.record.encode().hex() if self.moves.record.version else ""
         modules = tuple(self.modules.in_use.items())
-        return Origin(self.topology.cluster_id, self.shard.id, tuple(self.moves.owned()), moves, modules)
+        slots, following = tuple(self.moves.owned()), self.following.encoded
+        return Origin(self.topology.cluster_id, self.shard.id, slots, moves, modules, following)
 
     def _update_origin(self) -> None:
         if self.snapshots is not None:
@@ -219,6 +225,7 @@ class Node(NodeContext):
         self.touch()
 
     def stop(self) -> None:
+        self.following.close()
         if self.snapshots is not None:
             self.snapshots.stop()
         self.replica.stop()
@@ -375,6 +382,8 @@ class Node(NodeContext):
         The caller must call `touch` after each operation on the returned upload, so that Raft sends the new
         entries.
         """
+        if self.clients.write_refusal:
+            raise ValueError(self.clients.write_refusal)
         if self.snapshots is None or self.moves.busy:
             raise ValueError("snapshots are disabled on this node, or slots are moving")
         return Upload(self.raft, self.replica, self.snapshots.adopt(manifest), seen)
@@ -395,6 +404,7 @@ class Node(NodeContext):
         client connections to the engine."""
         assert self.snapshots is not None
         self.installing = True
+        self.following.close()
         self.snapshots.stop()
         self.replica.stop()
         self.replica.gate.abandon()
@@ -495,7 +505,7 @@ class Node(NodeContext):
     def _apply(self, committed: Sequence[Entry]) -> None:
         if not committed:
             return
-        slots_changed = False
+        slots_changed, following = False, self.following.record
         for entry in committed:
             if entry.kind is EntryKind.SLOTS:
                 self.moves.learn(entry.payload)
@@ -507,9 +517,16 @@ class Node(NodeContext):
                         self.host.send(peer, AccessRecord(entry.payload))
             elif entry.kind is EntryKind.MEMBERSHIP:
                 self._settle_members(entry)
+            elif entry.kind is EntryKind.EFFECTS:
+                self.following.on_effects_entry(entry.payload)
+            elif entry.kind is EntryKind.NOOP and entry.payload.startswith(FOLLOWING_PREFIX):
+                self.following.on_record_entry(entry.payload)
             elif entry.kind is EntryKind.NOOP and entry.payload:
                 self.cluster_settings.on_committed(entry)
+        if self.snapshots is not None and self.following.record is not following:
+            self.snapshots.origin = replace(self.snapshots.origin, following=self.following.encoded)
         self.replica.on_committed(committed)
+        self.following.on_progress()
         if slots_changed:
             self._update_origin()
             self.moves.on_committed(leads=self.raft.is_leader)
@@ -733,6 +750,7 @@ class Node(NodeContext):
         returns False during a slot migration or a snapshot installation."""
         moves = self.moves
         is_steady = moves.export is None and moves.record.incoming is None and not self.installing
+        is_steady = is_steady and not self.following.needs_effects
         return self.handoff_manager is not None and is_steady and self.handoff_manager.on_quiescent()
 
     def on_native_boundary(self, offset: Offset) -> None:
@@ -740,7 +758,7 @@ class Node(NodeContext):
         self.handoff_manager.on_boundary(offset)
 
     def lanes_busy(self) -> bool:
-        return self.clients.lanes_busy()
+        return self.clients.lanes_busy() or self.following.is_busy
 
     def is_loading(self, node: NodeId) -> bool:
         return self.shard_map.health.is_loading(node)
@@ -752,6 +770,7 @@ class Node(NodeContext):
     def on_serving_changed(self, serving: Serving) -> None:
         """Update clients and gossip after this node's serving state changed, for example from PRIMARY to
         REPLICA. Also closes the client connections to the engine, unless the new state is PRIMARY."""
+        self.following.on_progress()
         if serving is Serving.BOOTING:
             self.users.forget_engine()
         elif self.replica.draining_to == self.node_id:  # until the LOAD is committed
@@ -809,6 +828,9 @@ class Node(NodeContext):
         self.replica.on_promoted(offset)
 
     def on_effects(self, data: bytes) -> None:
+        self.following.on_effects(data)
+
+    def _pass_effects(self, data: bytes) -> None:
         if self.clients.native_path is not None:
             self.clients.native_path.on_effects(data)
         self.grace.expect(self.replica.waiting_bytes + len(data))

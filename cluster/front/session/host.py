@@ -118,6 +118,14 @@ class SessionHost(Protocol):
         ...
 
     @property
+    def is_primary(self) -> bool: ...
+
+    @property
+    def write_refusal(self) -> str:
+        """Why the shard's primary refuses writes, or "" if it accepts them."""
+        ...
+
+    @property
     def holds_whole(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
         migrated."""

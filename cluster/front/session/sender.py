@@ -3,6 +3,7 @@
 from functools import partial
 
 from azimuth.cluster.errors import Err, ReadOnly
+from azimuth.cluster.front.commands import read_only
 from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.commands.slot_scan import SlotScan
@@ -50,6 +51,8 @@ class Sender:
         slot = spec.slot(command.args)
         write = host.server_state.scripts.may_write(command, spec)
         write = write and not (readonly and spec.name in command_sets.MAY_ONLY_READ)
+        if host.write_refusal and host.is_primary and spec.name in read_only.ALLOWED:
+            write = False
         if slot is None and spec.name in command_sets.CHANGES_ANY and host.holds_whole:
             self._pipeline.wait_for_primary(command)
             return False
@@ -97,7 +100,10 @@ class Sender:
         raw, rewrite = self.translate(command, spec)
         if spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, rewrite, is_forwarded=False)
-        if spec.name == "pfcount" and route is Route.REPLICA:
+        refusal = self._host.write_refusal if route is Route.PRIMARY else ""
+        if refusal and spec.name in command_sets.SCRIPTS:
+            raw, rewrite = read_only.as_read_only_script(raw, rewrite, refusal)
+        if spec.name == "pfcount" and (route is Route.REPLICA or refusal):
             # With a single key the engine would cache the result in it, and diverge from the other members.
             raw = encode_command([*command.args, command.args[1]])
         self._submit(lane, self._receiver(command, spec, rewrite), spec, raw)

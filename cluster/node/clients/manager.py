@@ -13,6 +13,7 @@ from azimuth.cluster.front.commands.acl_log import RefusedLogins
 from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.monitor import Monitors
+from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.engine.barrier import Carries, Settling
 from azimuth.cluster.front.engine.client_state import Client
@@ -73,6 +74,7 @@ class Clients:
         self.shard_map = context.shard_map
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
+        self.write_refusal = ""  # set while the shard follows another server (following/manager.py)
         self.sessions: dict[int, Session] = {}
         self.turns = Turns(context.host.call_soon)
         slow_clients = SlowClients(lambda: self.parameters.values)
@@ -376,7 +378,10 @@ class Clients:
         return ask_leader_too(self.sessions[session.id], args, self)
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        self._context.functions.ask(words, on_done)
+        if self.write_refusal:
+            self.call_soon(partial(on_done, write_refused(self.write_refusal).resp()))
+        else:
+            self._context.functions.ask(words, on_done)
 
     # -- routing ---------------------------------------------------------------------------------------------
 
@@ -408,6 +413,8 @@ class Clients:
         if context.roster.was_removed and slot is not None:
             raise _moved(slot, context.shard_map.last_leader(context.shard.id))
         replica = context.replica
+        if write and self.write_refusal and self.is_primary:
+            raise write_refused(self.write_refusal)
         if self._holds_back(write=write):
             return Route.WAIT
         knows_users = context.users.lanes_open
@@ -738,6 +745,7 @@ class Clients:
             or self._dismisses  # only Python closes a connection together with a reply
             or replica.draining_to is not None
             or self._holds_back(write=True)
+            or (bool(self.write_refusal) and self.is_primary)
             or (replica.engine is not None and bool(replica.engine.busy_reply))
             or bool(self.monitors)
             or self._logs_all(),  # the native path can record only some commands for SLOWLOG

@@ -542,6 +542,10 @@ class EngineInstance:
         old_feeds, self._feed = list(self._feed_conns), None  # the engine closes them, which is expected
         if self._memory is not None:
             self._memory.before_promotion()
+        if self.engine.import_mode:
+            self._send("CONFIG", "SET", "import-mode", "yes")  # an engine without it must not become primary
+        else:
+            self.send_import_mode()
         self._send("REPLICAOF", "NO", "ONE")
 
         def on_info(reply: object) -> None:
@@ -550,6 +554,18 @@ class EngineInstance:
             self._on_promotion(promotion, parse_info(reply))
 
         self._call(on_info, "INFO", "replication")
+
+    def send_import_mode(self) -> None:
+        """Send the wanted `import-mode` to an engine that is or becomes primary, retrying while it is
+        busy."""
+
+        def on_reply(reply: object) -> None:
+            if is_busy_error(reply):
+                self._later(self.engine.ping_interval_s, self.send_import_mode)
+
+        enabled = self.engine.import_mode
+        if enabled is not None and self.state in (State.PROMOTING, State.PRIMARY):
+            self._call_unchecked(on_reply, "CONFIG", "SET", "import-mode", "yes" if enabled else "no")
 
     def _on_promotion(self, promotion: int, info: dict[str, str]) -> None:
         """Connect to the newly promoted engine as a replica, to receive all its writes since the promotion.
