@@ -93,6 +93,7 @@ class SimConfig:
     snapshot_bytes: int = 0  # bytes of effects between snapshots; 0: no snapshots
     chunk_bytes: int = 500  # chunk size of snapshot transfers
     restart_us: int = 200_000  # delay before the supervisor restarts a process that exited
+    sources: int = 0  # the run begins with a migration from this many source shards (sim/following/)
     first_start: bool = False  # nodes form their shards themselves, under faults (sim/faults/first_start.py)
     spare_azs: tuple[Az, ...] = ()  # AZs in which each shard has a spare machine for replacements
     victim: int = 0  # index of the only AZ whose disks may be corrupted or lost
