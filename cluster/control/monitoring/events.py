@@ -29,6 +29,15 @@ _FAILOVER_REASONS: Final = {
     "slow_disk": "the primary's disk is too slow",
     "no_snapshot": "the primary has no snapshot for a member that needs one",
 }
+# The messages for a shard that follows another server, with the fields of the log line.
+_FOLLOWING: Final = {
+    "following_started": "Shard {shard} follows {url}",
+    "following_copy_started": "Shard {shard} began a full copy of {source}: {reason}",
+    "following_copied": "Shard {shard} has copied {source}, and applies its stream from offset {offset}",
+    "following_link_broken": "Shard {shard} has no link to {source}: {reason}",
+    "following_stopped": "Shard {shard} stopped following: {reason}",
+    "following_ended": "Shard {shard} accepts writes: replication from {url} was {state}",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +174,9 @@ class _History:
                 add_event("slots_not_moved", f"The move of slots {move} ended early: {line['trouble']}", "")
             case "move_over":
                 add_event("slots_moved", f"Slots moved from shard {shard} to shard {line['to']}", "")
+            case _ if kind in _FOLLOWING:
+                message = _FOLLOWING[kind].format_map(line).removesuffix(": ")
+                add_event(kind.replace("following", "replication"), message, "")
             case "all_logs_lost":
                 add_event("all_logs_lost", f"Node {node} found that shard {shard} has lost all its disks")
             case "data_loss_accepted":

@@ -745,10 +745,10 @@ class Clients:
             or self._dismisses  # only Python closes a connection together with a reply
             or replica.draining_to is not None
             or self._holds_back(write=True)
-            or (bool(self.write_refusal) and self.is_primary)
             or (replica.engine is not None and bool(replica.engine.busy_reply))
             or bool(self.monitors)
             or self._logs_all(),  # the native path can record only some commands for SLOWLOG
+            holds_writes=bool(self.write_refusal) and self.is_primary,
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
             holds_publishers=self.cross_shard.publications.is_full,
             may_be_busy=self.may_be_busy,
