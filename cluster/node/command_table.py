@@ -25,8 +25,20 @@ class CommandTableUpdater:
 
     def on_commands(self, reply: object) -> None:
         """Build the table from the engine's reply to COMMAND."""
-        self._reply = reply
+        before, self._reply = self._clients.table, reply
         self._update()
+        if before is not None and self._clients.table is not None and len(before) != len(self._clients.table):
+            self._edit_scripts_again()
+
+    def _edit_scripts_again(self) -> None:
+        """Renew the guards of scripts and functions, which lack the checks for a new module's commands."""
+        state = self._clients.server_state
+        state.scripts.forget_edits()
+        if state.script_loader is not None:
+            state.script_loader.forget()
+        if self._clients.native_path is not None:
+            self._clients.native_path.core.forget_scripts()
+        state.review_functions()
 
     def _allowed_now(self) -> frozenset[str]:
         return frozenset(self._settings.values.get(ALLOWED_COMMANDS, "").split())

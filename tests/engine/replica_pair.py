@@ -37,10 +37,13 @@ class ReplicaPair:
         role = self.replica.call(b"ROLE")
         return isinstance(role, list) and role[3:] == [b"connected", self.primary.call(b"ROLE")[1]]
 
+    def wait_for_replica(self) -> None:
+        wait_until(self._is_in_step, "the replica has applied the stream")
+
     def differences(self) -> dict[bytes, tuple[object, object]]:
         """End the replication and return the keys whose values differ, expired ones included."""
         self.primary.call(b"CONFIG", b"SET", b"import-mode", b"yes")
-        wait_until(self._is_in_step, "the replica has applied the stream")
+        self.wait_for_replica()
         self.replica.call(b"DEBUG", b"SET-ACTIVE-EXPIRE", b"0")
         self.replica.call(b"REPLICAOF", b"NO", b"ONE")
         ours, theirs = contents(self.primary), contents(self.replica)
@@ -49,9 +52,9 @@ class ReplicaPair:
 
 
 @contextmanager
-def replica_pair(binary: str) -> Iterator[ReplicaPair]:
+def replica_pair(binary: str, *options: str) -> Iterator[ReplicaPair]:
     port = free_base_port(1, 1, DEFAULT_AZS)
-    both = ["--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0", "--hz", "500"]
+    both = ["--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0", "--hz", "500", *options]
     own = ["--bind", "127.0.0.1", "--port", str(port), "--stream-node-max-entries", "3"]
     with (
         stock_engine(binary, *both, *own) as primary,

@@ -72,6 +72,10 @@ class Scripts:
         # scripts are remembered.
         self._forgot_unguarded = False
 
+    def forget_edits(self) -> None:
+        """Edit each script again when it is next sent or loaded, because the engine has new commands."""
+        self._edit_again.cache_clear()
+
     def may_write(self, command: Command, spec: CommandSpec) -> bool:
         """Return whether a command may write, taking a script's `no-writes` flag into account. Raises Err for
         a `no-cluster` script in a cluster."""

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from azimuth.cluster.front.commands import determinism
+from azimuth.cluster.front.commands import determinism, module_rewrites
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
 from azimuth.cluster.front.engine.native_core import FIRST_ARGUMENT, Flag, Kind, NativeCommand, Rule
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
@@ -28,6 +28,9 @@ _REPLACED: Final = {
     **dict.fromkeys(("hgetdel", "hpersist"), Rule.FIELDS),
     **dict.fromkeys(("hexpire", "hexpireat", "hpexpire", "hpexpireat"), Rule.FIELD_EXPIRY),
     "hdel": Rule.HDEL,
+    **dict.fromkeys(("cms.merge", "json.mget"), Rule.LUA),
+    **dict.fromkeys(module_rewrites.PARTIAL_UPDATES, Rule.JSON_PATH),
+    "bf.insert": Rule.BLOOM_INSERT,
 }
 # With one of these words, a command may be nondeterministic, use other slots, or be refused.
 _PYTHON_OPTIONS: Final = {

@@ -12,7 +12,9 @@ from azimuth.cluster.types import Slot
 # The members of these enums have the same names in cluster/native/include/.
 Kind = Enum("Kind", "PYTHON DATA CONTAINER MULTI EXEC WATCH UNWATCH")
 Rule = Enum(
-    "Rule", "NONE SCRIPT LUA HDEL FIELDS FIELD_EXPIRY XREADGROUP XAUTOCLAIM XCLAIM SPOP SCAN KEY_SCAN"
+    "Rule",
+    "NONE SCRIPT LUA HDEL FIELDS FIELD_EXPIRY XREADGROUP XAUTOCLAIM XCLAIM SPOP SCAN KEY_SCAN JSON_PATH "
+    "BLOOM_INSERT",
 )
 NativeRoute = Enum("NativeRoute", "PRIMARY REPLICA LEADER")
 

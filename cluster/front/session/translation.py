@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
-from azimuth.cluster.front.commands import command_info, config, determinism, info
+from azimuth.cluster.front.commands import command_info, config, determinism, info, module_rewrites
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
 from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
@@ -53,6 +53,10 @@ def translated(
         raw = encode_command([*args[:2], b"%d" % host.engine_client(number), *args[3:]])
     elif name in command_info.DESCRIBING and host.table is not None:
         rewrite = command_info.corrected_reply(name, args, host.table, protocol)
+    elif spec.family and host.table is not None:
+        if module_rewrites.is_replaced(args, spec, host.table):
+            prepared, rewrite = module_rewrites.for_protocol(args, protocol)
+            raw = determinism.as_script(prepared, spec, host.table) or raw
     elif spec.is_write and host.table is not None:
         raw = determinism.as_script(args, spec, host.table) or raw
     return raw, rewrite
@@ -71,9 +75,16 @@ def add_probes(
     `rewrites` gets a function that removes the no-op's reply from the EXEC reply.
     """
     for command, spec in queued:
-        if table is not None and (probe := determinism.probe(command.args, spec, table)):
+        for probe in () if table is None else _probes(command.args, spec, table):
             rewrites[len(commands)] = lambda reply: b""
             commands.append(probe)
+
+
+def _probes(args: list[bytes], spec: CommandSpec, table: CommandTable) -> list[bytes]:
+    if spec.family:
+        return module_rewrites.probes(args) if module_rewrites.is_replaced(args, spec, table) else []
+    probe = determinism.probe(args, spec, table)
+    return [probe] if probe else []
 
 
 def _info(host: SessionHost, server_state: SharedServerState, reply: bytes) -> bytes:

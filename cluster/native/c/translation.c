@@ -2,7 +2,7 @@
    in Python, under cluster/front/:
 
    * scripts: commands/scripts.py
-   * commands that a replica would execute differently: commands/determinism.py
+   * commands that a replica would execute differently: commands/determinism.py and commands/module_rewrites.py
    * commands whose effects may not fit into a log entry: session/effect_limits.py
    * scan cursors: engine/cursors.py
 
@@ -64,6 +64,30 @@ static void replace_with_lua(const Request *request, Buffer *out) {
     append_bulk(out, request->spec->lua);
     append_text(out, "$1\r\n0\r\n");
     append_arguments(out, request, 0, request->count);
+}
+
+static bool may_match_several(Slice path) {
+    for (size_t at = 0; at < path.size; at++) {
+        char letter = path.data[at];
+        if (letter == '*' || letter == ',' || letter == ':' || letter == '?' ||
+            (letter == '.' && at > 0 && path.data[at - 1] == '.'))
+            return true;
+    }
+    return false;
+}
+
+static bool has_letter(Slice word, size_t at, char lower) {
+    return word.size > at && (word.data[at] | 0x20) == lower;
+}
+
+/* Return whether BF.INSERT may have an expansion of 1 or of more than 32 bits. */
+static bool has_unsafe_expansion(const Request *request) {
+    const Slice *args = request->args;
+    for (int at = 2; at + 1 < request->count && !has_letter(args[at], 0, 'i'); at++)
+        if (has_letter(args[at], 0, 'e') && !has_letter(args[at], 1, 'r') &&
+            (slice_is(args[at + 1], "1") || args[at + 1].size > 9))
+            return true;
+    return false;
 }
 
 /* -- effect limits --------------------------------------------------------------------------------------- */
@@ -191,6 +215,12 @@ HandoffReason check_translation(Front *front, Request *request) {
         return request->count - 5 <= claims_max(args) ? REASON_NONE : REASON_EFFECTS;
     case RULE_SPOP:
         return request->count == 2 || slice_is(args[2], "1") ? REASON_NONE : REASON_EFFECTS;
+    case RULE_JSON_PATH:
+        if (request->count > 2 && (may_match_several(args[2]) || slice_is(args[2], "format")))
+            return REASON_ARGUMENTS;
+        return REASON_NONE;
+    case RULE_BLOOM_INSERT:
+        return has_unsafe_expansion(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_SCAN:
     case RULE_KEY_SCAN:
         if (front->policy.cursor_mark[0] == 0 || slice_number(args[cursor_place(request)]) < 0)

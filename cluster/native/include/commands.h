@@ -39,6 +39,8 @@ typedef enum {
     RULE_SPOP,
     RULE_SCAN,     /* the first argument is a cursor */
     RULE_KEY_SCAN, /* the second argument is a cursor */
+    RULE_JSON_PATH,    /* left to Python if its path may have several matches */
+    RULE_BLOOM_INSERT, /* left to Python if it has an unusual expansion */
 } CommandRule;
 
 enum {
@@ -52,7 +54,7 @@ enum {
     COMMAND_STORES = 128,            /* the word after STORE or STOREDIST is a key too */
 };
 
-/* The fields are explained at `KeySpec` in cluster/front/protocol/command_table.py. */
+/* The fields are explained at `KeySpec` in cluster/front/protocol/key_spec.py. */
 typedef struct {
     char keyword[OPTION_BYTES_MAX]; /* in lower case; empty if there is none */
     int begin;

@@ -5,6 +5,8 @@ digest. A digest also depends on a value's encoding and on the member's clock, s
 nothing. Such keys, large keys and streams (whose digest omits consumer groups) are compared by content, one
 window at a time. Only a window that differs twice in a row is a mismatch.
 
+The engine's digest does not see JSON documents, filters and sketches, so a batch also compares their DUMP.
+
 Each window is read at one offset on all members, but clients write between two windows. So a value that
 changes during the check is never reported by mistake, though a part of it may be skipped in this pass.
 """
@@ -16,6 +18,8 @@ from typing import Any, Final, Protocol
 
 from azimuth.cluster.errors import clipped
 from azimuth.cluster.front.commands.monitor import quoted
+from azimuth.cluster.runtime.consistency.json_numbers import summaries_differ
+from azimuth.cluster.runtime.valkey import module_digest
 from azimuth.cluster.types import NodeId
 
 Command = Sequence[bytes]
@@ -75,6 +79,11 @@ class Members(Protocol):
     @property
     def has_field_expiry(self) -> bool:
         """Whether the engine has HPEXPIRETIME."""
+        ...
+
+    @property
+    def has_modules(self) -> bool:
+        """Whether the engine may hold values of the JSON or Bloom modules."""
         ...
 
     async def read_primary(self, database: int, commands: Sequence[Command]) -> Replies:
@@ -192,13 +201,14 @@ class Comparison:
     async def _keys_with_other_digest(self, database: int, keys: list[bytes]) -> list[bytes]:
         """Return the keys whose digest differs between the primary and any replica. Pass the remaining keys
         to the `on_key` callback as equal."""
-        expiry = await self._expiry_commands(database, keys) if self._with_expiry_times else []
-        found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *expiry])
+        more = await self._expiry_commands(database, keys) if self._with_expiry_times else []
+        more += await self._dump_commands(database, keys) if self._members.has_modules else []
+        found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *more])
 
         def by_key(replies: Replies) -> dict[bytes, list[object]]:
-            digests, *times = replies
+            digests, *others = replies
             grouped = {key: [digest] for key, digest in zip(keys, digests or (), strict=False)}
-            for words, reply in zip(expiry, times, strict=True):
+            for words, reply in zip(more, others, strict=True):
                 grouped.get(words[1], []).append(reply)
             return grouped
 
@@ -223,6 +233,11 @@ class Comparison:
                 if isinstance(names, list) and names:
                     commands.append((b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names))
         return commands
+
+    async def _dump_commands(self, database: int, keys: list[bytes]) -> list[Command]:
+        """Return the commands that read those of `keys` whose values the engine's digest does not see."""
+        kinds = await self._members.read_primary(database, [(b"TYPE", key) for key in keys])
+        return _dumps([key for key, kind in zip(keys, kinds, strict=True) if kind in module_digest.TYPES])
 
     async def compare_key(self, database: int, key: bytes) -> Mismatch | None:
         """Compare the whole value of `key` between primary and replicas. Return the first difference, or None
@@ -267,7 +282,8 @@ class Comparison:
         read = partial(self._members.read_primary, database)
         kind, size = await read([(b"TYPE", key), (b"MEMORY", b"USAGE", key)])
         if kind not in LENGTH_COMMANDS:
-            yield _Window("value", [])
+            async for window in self._module_windows(database, key, kind):
+                yield window
             return
         length_command = (LENGTH_COMMANDS[kind], key)
         (length,) = await read([length_command])
@@ -285,6 +301,25 @@ class Comparison:
             yield window
         if kind != b"string":
             yield _Window("length", [length_command])
+
+    async def _module_windows(self, database: int, key: bytes, kind: bytes) -> AsyncIterator[_Window]:
+        """Yield the commands that read a module's value. For other types, only the type and the expiry time
+        are compared."""
+        if kind == module_digest.JSON:
+            yield _Window("value", [(b"JSON.GET", key)], _documents_differ)
+        elif kind == module_digest.SKETCH:
+            yield _Window("value", _dumps([key]))
+        elif kind in (module_digest.BLOOM, module_digest.CUCKOO):
+            is_bloom, cursor = kind == module_digest.BLOOM, 0
+            counters: list[Command] = [] if is_bloom else [(b"CF.DEBUG", key)]  # SCANDUMP omits an empty one
+            while True:
+                scan = (b"BF.SCANDUMP" if is_bloom else b"CF.SCANDUMP", key, b"%d" % cursor)
+                yield _Window("value", [scan, *counters])
+                (chunk,) = await self._members.read_primary(database, [scan])
+                if not isinstance(chunk, list) or not (cursor := chunk[0]):
+                    return
+        else:
+            yield _Window("value", [])
 
     async def _string_windows(self, database: int, key: bytes, length: int) -> AsyncIterator[_Window]:
         header = [(b"GETRANGE", key, b"0", b"15"), (b"STRLEN", key)]
@@ -361,6 +396,17 @@ async def _indexed_windows(key: bytes, kind: bytes, length: int, count: int) -> 
             yield _Window("value", [(b"LRANGE", *span)])
         else:
             yield _Window("value", [(b"ZRANGE", *span, b"WITHSCORES")], _scores_differ)
+
+
+def _dumps(keys: Sequence[bytes]) -> list[Command]:
+    """Return commands that read the uncompressed DUMP of each key."""
+    dumps = [(b"DUMP", key) for key in keys]
+    return [module_digest.COMPRESSION_OFF, *dumps, module_digest.COMPRESSION_ON] if keys else []
+
+
+def _documents_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
+    """Return whether two replies to JSON.GET differ. Each is a summary, or None if the key is no document."""
+    return summaries_differ(ours[0], theirs[0]) if ours[0] and theirs[0] else ours != theirs
 
 
 def _ms(clock: Sequence[bytes]) -> int:

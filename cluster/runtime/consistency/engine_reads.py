@@ -10,9 +10,11 @@ import hiredis
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.session.slow_log import CHECK_CLIENT_NAME
+from azimuth.cluster.runtime.consistency import json_numbers
 from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX, Command
 from azimuth.cluster.runtime.valkey.connections import command
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.module_digest import COMPRESSION_OFF, COMPRESSION_ON, DUMP_TRAILER_BYTES
 from azimuth.cluster.types import Offset
 
 OFFSET_POLL_S: Final = 0.002
@@ -20,7 +22,7 @@ READ_BYTES: Final = 256 << 10
 # A peer chooses the commands that a replica runs, so they are limited to these.
 ALLOWED: Final = frozenset(
     b"DBSIZE GETRANGE HLEN HMGET HPEXPIRETIME LLEN LRANGE PEXPIRETIME SCAN SCARD SMISMEMBER STRLEN TIME TYPE "
-    b"XINFO XLEN XPENDING XRANGE ZCARD ZRANGE".split()
+    b"XINFO XLEN XPENDING XRANGE ZCARD ZRANGE BF.SCANDUMP CF.DEBUG CF.SCANDUMP DUMP JSON.GET".split()
 )
 
 
@@ -32,7 +34,22 @@ class ReadFailed(AzimuthError):
 def is_allowed(words: Command) -> bool:
     """Return whether the consistency check may run the command `words` on a replica. Only certain read-only
     commands are allowed."""
+    if tuple(words) in (COMPRESSION_OFF, COMPRESSION_ON):
+        return True
     return bool(words) and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"])
+
+
+async def comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
+    """Return the `replies` to `commands` in a short form that does not depend on the member."""
+    found = []
+    for words, reply in zip(commands, replies, strict=True):
+        if words[0] == b"JSON.GET" and isinstance(reply, bytes):
+            found.append(await asyncio.to_thread(json_numbers.summary, reply))
+        elif words[0] == b"DUMP" and isinstance(reply, bytes):
+            found.append(condensed(reply[:-DUMP_TRAILER_BYTES]))
+        else:
+            found.append(condensed(reply))
+    return found
 
 
 def condensed(reply: object) -> Any:

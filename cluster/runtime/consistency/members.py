@@ -25,7 +25,7 @@ from azimuth.cluster.runtime.consistency.compare import BATCH_KEYS, Command, Rea
 from azimuth.cluster.runtime.consistency.engine_reads import (
     EngineReader,
     ReadFailed,
-    condensed,
+    comparable,
     connect,
     is_allowed,
 )
@@ -105,7 +105,7 @@ async def serve_reads(
                 replies = await reader.read(request.database, commands)
             if not pause.is_active:
                 raise ReadFailed("its engine was fed past the offset")
-    payload = replies if request.verbatim else condensed(replies)
+    payload = replies if request.verbatim else await comparable(commands, replies)
     yield admin_pb2.ReadAtOffsetReply(replies=msgpack.packb(payload))
 
 
@@ -143,6 +143,9 @@ class ShardMembers:
         self.primary = node.node_id
         self.has_field_expiry = node.clients.table is not None and any(
             spec.name == "hpexpiretime" for spec in node.clients.table.all_specs()
+        )
+        self.has_modules = node.clients.table is not None and any(
+            spec.family for spec in node.clients.table.added_specs
         )
         self.skipped: dict[NodeId, str] = {}
         self._node = node
@@ -255,7 +258,7 @@ class ShardMembers:
             for call in calls.values():
                 call.cancel()
         theirs = {replica: msgpack.unpackb(answer) for replica, answer in answers.items()}
-        return Readings(condensed(ours), theirs), failures
+        return Readings(await comparable(commands, ours), theirs), failures
 
 
 async def _exchange(call: Any, request: admin_pb2.ReadAtOffsetRequest) -> bytes:

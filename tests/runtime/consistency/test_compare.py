@@ -7,7 +7,7 @@ import pytest
 
 from azimuth.cluster.runtime.consistency import compare
 from azimuth.cluster.runtime.consistency.compare import Comparison, Mismatch, Readings
-from azimuth.cluster.runtime.consistency.engine_reads import condensed, is_allowed
+from azimuth.cluster.runtime.consistency.engine_reads import comparable, is_allowed
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 MANY = [f"element{number}" for number in range(300)]
@@ -22,6 +22,7 @@ class TwoEngines:
 
     primary = "primary"
     has_field_expiry = True
+    has_modules = False
 
     def __init__(self, ours, theirs):
         self.ours, self.theirs = ours, theirs
@@ -44,8 +45,8 @@ class TwoEngines:
 
     async def read_all(self, database, commands):
         assert all(map(is_allowed, commands))
-        ours, theirs = (condensed(self.run(each, database, commands)) for each in (self.ours, self.theirs))
-        return Readings(ours, {"replica": theirs})
+        ours, theirs = (self.run(each, database, commands) for each in (self.ours, self.theirs))
+        return Readings(await comparable(commands, ours), {"replica": await comparable(commands, theirs)})
 
     async def scan_replica(self, replica, database, cursor):
         return self.run(self.theirs, database, [(b"SCAN", cursor)])[0]

@@ -1,0 +1,258 @@
+"""Commands of modules that the engine must not get as they were typed, and the Lua that replaces them.
+
+| command | problem | what the Lua does |
+|---|---|---|
+| JSON.MGET, CMS.MERGE | the engine checks the rights to the first key only | checks each key |
+| JSON.ARRINSERT and the like, with several matches | a failure halfway is not logged | logs the document |
+| JSON.ARRPOP … FORMAT | a replica rejects the option, because the stream is RESP2 | refuses it |
+| CF.LOADCHUNK | only the header is logged | logs the filter |
+| BF.RESERVE, BF.INSERT, BF.LOADCHUNK | with expansion 1, a filter may not load again | uses 2 |
+
+determinism.py runs the Lua, for clients' commands and for calls in scripts, and describes its conventions.
+This module also generates the Lua that refuses commands in scripts.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from itertools import pairwise, takewhile
+from typing import Final, NamedTuple
+
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_elements
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
+from azimuth.cluster.front.protocol.resp import encode_array, encode_command, encode_integer, encode_null
+
+_MATCHES_SEVERAL: Final = re.compile(rb"[*,:?]|\.\.")  # as in _PARTIAL_UPDATE, and in translation.c
+_NUMERIC: Final = ("json.numincrby", "json.nummultby", "json.numpowby")
+PARTIAL_UPDATES: Final = ("json.arrinsert", "json.arrpop", "json.arrtrim", *_NUMERIC)
+_BOOLEANS: Final = {b":0\r\n": b"#f\r\n", b":1\r\n": b"#t\r\n"}
+_INVALID: Final = b"\xff"  # neither a JSON path, nor a number, nor an option
+
+# One call for each key, so that the engine also tracks each key for client-side caching.
+_EACH_KEY: Final = b"""
+rewrites['json.mget'] = function(run, words)
+  if #words < 4 then return run(unpack(words)) end
+  local replies = {}
+  for at = 2, #words - 1 do
+    local reply = run(words[1], words[at], words[#words])
+    if reply.err then return reply end
+    replies[at - 1] = reply[1]
+  end
+  return replies
+end
+"""
+_MERGE_SOURCES: Final = b"""
+rewrites['cms.merge'] = function(run, words)
+  if is_refused(words, 4) then return run(unpack(words)) end
+  local count = tonumber(words[3])
+  if count and (count < 1 or count > #words - 3) then return nil, 'CMS: wrong number of keys' end
+  for at = 4, 3 + (count or 0) do
+    local key = words[at]
+    if not (redis.acl_check_cmd('cms.info', key) or redis.acl_check_cmd('cms.merge', key, 1, key)) then
+      return nil, 'NOPERM No permissions to access a key'
+    end
+  end
+  return run(unpack(words))
+end
+"""
+# A sum can overflow only if the increment is at least half the distance between the two largest doubles.
+_PARTIAL_UPDATE: Final = b"""
+rewrites['json.arrpop'] = function(run, words)
+  local name, key, path = words[1]:lower(), words[2], tostring(words[3])
+  if name == 'json.arrpop' and path:lower() == 'format' and words[4] then
+    return nil, "ERR 'json.arrpop' with FORMAT is refused: replicas would not execute it; omit the option"
+  end
+  local is_safe = not (path:find('[*,:?]') or path:find('..', 1, true))
+    or name == 'json.numincrby' and math.abs(tonumber(words[4]) or 0) < 1e290
+  if is_safe or is_refused(words, 3) then return run(unpack(words)) end
+  local refusal = lacks(words, {'json.get', key}, {'json.set', key, '$', ''})
+  if refusal then return nil, refusal end
+  local reply = redis.pcall(unpack(words))
+  if type(reply) ~= 'table' or not reply.err then return reply end
+  local document = redis.pcall('json.get', key)
+  if type(document) == 'string' and redis.pcall('json.set', key, '$', document).err then
+    local expiry = ('%.0f'):format(math.max(0, redis.call('pexpiretime', key)))
+    redis.call('restore', key, expiry, redis.call('dump', key), 'replace', 'absttl')
+  end
+  return nil, reply.err
+end
+for name in ('arrinsert arrtrim numincrby nummultby numpowby'):gmatch('%a+') do
+  rewrites['json.' .. name] = rewrites['json.arrpop']
+end
+"""
+_CUCKOO_CHUNK: Final = b"""
+rewrites['cf.loadchunk'] = function(run, words)
+  if is_refused(words, 4, 4) or tostring(words[3]) == '1' then return run(unpack(words)) end
+  local key = words[2]
+  local refusal = lacks(words, {'memory', 'usage', key}, {'pexpiretime', key}, {'dump', key},
+    {'restore', key, 0, ''})
+  refusal = refusal or too_large(words, {''}, redis.call('memory', 'usage', key) or 0)
+  if refusal then return nil, (refusal:gsub(': $', ': add the items again, or import a snapshot')) end
+  local reply = run(unpack(words))
+  if reply.err then return reply end
+  local expiry = ('%.0f'):format(math.max(0, redis.call('pexpiretime', key)))
+  redis.call('restore', key, expiry, redis.call('dump', key), 'replace', 'absttl')
+  return reply
+end
+"""
+# RedisBloom cannot load a filter with 1,000 sub-filters. If each is twice as large as the one before, fewer
+# than 64 fit into memory. The module keeps the low 32 bits of an expansion, and recognizes the options of
+# BF.INSERT by their first letters. A header holds the number of sub-filters at byte 9 and the expansion at
+# 17.
+_BLOOM_EXPANSION: Final = b"""
+rewrites['bf.reserve'] = function(run, words)
+  local is_insert = words[1]:lower() == 'bf.insert'
+  for at = is_insert and 3 or 2, #words - 1 do
+    local word, number = tostring(words[at]):lower(), tonumber(words[at + 1]) or 0
+    if is_insert and word:find('^i') then break end
+    if word == 'expansion' or is_insert and word:find('^e') and not word:find('^er') then
+      if number >= 2 ^ 32 then return nil, 'ERR bad expansion' end
+      if tostring(words[at + 1]) == '1' then words[at + 1] = 2 end
+    end
+  end
+  return run(unpack(words))
+end
+rewrites['bf.insert'] = rewrites['bf.reserve']
+rewrites['bf.loadchunk'] = function(run, words)
+  local header = tostring(words[4])
+  if tostring(words[3]) == '1' and #header >= 20 then
+    local filters, _, expansion = struct.unpack('<I4I4I4', header, 9)
+    if filters < 1 or filters > 900 then return nil, 'ERR A Bloom filter must have 1 to 900 sub-filters' end
+    if expansion < 2 then words[4] = header:sub(1, 16) .. struct.pack('<I4', 2) .. header:sub(21) end
+  end
+  return run(unpack(words))
+end
+"""
+# The engine's user decides whether an unknown command is allowed, so a script needs no new edit if that
+# changes.
+_REFUSE: Final = b"""
+for name in ('%b'):gmatch('%%S+') do
+  rewrites[name] = function(run, words)
+    if %b then return run(unpack(words)) end
+    return nil, "ERR '" .. name .. [['%b]]
+  end
+end
+"""
+_IS_ALLOWED: Final = b"redis.acl_check_cmd(unpack(words))"
+_UNKNOWN_IN_SCRIPT: Final = (
+    " is refused: unknown to this version of azimuth; allow it with `azimuth commands allow`, and grant it "
+    "to the user"
+)
+_SEARCH_IN_SCRIPT: Final = (
+    " is refused in scripts: the node runs search commands on all shards and checks the rights to documents; "
+    "send it as a command"
+)
+
+
+def _may_fail_halfway(args: Sequence[bytes]) -> bool:
+    """Return whether a JSON update may change one match and then fail at another, or has the option
+    FORMAT."""
+    name, path = args[0].lower(), b"".join(args[2:3])
+    if name == b"json.numincrby":
+        try:
+            if abs(float(b"".join(args[3:4]))) < 1e290:
+                return False
+        except ValueError:
+            return False
+    return bool(_MATCHES_SEVERAL.search(path)) or (name == b"json.arrpop" and path.lower() == b"format")
+
+
+def _has_unsafe_expansion(args: Sequence[bytes]) -> bool:
+    """Return whether BF.INSERT may have an expansion of 1 or of more than 32 bits."""
+    options = takewhile(lambda word: word[:1] not in (b"i", b"I"), args[2:])
+    return any(
+        word[:1] in (b"e", b"E") and word[1:2] not in (b"r", b"R") and (number == b"1" or len(number) > 9)
+        for word, number in pairwise(options)
+    )
+
+
+class ModuleRule(NamedTuple):
+    """The Lua that replaces a module's command, and the condition under which a client's command needs it."""
+
+    lua: bytes
+    applies: Callable[[Sequence[bytes]], bool] = lambda args: True
+    marker: str = ""  # a command that only the affected module has; "": COMMAND's keys needed a correction
+
+
+RULES: Final = {
+    "json.mget": ModuleRule(_EACH_KEY),
+    "cms.merge": ModuleRule(_MERGE_SOURCES),
+    **dict.fromkeys(
+        PARTIAL_UPDATES,
+        ModuleRule(_PARTIAL_UPDATE, _may_fail_halfway, "json.numpowby"),
+    ),
+    "cf.loadchunk": ModuleRule(_CUCKOO_CHUNK, marker="cf.debug"),
+    "bf.reserve": ModuleRule(_BLOOM_EXPANSION, marker="bf.debug"),
+    "bf.insert": ModuleRule(_BLOOM_EXPANSION, _has_unsafe_expansion, "bf.debug"),
+    "bf.loadchunk": ModuleRule(_BLOOM_EXPANSION, marker="bf.debug"),
+}
+
+
+def is_needed(name: str, table: CommandTable) -> bool:
+    """Return whether the engine's module has the problem that the rule for the command `name` solves."""
+    marker = RULES[name].marker
+    return name in table.specs and (marker in table.specs if marker else table.specs[name].is_corrected)
+
+
+def is_replaced(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> bool:
+    """Return whether a client's command must be replaced with Lua."""
+    return spec.name in RULES and is_needed(spec.name, table) and RULES[spec.name].applies(args)
+
+
+def for_protocol(args: Sequence[bytes], protocol: int) -> tuple[Sequence[bytes], Rewrite | None]:
+    """Prepare a replaced command for a client's protocol. Returns the arguments for the Lua, and a function
+    that converts its reply, which is that of RESP2, or None."""
+    name = args[0].lower().decode()
+    if protocol == 3 and name == "bf.insert":
+        return args, partial(change_elements, change=lambda place, one: _BOOLEANS.get(one, one))
+    if protocol == 3 and name in _NUMERIC:  # in RESP3 a legacy path also returns all matches
+        root = b"" if args[2][:1] == b"$" else b"$" if args[2][:1] == b"." else b"$."
+        return [*args[:2], root + args[2], *args[3:]], _as_numbers
+    return args, None
+
+
+def _as_numbers(reply: bytes) -> bytes:
+    """Convert a bulk string with a JSON array of numbers to a RESP3 array. Errors stay unchanged."""
+
+    def encode(number: float | None) -> bytes:
+        if isinstance(number, float):
+            return b",%b\r\n" % repr(number).removesuffix(".0").encode()
+        return encode_null(3) if number is None else encode_integer(number)
+
+    if reply[:1] != b"$":
+        return reply
+    return encode_array([encode(number) for number in json.loads(reply.partition(b"\r\n")[2])])
+
+
+def probes(args: Sequence[bytes]) -> list[bytes]:
+    """Encode commands that change nothing, but that the engine checks like the replaced command `args` when
+    a transaction queues them."""
+    if args[0].lower() == b"json.mget":
+        return [encode_command([args[0], key, b"$.azimuth"]) for key in dict.fromkeys(args[1:-1])]
+    return [encode_command([*args[:2], _INVALID, *(word[:16] for word in args[3:8])])]
+
+
+def is_checked_in_scripts(spec: CommandSpec | None) -> bool:
+    """Return whether a script's call of a command must be refused, or may have to be."""
+    if spec is None or not (spec.family or spec.is_unknown):
+        return False
+    return spec.is_unknown or spec.is_about_index or spec.disposition is Disposition.REFUSED
+
+
+def refusals_in_scripts(names: Iterable[str], table: CommandTable) -> set[bytes]:
+    """Return the pieces of Lua that refuse calls of those commands in `names` that scripts may not call."""
+    by_error: dict[tuple[bytes, str], list[str]] = {}
+    for spec in (table.specs[name] for name in sorted(names) if is_checked_in_scripts(table.specs.get(name))):
+        if spec.is_unknown:
+            error = _IS_ALLOWED, _UNKNOWN_IN_SCRIPT
+        elif spec.family == "search":
+            error = b"false", _SEARCH_IN_SCRIPT
+        else:
+            error = b"false", spec.refusal.removeprefix(f"'{spec.name}'")
+        if re.fullmatch(r"[\w.:-]+", spec.name):  # the engine's user lacks any other name
+            by_error.setdefault(error, []).append(spec.name)
+    return {
+        _REFUSE % (" ".join(refused).encode(), condition, text.encode())
+        for (condition, text), refused in by_error.items()
+    }
