@@ -17,6 +17,7 @@ _TRANSACTION: Final = {"multi": Kind.MULTI, "exec": Kind.EXEC, "watch": Kind.WAT
 _RULES: Final = {
     **dict.fromkeys(("eval", "eval_ro", "evalsha", "evalsha_ro"), Rule.SCRIPT),
     **{name: Rule.SCAN if at == 1 else Rule.KEY_SCAN for name, at in CURSOR_AT.items()},
+    **dict.fromkeys(("restore", "restore-asking"), Rule.RESTORE),
     "spop": Rule.SPOP,
     "xautoclaim": Rule.XAUTOCLAIM,
     "xclaim": Rule.XCLAIM,

@@ -86,7 +86,7 @@ PLAIN: Final = _names(
     # keys of any type
     "copy del delifeq dump exists expire expireat expiretime keys object|encoding object|freq "
     "object|help object|idletime object|refcount persist pexpire pexpireat pexpiretime pttl randomkey "
-    "rename renamenx restore scan sort sort_ro touch ttl type unlink "
+    "rename renamenx restore restore-asking scan sort sort_ro touch ttl type unlink "
     # strings and bitmaps
     "append bitcount bitfield bitfield_ro bitop bitpos decr decrby get getbit getdel getex getrange "
     "getset incr incrby incrbyfloat lcs mget mset msetex msetnx psetex set setbit setex setnx setrange "
@@ -167,7 +167,6 @@ REFUSED: Final[dict[str, str]] = {
     "psync": _REPLICATION,
     "replconf": _REPLICATION,
     "replicaof": _REPLICATION,
-    "restore-asking": _LAYOUT,
     "save": _PERSISTENCE,
     "script|debug": _SHARED,
     "shutdown": _ENGINE,

@@ -9,7 +9,7 @@ from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
-from azimuth.cluster.front.session import slow_log
+from azimuth.cluster.front.session import restore, slow_log
 from azimuth.cluster.front.session.host import SessionHost, SharedServerState
 
 
@@ -33,6 +33,8 @@ def translated(
         rewrite = partial(cursors.for_client, mark=host.engine_mark)
     elif name in slow_log.LOGS:
         raw, rewrite = slow_log.for_engine(args), partial(host.rewrite_slow_log, args=args)
+    elif name == "restore":
+        rewrite = restore.error_rewrite(args)
     elif name == "ping":
         raw = encode_command([b"ping", *args[1:]])  # slow_log.py would attribute upper-case PING to the node
     elif name == "info":

@@ -4,6 +4,7 @@
    * scripts: commands/scripts.py
    * commands that a replica would execute differently: commands/determinism.py and commands/module_rewrites.py
    * commands whose effects may not fit into a log entry: session/effect_limits.py
+   * payloads of RESTORE: session/restore.py
    * scan cursors: engine/cursors.py
 
    A form that needs an error message or a look at the data is left to Python. */
@@ -149,6 +150,23 @@ static bool xautoclaim_fits(const Request *request) {
     return count >= 0 && count <= claims_max(request->args);
 }
 
+/* -- payloads -------------------------------------------------------------------------------------------- */
+
+enum { PAYLOAD_TRAILER_BYTES = 10, RDB_COMMON_VERSION = 11, RDB_VALKEY_VERSION = 80 };
+enum { RDB_TYPE_MODULE = 7, RDB_FIRST_LISTPACK_TYPE = 15, RDB_TYPE_HASH_EXPIRING = 22 };
+
+/* Return whether the command is a RESTORE whose payload needs neither a conversion nor a check. */
+static bool is_plain_restore(const Request *request) {
+    const unsigned char *payload = (const unsigned char *)request->args[3].data;
+    size_t size = request->args[3].size;
+    if (!slice_is(request->args[0], "restore") || size <= PAYLOAD_TRAILER_BYTES)
+        return false;
+    int version = payload[size - PAYLOAD_TRAILER_BYTES] | payload[size - PAYLOAD_TRAILER_BYTES + 1] << 8;
+    if (payload[0] == RDB_TYPE_MODULE || payload[0] == RDB_TYPE_HASH_EXPIRING)
+        return false;
+    return version == RDB_VALKEY_VERSION || (version <= RDB_COMMON_VERSION && payload[0] < RDB_FIRST_LISTPACK_TYPE);
+}
+
 /* -- cursors --------------------------------------------------------------------------------------------- */
 
 /* Write the cursor that clients get for the engine's `position` to `text`, and return it. */
@@ -221,6 +239,8 @@ HandoffReason check_translation(Front *front, Request *request) {
         return REASON_NONE;
     case RULE_BLOOM_INSERT:
         return has_unsafe_expansion(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_RESTORE:
+        return is_plain_restore(request) ? REASON_NONE : REASON_ARGUMENTS;
     case RULE_SCAN:
     case RULE_KEY_SCAN:
         if (front->policy.cursor_mark[0] == 0 || slice_number(args[cursor_place(request)]) < 0)

@@ -41,6 +41,7 @@ typedef enum {
     RULE_KEY_SCAN, /* the second argument is a cursor */
     RULE_JSON_PATH,    /* left to Python if its path may have several matches */
     RULE_BLOOM_INSERT, /* left to Python if it has an unusual expansion */
+    RULE_RESTORE,
 } CommandRule;
 
 enum {

@@ -208,7 +208,7 @@ migrate h 1 k 0 1 | module unload x | psync a 1 | replicaof h 1 | save | shutdow
 """
 WOULD_BREAK_US = """
 failover | swapdb 0 1 | move k 1 | copy a b DB 1 | copy a b REPLACE DB 3
-replconf a b | restore-asking k 0 x | pfdebug a b | pfselftest
+replconf a b | pfdebug a b | pfselftest
 script debug YES | cluster failover | cluster reset | cluster forget x | clusterscan 0
 """
 
