@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.modules import configured_modules, files_of
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
 from azimuth.cluster.control.snapshots.rdb_records import Reader, Records, Unknown
@@ -43,6 +44,7 @@ from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME
 from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
+from azimuth.cluster.runtime.valkey.modules import versions_of
 from azimuth.cluster.runtime.valkey.rdb_transfer import RDB_END
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, NEW_HEADS
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -128,6 +130,8 @@ class Seeding:
         self._inspect = inspect
         self._binary = find_engine(launcher.config.engine_path)
         self._engine_version = check_engine(self._binary)
+        self._modules = configured_modules(launcher)
+        self._loaded = partial(loaded, self._binary, modules=files_of(self._modules))
         self._shard_of = shards_of_slots(owners)
         self._slots = {shard: tuple(map(str, owners.slots_of(shard))) for shard in places}
         self._places = places
@@ -166,7 +170,7 @@ class Seeding:
         if self._counts is None and self._difference:
             for source in sources:  # only now is it worth finding out which source is wrong
                 if source.manifest is not None:
-                    with source.open(report) as file, loaded(self._binary, file, source.label) as scratch:
+                    with source.open(report) as file, self._loaded(file, source.label) as scratch:
                         check_digest(source.label, source.manifest, scratch.digest())
             raise RestoreFailed("the files for the shards have another digest than their source")
 
@@ -243,7 +247,7 @@ class Seeding:
         if reader.functions:
             libraries = self._temporary_file(next(iter(self._places)), f"functions-{number}")
             _write([reader.head, *reader.functions, _END], [libraries], DiskSpace(self._launcher))
-            with loaded(self._binary, libraries, source.label) as scratch, self._lock:
+            with self._loaded(libraries, source.label) as scratch, self._lock:
                 self._inspect(scratch, source.label, self.functions)
             libraries.path.unlink()
         return reader.counts
@@ -259,7 +263,7 @@ class Seeding:
                 done += len(keys)
                 _part(report, 30, 100)("", done, total)
 
-        with loaded(self._binary, file, source.label, _part(report, 5, 30)) as scratch:
+        with self._loaded(file, source.label, _part(report, 5, 30)) as scratch:
             digest = source.manifest.digest if source.manifest else scratch.digest()
             with self._lock:
                 self._inspect(scratch, source.label, self.functions)
@@ -325,7 +329,7 @@ class Seeding:
         """
         files = self._places[shard]
         size, sha256, crc = _write(pieces, files, DiskSpace(self._launcher))
-        with loaded(self._binary, files[0], label, _part(report, 10, 50)) as scratch:
+        with self._loaded(files[0], label, _part(report, 10, 50)) as scratch:
             counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
             with self._lock:
                 self._inspect(scratch, label, self.functions)
@@ -335,7 +339,7 @@ class Seeding:
             cluster_id=self._launcher.topology.cluster_id, shard=shard, slots=self._slots[shard],
             index=1, term=1, offset=size, stream_crc32c=crc, digest=digest,
             engine_version=self._engine_version, size=size, sha256=sha256, crc32c=crc,
-            created_ms=int(time.time() * 1000),
+            created_ms=int(time.time() * 1000), modules=tuple(sorted(versions_of(self._modules).items())),
         )  # fmt: skip
         self._made[shard] = ShardFile(label, files[0], manifest, counts, expired, memory)
         report(label, 1, 1)
