@@ -197,11 +197,12 @@ class Engine(OpensLanes, Protocol):
         """
         ...
 
-    def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
+    def ask_last_digest(self, on_digest: Callable[[Offset, str], None], *, as_saved: bool = False) -> None:
         """Permanently stop replication into the engine, and request a final digest of its data.
 
         The result is passed to `on_digest(offset, digest)`. The digest includes expired data that is still
-        stored, so it does not depend on the current time.
+        stored, so it does not depend on the current time. With `as_saved` it is the digest that an engine
+        reports after loading this engine's `dump`; the JSON module changes some floats when it loads them.
 
         Stopping replication triggers no event. Afterwards the caller may use only this method, `dump` and
         `kill`.

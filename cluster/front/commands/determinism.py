@@ -15,13 +15,16 @@ The same Lua serves a client's command, which is sent as an EVAL, and a call in 
 runs with the client's rights. If it needs a right that the user lacks, or would log more than
 `LOGGED_BYTES_MAX`, it refuses the command before it changes anything.
 
+The rules for the commands of modules are in module_rewrites.py.
+
 Left out: delivery counts and idle consumers of streams (decision 21).
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from azimuth.cluster.front.commands import module_rewrites
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 
@@ -311,10 +314,13 @@ _RULES: Final = {
     "sort": _Rule(_SORT, _stores_by_pattern),
     "zrangestore": _Rule(_RANGE, _stores_by_encoding, 5),
     "zremrangebylex": _Rule(_RANGE, lambda args: True),
+    **{name: _Rule(rule.lua, rule.applies) for name, rule in module_rewrites.RULES.items()},
 }
 
 
 def _rule(name: str, table: CommandTable) -> _Rule | None:
+    if name in module_rewrites.RULES and not module_rewrites.is_needed(name, table):
+        return None
     rule = _RULES.get(name)
     return None if rule is None or (rule.needs_field_expiry and "hexpire" not in table.specs) else rule
 
@@ -340,6 +346,8 @@ def safe_arity(name: str, table: CommandTable) -> int | None:
     * None: every call of the command is deterministic.
     * 0: a call may be nondeterministic with any number of arguments.
     """
+    if module_rewrites.is_checked_in_scripts(table.specs.get(name)):
+        return 0
     rule = _rule(name, table)
     return None if rule is None else rule.safe_arity
 
@@ -388,8 +396,9 @@ def probe(args: Sequence[bytes], spec: CommandSpec, table: CommandTable) -> byte
     return encode_command([*args, b"azimuth.probe", b"azimuth.probe", b"azimuth.probe"])  # a syntax error
 
 
-def for_scripts(names: Iterable[str], table: CommandTable) -> bytes:
+def for_scripts(names: Collection[str], table: CommandTable) -> bytes:
     """Return Lua code that makes the commands in `names` deterministic when a script calls them. Returns b""
     if they are all deterministic already."""
     pieces = {rule.lua for name in names if (rule := _rule(name, table)) is not None}
+    pieces |= module_rewrites.refusals_in_scripts(names, table)
     return _definitions(pieces) if pieces else b""

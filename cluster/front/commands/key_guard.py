@@ -29,7 +29,8 @@ _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guard
 _TEXT: Final = re.compile(lua.COMMENT_OR_STRING, re.DOTALL)
 _NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
 _CALLED: Final = re.compile(rb"\s*[(\"]")
-_COMMAND: Final = re.compile(rb"\s*\(\s*\"(\w+)\"\s*(?=[,)])")
+_COMMAND: Final = re.compile(rb"\s*\(\s*\"([\w.]+)\"\s*(?=[,)])")
+_MODULE_COMMAND: Final = re.compile(rb"(?i:json|bf|cf|cms)\.\w+")
 _ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
 _SINGLE_VALUES: Final = re.compile(rb"((?:,(?:[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
 _ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
@@ -257,6 +258,8 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
     for start, end in _callers(bare, api):
         named = _COMMAND.match(bare, end)
         spec = named and table.specs.get(named[1].lower().decode())
+        if named and not spec and b"." in named[1]:
+            named = None  # its module may be loaded later
         scans = spec is not None and spec.name in cursors.CURSOR_AT
         rewrites = bool(named and spec and _needs_check(spec, table, bare, named.end()))
         if (
@@ -360,7 +363,8 @@ def _blank(found: re.Match[bytes]) -> bytes:
     text = found[0]
     if text.startswith(b"--"):
         return b" " * len(text)
-    return b'"%b"' % (text[1:-1] if text[1:-1].replace(b"_", b"").isalnum() else b" " * (len(text) - 2))
+    is_name = text[1:-1].replace(b"_", b"").isalnum() or _MODULE_COMMAND.fullmatch(text[1:-1])
+    return b'"%b"' % (text[1:-1] if is_name else b" " * (len(text) - 2))
 
 
 def _uses(name: bytes, bare: bytes) -> Iterator[re.Match[bytes]]:

@@ -30,6 +30,7 @@ from azimuth.cluster.runtime.memory.engine import EngineMemory
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, command_line, parse_info, version_in_info
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
+from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.module_loading import sync_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS
@@ -697,10 +698,11 @@ class EngineInstance:
             self._long_commands += 1
             self._admin.pipeline(on_replies, ("ROLE",), ("DEBUG", "DIGEST"), ("ROLE",))
 
-    def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
+    def ask_last_digest(self, on_digest: Callable[[Offset, str], None], *, as_saved: bool = False) -> None:
         """Compute the final digest of an engine that will receive no more replicated commands.
 
-        Calls `on_digest(offset, digest)` with the replication offset and the digest.
+        Calls `on_digest(offset, digest)` with the replication offset and the digest. It includes the values
+        of modules; module_digest.py explains `as_saved`.
 
         This method modifies the engine to make the digest reproducible:
         * It disables expiry with Valkey's import mode, if available. Otherwise Valkey's digest would depend
@@ -713,7 +715,16 @@ class EngineInstance:
                 self._detach()
             self._send("CONFIG", "SET", "replica-read-only", "no")  # for engines without import mode
             self._send(*normalize_as_on_load())
-            self.ask_digest(on_digest)
+            if self._admin is not None:
+                self._long_commands += 1
+                self._admin.pipeline(on_module_digest, *digest_commands(as_saved=as_saved))
+
+        def on_module_digest(replies: list[object]) -> None:
+            self._long_commands -= 1
+            if isinstance(of_modules := replies[1], bytes):
+                self.ask_digest(lambda offset, digest: on_digest(offset, combined(digest, of_modules)))
+            else:
+                self.fail(f"answered the digest of its modules' values with {of_modules!r}")
 
         def ask_mode(offset: Offset) -> None:
             if self._admin is not None:
