@@ -15,7 +15,10 @@ OF_ALL_NODES = frozenset({"client|kill", "client|list"})
 IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
 # These wait until nothing else is in flight. WAIT covers every earlier write of its connection, HELLO and
 # RESET change the format of later replies, CLIENT REPLY turns replies on or off, and AUTH changes the user.
-ANSWERED_ALONE = frozenset({"wait", "waitaof", "hello", "reset", "auth", "client|reply"})
+# PSYNC and SYNC end all replies, and REPLCONF may send none.
+ANSWERED_ALONE = frozenset(
+    {"wait", "waitaof", "hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
+)
 LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
 NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}
@@ -23,5 +26,5 @@ NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}
 NEVER_FORWARDED = frozenset({
     "asking", "auth", "azimuth.client", "client|capa", "client|getname", "client|id", "client|info",
     "client|no-evict", "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping",
-    "quit", "readonly", "readwrite", "reset", "select", "sentinel",
+    "psync", "quit", "readonly", "readwrite", "replconf", "reset", "select", "sentinel", "sync",
 })  # fmt: skip

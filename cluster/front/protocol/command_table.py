@@ -66,7 +66,7 @@ def _names(text: str) -> frozenset[str]:
 LOCAL: Final = _names(
     "azimuth.client "  # sent by another node (front/engine/forwarding.py)
     "acl|list acl|users acl|whoami asking auth echo hello monitor ping quit readonly readwrite reset role "
-    "select sentinel wait waitaof "
+    "psync replconf select sentinel sync wait waitaof "
     "client|capa client|getname client|id client|info client|list client|no-evict client|setinfo "
     "client|setname client|kill client|pause client|reply client|unpause "
     "cluster|help cluster|info cluster|keyslot cluster|myid "
@@ -164,15 +164,12 @@ REFUSED: Final[dict[str, str]] = {
     "move": _ONE_DATABASE,
     "pfdebug": _ENGINE,
     "pfselftest": _ENGINE,
-    "psync": _REPLICATION,
-    "replconf": _REPLICATION,
     "replicaof": _REPLICATION,
     "save": _PERSISTENCE,
     "script|debug": _SHARED,
     "shutdown": _ENGINE,
     "slaveof": _REPLICATION,
     "swapdb": _ONE_DATABASE,
-    "sync": _REPLICATION,
 }
 _ABOUT_CLUSTERS: Final = frozenset({"asking", "cluster"})  # clients use these to detect cluster mode
 _UNKNOWN: Final = "unknown to this version of azimuth"

@@ -204,11 +204,11 @@ def test_errors_are_those_of_valkey(valkey: StockEngine, table: CommandTable, ar
 MEMORYDB_REFUSES = """
 acl deluser u | acl load | acl save | acl setuser u | bgrewriteaof | bgsave | cluster addslots 1
 cluster delslots 1 | cluster setslot 1 STABLE | config rewrite | debug object k
-migrate h 1 k 0 1 | module unload x | psync a 1 | replicaof h 1 | save | shutdown | slaveof h 1 | sync
+migrate h 1 k 0 1 | module unload x | replicaof h 1 | save | shutdown | slaveof h 1
 """
 WOULD_BREAK_US = """
 failover | swapdb 0 1 | move k 1 | copy a b DB 1 | copy a b REPLACE DB 3
-replconf a b | pfdebug a b | pfselftest
+pfdebug a b | pfselftest
 script debug YES | cluster failover | cluster reset | cluster forget x | clusterscan 0
 """
 
@@ -286,7 +286,7 @@ def test_only_harmless_admin_commands_are_allowed(table: CommandTable) -> None:
     passing = {spec.full_name for spec in table.all_specs() if "admin" in spec.flags and is_served(spec)}
     harmless = (
         r"acl\|(dryrun|getuser|list|log|users)|client\|(kill|list|no-evict|pause|unblock|unpause)"
-        r"|cluster\|(replicas|slaves)|monitor|azimuth\.client"
+        r"|cluster\|(replicas|slaves)|monitor|azimuth\.client|psync|replconf|sync"
         r"|config\|(get|resetstat|set)|module\|list|(commandlog|latency|slowlog)\|.*"
     )
     assert [name for name in sorted(passing) if not re.fullmatch(harmless, name)] == []
