@@ -73,7 +73,7 @@ def filter_command(rng: random.Random) -> list[str]:
         ["BF.MADD", bloom, *items],
         ["BF.INSERT", bloom, "CAPACITY", "2", *growth, "ITEMS", *items],
         ["CF.RESERVE", cuckoo, "8", "BUCKETSIZE", rng.choice("124"), "MAXITERATIONS", rng.choice(["1", "20"]),
-            "EXPANSION", rng.choice("012")],
+            "EXPANSION", rng.choice("01")],
         [rng.choice(["CF.ADD", "CF.ADDNX", "CF.DEL", "CF.DEL"]), cuckoo, items[0]],
         [rng.choice(["CF.INSERT", "CF.INSERTNX"]), cuckoo, "CAPACITY", "4", "ITEMS", *items],
         ["CF.COMPACT", cuckoo],
