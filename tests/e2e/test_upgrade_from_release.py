@@ -30,8 +30,7 @@ def test_a_cluster_of_the_last_release_upgrades_under_load(tmp_path):
             return said(subprocess.run(command, input=stdin, capture_output=True, text=True))
 
         def versions():
-            status = run(AZIMUTH, "status")
-            return {node["version"] for shard in status["shards"] for node in shard["nodes"]}
+            return {answer.version for answer in cluster.admin.statuses().values()}
 
         port = free_base_port(2, 2, DEFAULT_AZS)
         run(old, "up", "--shards", "2", "--port", str(port), "--tls", "--encrypt")
