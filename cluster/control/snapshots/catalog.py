@@ -256,13 +256,12 @@ class Listing:
 
 
 def list_sets(store: SnapshotRepository) -> Listing:
+    """List the snapshots of a store. Other folders are not entered, because a log archive can be large."""
+    folders = [name for name in store.folders("") if _NAME.fullmatch(name) or _AUTOMATIC.fullmatch(name)]
+    sizes = {each.key: each.size for name in folders for each in store.list(f"{name}/")}
     names: dict[str, list[str]] = {}
-    objects = store.list("")
-    sizes = {each.key: each.size for each in objects}
-    for each in objects:
-        name, slash, _ = each.key.partition("/")
-        if slash and (_NAME.fullmatch(name) or _AUTOMATIC.fullmatch(name)):
-            names.setdefault(name, []).append(each.key)
+    for key in sizes:
+        names.setdefault(key.partition("/")[0], []).append(key)
     complete = sorted(name for name, keys in names.items() if f"{name}/{MANIFEST}" in keys)
     sets, damaged = [], {}
     for name in complete:

@@ -92,6 +92,29 @@ class S3Repository:
             data: bytes = answer["Body"].read(OBJECT_BYTES_MAX + 1)
         return checked_size(key, data)
 
+    def write(self, key: str, data: bytes) -> None:
+        with self._translated_errors(key):
+            self._client.put_object(Bucket=self._bucket, Key=self._prefix + key, Body=data)
+
+    def read_start(self, key: str, bytes_max: int | None) -> bytes:
+        wanted = {} if bytes_max is None else {"Range": f"bytes=0-{bytes_max - 1}"}
+        with self._translated_errors(key):
+            answer = self._client.get_object(Bucket=self._bucket, Key=self._prefix + key, **wanted)
+            data: bytes = answer["Body"].read()
+        return data[:bytes_max]
+
+    def folders(self, prefix: str) -> "list[str]":
+        with self._translated_errors(prefix):
+            pages = self._client.get_paginator("list_objects_v2").paginate(
+                Bucket=self._bucket, Prefix=self._prefix + prefix, Delimiter="/"
+            )
+            keys = [
+                each["Prefix"][len(self._prefix) :] for page in pages for each in page.get("CommonPrefixes", [])
+            ]
+            keys += [key for key, _ in self._uploads(prefix)]
+        paths = (key[len(prefix) :].partition("/") for key in keys)
+        return sorted({name for name, slash, _ in paths if slash})
+
     def list(self, prefix: str) -> "list[StoredObject]":
         with self._translated_errors(prefix):
             pages = self._client.get_paginator("list_objects_v2").paginate(

@@ -73,6 +73,20 @@ class SnapshotRepository(Protocol):
         it exceeds OBJECT_BYTES_MAX."""
         ...
 
+    def write(self, key: str, data: bytes) -> None:
+        """Store `data` under `key`, replacing any existing object."""
+        ...
+
+    def read_start(self, key: str, bytes_max: int | None) -> bytes:
+        """Return the first `bytes_max` bytes of an object, or all of it if that is None. Raises ObjectMissing
+        if it does not exist."""
+        ...
+
+    def folders(self, prefix: str) -> "list[str]":
+        """Return the sorted names of the folders directly under `prefix`, which is "" or ends with a
+        slash."""
+        ...
+
     def list(self, prefix: str) -> "list[StoredObject]":
         """Return all objects whose key begins with `prefix`, sorted by key."""
         ...
@@ -124,14 +138,27 @@ class DirectoryRepository:
                 _replace_claimed(temporary, target)
 
     def read(self, key: str) -> bytes:
+        return checked_size(key, self.read_start(key, OBJECT_BYTES_MAX + 1))
+
+    def write(self, key: str, data: bytes) -> None:
+        with self._translated_errors(key), self._writing(key) as (temporary, target):
+            with open_new(temporary) as descriptor:
+                write_all(descriptor, data)
+                os.fsync(descriptor)
+            os.replace(temporary, target)
+
+    def read_start(self, key: str, bytes_max: int | None) -> bytes:
         with self._translated_errors(key), open(self._path(key), "rb") as file:
-            data = file.read(OBJECT_BYTES_MAX + 1)
-        return checked_size(key, data)
+            return file.read(bytes_max)
+
+    def folders(self, prefix: str) -> "list[str]":
+        _, folders, _ = next(os.walk(self._root / prefix), ("", [], []))
+        return sorted(folders)
 
     def list(self, prefix: str) -> "list[StoredObject]":
         found = []
         with self._translated_errors(prefix or "."):
-            for directory, _, names in os.walk(self._root):
+            for directory, _, names in os.walk(self._root / prefix.rpartition("/")[0]):
                 for name in names:
                     path = Path(directory, name)
                     key = path.relative_to(self._root).as_posix()

@@ -248,7 +248,7 @@ def restore_set(
         check_vacant(launcher)
     trusted = launcher.config.encryption if options is None else options.encrypt
     sources = _sources_of(store, name, trusted or "", report)
-    return _restore(sources, launcher, options, report, login, begin, may_pause=may_pause)
+    return restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
 
 
 def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: Report) -> Restored:
@@ -277,7 +277,7 @@ def _sources_of(store: SnapshotRepository, name: str, trusted: str, report: Repo
     ]
 
 
-def _restore(
+def restore_sources(
     sources: Sequence[Source],
     launcher: Launcher,
     options: UpOptions | None,
@@ -287,6 +287,8 @@ def _restore(
     *,
     may_pause: bool,
 ) -> Restored:
+    """Restore `sources` into a new cluster if `options` is given, and otherwise into the launcher's empty
+    one. `begin` is the monotonic time at which the command started."""
     done = Restored()
     if options is None:
         primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
@@ -443,7 +445,7 @@ def import_file(
         check_up(launcher)
     else:
         check_vacant(launcher)
-    return _restore([file_source(rdb)], launcher, options, report, login, begin, may_pause=may_pause)
+    return restore_sources([file_source(rdb)], launcher, options, report, login, begin, may_pause=may_pause)
 
 
 def file_source(rdb: Path) -> Source:
