@@ -43,6 +43,7 @@ from azimuth.cluster.control.snapshots.catalog import (
     load_set,
 )
 from azimuth.cluster.control.snapshots.data_files import DataFile, open_key
+from azimuth.cluster.control.snapshots.needed_modules import check_planned_has, check_target_has, needed_by
 from azimuth.cluster.control.snapshots.restore.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.restore.bulk_load import Loading, plan
 from azimuth.cluster.control.snapshots.restore.disk_space import memory_bytes
@@ -96,7 +97,8 @@ def copy_files(
         scratches, digests, readings = list[Scratch](), dict[Scratch, Future[str]](), list[Reading]()
         for source in sources:
             file = engines.enter_context(source.open(report))
-            scratches.append(engines.enter_context(loaded(binary, file, source.label, report)))
+            engine = loaded(binary, file, source.label, report, modules=target.module_files)
+            scratches.append(engines.enter_context(engine))
             if source.manifest is not None:
                 digests[scratches[-1]] = threads.submit(scratches[-1].digest)
         for source, scratch in zip(sources, scratches, strict=True):
@@ -257,7 +259,9 @@ def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: R
     if not can_seed(launcher):
         raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
     done = Restored()
-    _seed(_sources_of(store, name, launcher.config.encryption, report), launcher, done, report)
+    sources = _sources_of(store, name, launcher.config.encryption, report)
+    check_planned_has(f"snapshot {name}", needed_by(source.manifest for source in sources), launcher)
+    _seed(sources, launcher, done, report)
     return done
 
 
@@ -289,6 +293,7 @@ def restore_sources(
 ) -> Restored:
     """Restore `sources` into a new cluster if `options` is given, and otherwise into the launcher's empty
     one. `begin` is the monotonic time at which the command started."""
+    check_target_has(sources[0].label, needed_by(source.manifest for source in sources), launcher, options)
     done = Restored()
     if options is None:
         primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
