@@ -1,0 +1,98 @@
+"""The log archive in the output and options of `azimuth up`, `down`, `snapshot list` and `snapshot
+delete`."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from azimuth.cli.output import print_json
+from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
+from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.progress import Progress
+from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.runtime.system.directory import expanded
+from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
+
+if TYPE_CHECKING:
+    from azimuth.cluster.control.archive.listing import ArchiveSummary
+
+
+def absolute_store(context: click.Context, parameter: click.Parameter, store: str | None) -> str | None:
+    """Validate the value of a `--store` that nodes will use, and make a directory's path absolute."""
+    from azimuth.cluster.control.snapshots.locations import S3, open_repository
+
+    if store is None:
+        return None
+    open_repository(store)
+    return store if store.startswith(S3) else str(Path(expanded(store)).absolute())
+
+
+@contextmanager
+def archive_completed(launcher: Launcher, on_progress: Progress, *, wipe: bool) -> Iterator[None]:
+    """Complete the log archive of a cluster on this machine, for a block that stops the cluster.
+
+    If that fails, stops the nodes instead of running the block, and raises ClickException. `wipe` is whether
+    the block would have deleted the data.
+    """
+    complete_ms = 0
+    if launcher.config.durability != "async" and launcher.running() and not launcher.supervised():
+        try:
+            with launcher.admin(allow_expired_certificate=True) as admin:
+                complete_ms = complete_archive(admin, launcher.topology.shards, on_progress)
+        except ArchiveIncomplete as error:
+            launcher.stop(launcher.node_ids())
+            kept = " Nothing was deleted; a second `azimuth down --wipe` deletes the cluster." if wipe else ""
+            raise click.ClickException(
+                f"the nodes are stopped, but the log archive is incomplete ({error}). The missing writes are "
+                f"still in the nodes' logs, and are archived after `azimuth up`.{kept}"
+            ) from None
+    yield
+    if complete_ms:
+        click.echo(f"the log archive is complete, up to {time_text(complete_ms)}")
+
+
+def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:
+    """Describe an archive for `--json`. `from` and `to` are the ends of its first and last range."""
+    ranges = [{"from": time_text(first), "to": time_text(last)} for first, last in archive.ranges]
+    return {
+        "cluster": archive.cluster.name,
+        "cluster_id": archive.cluster.cluster_id,
+        "from": ranges[0]["from"] if ranges else None,
+        "to": ranges[-1]["to"] if ranges else None,
+        "ranges": ranges,
+        "encrypted": archive.encrypted,
+        "damage": archive.damage or None,
+    }
+
+
+def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
+    """Print the restorable times of each archive, with a line for each gap between them."""
+    for archive in archives:
+        if archive.damage:
+            click.echo(f"azimuth: the log archive of {archive.label}: {archive.damage}", err=True)
+        elif not archive.ranges:
+            click.echo(f"log archive of {archive.label}: no time can be restored yet")
+        for place, (first, last) in enumerate(archive.ranges):
+            if place:
+                click.echo(f"  gap: the {(first - archive.ranges[place - 1][1]) // 1000 - 1:,} s in between")
+            times = f"{time_text(first)} to {time_text(last)}"
+            click.echo(f"log archive of {archive.label}: can restore {times}")
+
+
+def maybe_delete_archive(store: SnapshotRepository, name: str, *, as_json: bool) -> bool:
+    """Delete the log archive `name`, and return True. Returns False if that is not the name of an archive."""
+    if not name.startswith(ARCHIVE_PREFIX):
+        return False
+    if name not in store.folders(""):
+        raise ConfigError(f"no log archive {shown(name)} in {store.location}")
+    store.delete_prefix(f"{name}/")
+    if as_json:
+        print_json({"name": name, "store": store.location, "unfinished": False})
+    else:
+        click.echo(f"deleted the log archive {name}")
+    return True

@@ -1,0 +1,12 @@
+"""The log archive (shard/archive/) with real stores, keys and engines.
+
+store.py     adapts a snapshot store to the archive's interface
+keys.py      the archive's key: creating, opening and rewrapping it
+worker.py    the child process through which a primary writes its shard's archive
+complete.py  makes the archive reach the last write, before nodes are stopped
+listing.py   finds the archives of a store and their restorable times
+events.py    the texts of `azimuth events`
+times.py     parses and formats the times that users see
+choose.py    chooses the archive and the plan for a restore
+restore.py   restores a cluster to a time; feed.py and scratch_data.py prepare each shard's data
+"""

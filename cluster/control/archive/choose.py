@@ -1,0 +1,97 @@
+"""Chooses the archive and the plan for `azimuth snapshot restore --to-time`, or explains why there is
+none."""
+
+import time
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.control.archive.listing import ArchiveSummary, list_archives, summarize, with_relisting
+from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids, read_cluster_info
+from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.plan import NotRestorable, RestorePlan, plan_restore
+
+RUNNING_LAG_MS: Final = 15_000  # the archive of a running cluster is normally newer than this
+POLL_S: Final = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """An archive and the plan for restoring one time from it."""
+
+    catalog: Catalog
+    cluster: ClusterInfo
+    plan: RestorePlan
+
+
+def choose_cluster(store: RepositoryStore, wanted: str | None, default: str = "") -> str:
+    """Return the id of the cluster whose archive to use. Raises ConfigError if that is not clear.
+
+    `wanted` is the id or name that the user has given. `default` is the id to use if there are several.
+    """
+    ids = list_cluster_ids(store)
+    if not ids:
+        raise ConfigError(
+            f"no log archive in {store.location}: name the right --store. A cluster archives its log only "
+            "with --archive-days"
+        )
+    if wanted is None and (len(ids) == 1 or default in ids):
+        return ids[0] if len(ids) == 1 else default
+    if wanted in ids:
+        return wanted
+    archives = list_archives(store)
+    if len(named := [each for each in archives if each.cluster.name == wanted]) == 1:
+        return named[0].cluster.cluster_id
+    problem = (
+        "has several log archives" if named or wanted is None else f"has no log archive of {shown(wanted)}"
+    )
+    choices = "; ".join(
+        f"{each.cluster.cluster_id} ({each.cluster.name}; {each.ranges_text()})" for each in archives
+    )
+    raise ConfigError(f"{store.location} {problem}: choose one with --cluster ID: {choices}")
+
+
+def choose_plan(store: RepositoryStore, cluster_id: str, time_ms: int | None, report: Report) -> Choice:
+    """Plan the restore of `time_ms`, or of the latest restorable second if that is None.
+
+    Waits some seconds for a time that a running cluster is about to archive. Raises NotRestorable, with the
+    times that can be restored, or ArchiveDamaged.
+    """
+    report("reading the archive", 0, 0)
+    cluster, catalog = read_cluster_info(store, cluster_id), Catalog(store, cluster_id)
+    if time_ms is None:
+        archive = summarize(catalog)
+        if not archive.ranges:
+            raise NotRestorable(f"the log archive of {archive.label}: {archive.ranges_text()}")
+        time_ms = archive.ranges[-1][1]
+    while True:
+        try:
+            return Choice(catalog, cluster, with_relisting(catalog, partial(plan_restore, time_ms=time_ms)))
+        except NotRestorable as error:
+            archive, now_ms = summarize(catalog), time.time_ns() // 1_000_000
+            end_ms = archive.ranges[-1][1] if archive.ranges else time_ms - 1
+            if not now_ms - RUNNING_LAG_MS < end_ms < time_ms <= now_ms:
+                why = _why_not(archive, time_ms, now_ms, str(error))
+                raise NotRestorable(
+                    f"{time_text(time_ms)} cannot be restored from the log archive of {archive.label}: "
+                    f"{why}; {archive.ranges_text()}"
+                ) from None
+        report(f"waiting for the archive to reach {time_text(time_ms)}", 0, 0)
+        time.sleep(POLL_S)
+        catalog.refresh()
+
+
+def _why_not(archive: ArchiveSummary, time_ms: int, now_ms: int, reason: str) -> str:
+    if time_ms > now_ms:
+        return "that is in the future"
+    if not archive.ranges:
+        return reason
+    if time_ms < archive.ranges[0][0]:
+        return "that is before the archive begins"
+    if time_ms > archive.ranges[-1][1]:
+        return f"the archive ends earlier, or has a gap ({reason}). `--to-time latest` restores its end"
+    return f"the archive has a gap there ({reason})"

@@ -1,0 +1,88 @@
+"""Makes the log archive reach the last acknowledged write, before nodes are stopped.
+
+All nodes hold their clients' writes, and the primaries archive without delay. The archive is complete when
+every shard reaches a whole second after the last write of any shard, because users restore to seconds.
+"""
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.progress import Progress
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply
+from azimuth.cluster.types import NodeId, ShardId
+
+POLL_S: Final = 0.1
+STALL_S: Final = 10.0  # how long a shard's archive may make no progress; enough for an election
+FAILURES_MAX: Final = 3
+
+
+class ArchiveIncomplete(AzimuthError):
+    """The log archive may lack writes that were acknowledged."""
+
+
+def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progress: Progress) -> int:
+    """Hold the writes to `shards` and wait until the archive has all earlier ones.
+
+    Returns the whole second that restores them all, in Unix milliseconds, or 0 if no node archives. The
+    writes stay held for some seconds, in which the caller must stop the nodes. Raises ArchiveIncomplete.
+    """
+    nodes = [node.id for shard in shards for node in shard.nodes]
+    if not any("archive_failures" in status.counters for status in admin.statuses(nodes).values()):
+        return 0
+    on_progress("completing the log archive")
+    replies = admin.archive(nodes, pause_writes=True)
+    watches = {shard.id: _Watch(shard, replies) for shard in shards}
+    while True:
+        time.sleep(POLL_S)
+        replies = admin.archive(nodes, pause_writes=True)
+        primaries = {shard: watch.update(replies) for shard, watch in watches.items()}
+        wanted_ms = -(-max((it.settled_ms for it in primaries.values() if it), default=0) // 1000) * 1000
+        waiting: dict[ShardId, str] = {
+            shard: watches[shard].trouble()
+            for shard, it in primaries.items()
+            if it is None or not it.settled_ms or it.archived_ms < wanted_ms
+        }
+        if not waiting:
+            return wanted_ms
+        if all(waiting.values()):
+            raise ArchiveIncomplete("; ".join(f"shard {shard}: {why}" for shard, why in waiting.items()))
+
+
+class _Watch:
+    """The progress of one shard's archive, as its nodes report it."""
+
+    def __init__(self, shard: ShardSpec, replies: Mapping[NodeId, ArchiveReply]) -> None:
+        self._nodes = [node.id for node in shard.nodes]
+        self._failures_before = {node: reply.failures for node, reply in replies.items()}
+        self._primary: tuple[NodeId, ArchiveReply] | None = None
+        self._progress: object = None
+        self._progress_s = time.monotonic()
+
+    def update(self, replies: Mapping[NodeId, ArchiveReply]) -> ArchiveReply | None:
+        """Record the latest replies, and return the primary's. Returns None unless exactly one node
+        archives, because a deposed primary does not know the last writes."""
+        active = [(node, replies[node]) for node in self._nodes if node in replies and replies[node].active]
+        self._primary = active[0] if len(active) == 1 else None
+        if self._primary is None:
+            return None
+        node, reply = self._primary
+        if (node, reply.backlog_done) != self._progress:
+            self._progress, self._progress_s = (node, reply.backlog_done), time.monotonic()
+        return reply
+
+    def trouble(self) -> str:
+        """Return why there is no point in waiting longer, or ""."""
+        is_stalled = time.monotonic() - self._progress_s > STALL_S * slowness()
+        if self._primary is None:
+            return "it has no primary" if is_stalled else ""
+        node, reply = self._primary
+        if reply.failure and reply.failures - self._failures_before.get(node, 0) >= FAILURES_MAX:
+            return reply.failure
+        if not is_stalled:
+            return ""
+        return reply.failure or ("the store is too slow" if reply.settled_ms else "it keeps writing")

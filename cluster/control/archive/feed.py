@@ -1,0 +1,107 @@
+"""Replays a base snapshot and the effects after it into a temporary engine, by acting as its primary.
+
+The engine applies the effects as a replica, exactly as the shard's members did. So no key expires during the
+replay, however late it runs. The data go from the store to the engine without being written to disk.
+"""
+
+import hmac
+import secrets
+import select
+import socket
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import hiredis
+import redis
+
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.errors import EngineError
+from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, last_words
+from azimuth.cluster.shard.archive.replay import ReplayReader
+
+CONNECT_S: Final = 30.0
+POLL_S: Final = 0.01
+REPLICATION_TIMEOUT_S: Final = 86_400  # the store may be slow
+_RECEIVE_BYTES: Final = 1 << 16
+
+
+def replay_into(client: Any, reader: ReplayReader, end: int, on_bytes: Callable[[int], None]) -> None:
+    """Replace the data of the temporary engine behind `client` with the shard's data at offset `end`.
+
+    `on_bytes` gets the size of each piece that was sent. Raises EngineError if the engine does not apply
+    everything, and the errors of `reader`.
+    """
+    log = Path(client.config_get("dir")["dir"], "engine.log")
+    base = reader.base
+    with _connected_replica(client) as connection:
+        try:
+            head = f"+FULLRESYNC {secrets.token_hex(20)} {base.offset}\r\n${base.size or len(EMPTY_RDB)}\r\n"
+            connection.sendall(head.encode() + (b"" if base.size else EMPTY_RDB))
+            _send(connection, reader.base_file(), on_bytes)
+            _wait_for_offset(client, connection, base.offset)  # a loading engine may read beyond the file
+            _send(connection, reader.effects(), on_bytes)
+            _wait_for_offset(client, connection, end)
+        except (ConnectionError, redis.exceptions.ConnectionError):
+            raise EngineError(f"the engine does not accept the archived data: {last_words(log)}") from None
+    if client.info("stats").get("unexpected_error_replies"):
+        raise EngineError(f"the engine could not apply an archived command: {_first_refusal(log)}")
+
+
+def _connected_replica(client: Any) -> socket.socket:
+    """Make the engine a replica of this process, and return its connection once it has asked for data."""
+    secret = secrets.token_hex(32)
+    client.config_set("masterauth", secret, "repl-timeout", REPLICATION_TIMEOUT_S)
+    try:
+        client.config_set("repl-diskless-load", "flush-before-load")
+    except redis.exceptions.ResponseError:  # before Valkey 8.1
+        client.config_set("repl-diskless-load", "swapdb")
+    deadline = time.monotonic() + CONNECT_S * slowness()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client.execute_command("REPLICAOF", *listener.getsockname())
+        while (left_s := deadline - time.monotonic()) > 0 and select.select([listener], [], [], left_s)[0]:
+            connection, _ = listener.accept()
+            connection.settimeout(left_s)
+            with suppress(OSError, hiredis.ProtocolError):
+                if _handshake(connection, secret.encode()):
+                    connection.settimeout(None)
+                    return connection
+            connection.close()
+    raise EngineError("the temporary engine did not connect to receive the archived data")
+
+
+def _handshake(connection: socket.socket, secret: bytes) -> bool:
+    """Answer a replica's handshake up to its PSYNC. Returns False if the peer does not know `secret`."""
+    reader, is_trusted = hiredis.Reader(), False
+    while data := connection.recv(_RECEIVE_BYTES):
+        reader.feed(data)
+        while (command := reader.gets()) is not False:
+            match command:
+                case [b"PSYNC", *_]:
+                    return is_trusted
+                case [b"AUTH", bytes(given)]:
+                    is_trusted = hmac.compare_digest(given, secret)
+            connection.sendall(b"+OK\r\n")
+    return False
+
+
+def _send(connection: socket.socket, pieces: Iterable[bytes], on_bytes: Callable[[int], None]) -> None:
+    for piece in pieces:
+        connection.sendall(piece)
+        on_bytes(len(piece))
+
+
+def _wait_for_offset(client: Any, connection: socket.socket, offset: int) -> None:
+    """Wait until the engine has applied the stream up to `offset`. Raises ConnectionError if it closes the
+    replication connection."""
+    while client.execute_command("ROLE")[3:] != [b"connected", offset]:
+        if select.select([connection], [], [], POLL_S)[0] and not connection.recv(_RECEIVE_BYTES):
+            raise ConnectionResetError
+
+
+def _first_refusal(log: Path) -> str:
+    with log.open(encoding="utf-8", errors="replace") as lines:
+        found = next((line for line in lines if "== CRITICAL ==" in line), "")
+    return found.partition("== CRITICAL ==")[2].strip() or "it gave no reason"

@@ -1,0 +1,69 @@
+"""Finds the log archives in a store, and the times that each can restore."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+from azimuth.cluster.control.archive.keys import read_key
+from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids, read_cluster_info
+from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveObjectMissing
+from azimuth.cluster.shard.archive.plan import restorable_ranges
+
+RELISTINGS: Final = 5
+RANGES_SHOWN: Final = 5
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSummary:
+    """One cluster's log archive, as `azimuth snapshot list` shows it."""
+
+    cluster: ClusterInfo
+    ranges: list[tuple[int, int]]  # the first and last restorable second of each range, in Unix milliseconds
+    encrypted: bool = False
+    damage: str = ""  # why the ranges could not be determined
+
+    @property
+    def label(self) -> str:
+        return f"{self.cluster.name} ({self.cluster.cluster_id})"
+
+    def ranges_text(self) -> str:
+        """Describe the newest restorable ranges in words."""
+        if not self.ranges:
+            return self.damage or "no time can be restored yet"
+        shown = [
+            f"from {time_text(first)} to {time_text(last)}" for first, last in self.ranges[-RANGES_SHOWN:]
+        ]
+        earlier = " (`azimuth snapshot list` shows earlier ranges)" if len(self.ranges) > len(shown) else ""
+        return f"it can restore {', and '.join(shown)}{earlier}"
+
+
+def with_relisting(catalog: Catalog, read: Callable[[Catalog], _T]) -> _T:
+    """Return `read(catalog)`. Lists the store again if an object is missing, because a running cluster
+    replaces its last segments and prunes its first."""
+    for _ in range(RELISTINGS):
+        try:
+            return read(catalog)
+        except ArchiveObjectMissing:
+            catalog.refresh()
+    return read(catalog)
+
+
+def summarize(catalog: Catalog) -> ArchiveSummary:
+    """Determine the restorable times of one archive. Raises StoreError."""
+    cluster = ClusterInfo(catalog.cluster_id, "unknown", plain=False)
+    try:
+        cluster = read_cluster_info(catalog.store, catalog.cluster_id)
+        encrypted = read_key(catalog.store, catalog.cluster_id) is not None
+        return ArchiveSummary(cluster, with_relisting(catalog, restorable_ranges), encrypted)
+    except ArchiveDamaged as error:
+        return ArchiveSummary(cluster, [], damage=str(error))
+
+
+def list_archives(store: RepositoryStore) -> list[ArchiveSummary]:
+    """Return the archives of all clusters in `store`, the one that ends last at the end."""
+    found = [summarize(Catalog(store, cluster_id)) for cluster_id in list_cluster_ids(store)]
+    return sorted(found, key=lambda archive: archive.ranges[-1:])

@@ -1,0 +1,35 @@
+"""Adapts a snapshot store (a directory or S3) to the interface of the log archive."""
+
+from contextlib import suppress
+
+from azimuth.cluster.control.snapshots.store import ObjectExists, ObjectMissing, SnapshotRepository
+
+
+class RepositoryStore:
+    """An `ArchiveStore` in a `SnapshotRepository`. Its methods raise StoreError."""
+
+    def __init__(self, repository: SnapshotRepository) -> None:
+        self._repository = repository
+        self.location = repository.location
+
+    def names(self, folder: str) -> list[str]:
+        return [each.key for each in self._repository.list(folder)]
+
+    def folders(self, folder: str) -> list[str]:
+        return self._repository.folders(folder)
+
+    def read(self, name: str, bytes_max: int | None = None) -> bytes | None:
+        try:
+            return self._repository.read_start(name, bytes_max)
+        except ObjectMissing:
+            return None
+
+    def write(self, name: str, data: bytes) -> None:
+        self._repository.write(name, data)
+
+    def create(self, name: str, data: bytes) -> None:
+        with suppress(ObjectExists):
+            self._repository.create(name, data)
+
+    def delete(self, name: str) -> None:
+        self._repository.delete(name)

@@ -1,0 +1,6 @@
+"""A node's part in the log archive (shard/archive/).
+
+time_marker.py  writes time marks on the primary, and follows them on every member
+archiver.py     decides when and what to archive, and keeps the log that is not archived yet
+session.py      copies the log and base snapshots to the archive while the node is primary
+"""

@@ -1,0 +1,322 @@
+"""Copies a primary's committed log and base snapshots to the archive, until the first error.
+
+A session continues the archive where it ends, whichever node wrote it. If this node's log does not continue
+it, the session begins a new generation from the oldest snapshot that the log does continue. One request to
+the worker is outstanding at a time, so a slow store holds back only the session's log reader.
+"""
+
+import hashlib
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+from azimuth.cluster.node.archive.time_marker import TimeMarker
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.raft.messages import Entry
+from azimuth.cluster.shard.archive.layout import BaseHeader
+from azimuth.cluster.shard.archive.writer import ArchivePolicy, Progress, ShardWriter
+from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone, LogReader
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
+from azimuth.cluster.shard.routing.slots import parse_slot_range, ranges_of
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.store import SnapshotFiles
+from azimuth.cluster.types import Index, Offset
+from azimuth.cluster.wal.format import Directory
+
+READS_MAX: Final = 8  # of the log for one request, so that catching up does not delay the event loop
+CATCH_UP_PAUSE_US: Final = 1_000
+SNAPSHOT_RETRY_US: Final = 600_000_000
+EMPTY_BASE: Final = BaseHeader(Offset(0), 0, 0, hashlib.sha256().hexdigest(), "")
+_T = TypeVar("_T")
+
+
+class ArchiveWorker(Protocol):
+    """A `ShardWriter` that runs outside the node's event loop."""
+
+    def run(self, work: Callable[[ShardWriter], _T], on_done: Callable[[_T | Exception], None]) -> None:
+        """Call `work`, which can be pickled, and pass its result or error to `on_done`. Calls keep their
+        order."""
+        ...
+
+    def close(self) -> None:
+        """Stop the worker. The outstanding work may or may not be done."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSetup:
+    """The archive settings of a cluster, and the way to reach its store."""
+
+    open_worker: Callable[[], ArchiveWorker]
+    retention_ms: int
+    policy: ArchivePolicy = field(default_factory=ArchivePolicy)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeParts:
+    """The parts of a node that archiving uses."""
+
+    context: NodeContext
+    files: SnapshotFiles | None
+    wall_ms: Callable[[], int]
+    modules: Callable[[], Mapping[str, int]]  # returns those that the shard's data need
+
+
+@dataclass(slots=True)
+class _BaseUpload:
+    header: BaseHeader
+    snapshot: Snapshot | None  # None for a shard without data
+    parts_done: int = 0
+    sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)  # of the parts that were read
+
+
+class Session:
+    """One attempt to keep a shard's archive current. It ends with `close`, or by calling `on_failed`."""
+
+    def __init__(
+        self,
+        node: NodeParts,
+        marker: TimeMarker,
+        setup: ArchiveSetup,
+        worker: ArchiveWorker,
+        *,
+        on_stored: Callable[[], None],
+        on_failed: Callable[[str], None],
+    ) -> None:
+        self.backlog_done = 0  # requests after which more work was already waiting
+        self._node = node
+        self._context = node.context
+        self._snapshots = node.context.snapshots
+        self._marker = marker
+        self._setup = setup
+        self._policy = setup.policy
+        self._worker = worker
+        self._on_stored = on_stored
+        self._on_failed = on_failed
+        self._now_us = node.context.host.now_us
+        self._reader: LogReader | None = None
+        self._upload: _BaseUpload | None = None
+        self._progress: Progress | None = None
+        self._gap: tuple[int, str] | None = None  # its start and cause; logged when the archive continues
+        self._is_busy = self._is_closed = self._was_batch_full = False
+        self._log_has_turn = True
+        self._resumed_us = self._next_flush_us = self._next_prune_us = self._next_snapshot_us = 0
+        self._run(ShardWriter.resume, self._on_resumed)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._close_reader()
+        self._end_upload()
+
+    def flush_soon(self) -> None:
+        self._next_flush_us = 0
+
+    def poll(self) -> None:
+        """Send the worker its next request, if it is idle and there is work. Log entries take turns with
+        base snapshots and pruning."""
+        if self._is_busy or self._is_closed:
+            return
+        steps = (self._maybe_append, self._maybe_upload_or_prune)
+        self._log_has_turn = not self._log_has_turn
+        any(step() for step in (steps if self._log_has_turn else reversed(steps)))
+
+    # -- requests --
+
+    def _run(self, work: Callable[[ShardWriter], _T], on_result: Callable[[_T], None]) -> None:
+        self._is_busy = True
+        self._worker.run(work, partial(self._on_done, on_result))
+
+    def _on_done(self, on_result: Callable[[_T], None], result: _T | Exception) -> None:
+        if self._is_closed:
+            return
+        if isinstance(result, Exception):
+            self._on_failed(str(result))
+            return
+        self._is_busy = False
+        on_result(result)
+
+    def _on_progress(self, progress: Progress) -> None:
+        before, self._progress = self._progress, progress
+        if progress.archived.time_ms:
+            self._marker.archived = progress.archived
+            if self._gap is not None:
+                self._context.log.warning("archive_gap", after_ms=self._gap[0], reason=self._gap[1])
+                self._gap = None
+            if before is not None and before.archived != progress.archived:
+                self._on_stored()
+        has_backlog = self._was_batch_full or self._upload is not None or progress.has_expired_objects
+        self.backlog_done += has_backlog
+        if has_backlog or not self._next_flush_us:
+            self._context.call_later(CATCH_UP_PAUSE_US, self.poll)
+
+    # -- where to start --
+
+    def _on_resumed(self, position: StreamPoint | None) -> None:
+        self._resumed_us = self._now_us()
+        if position is None:
+            self._begin_generation(Index(0))
+        else:
+            self._reader = self._context.committed_log.read_after(position)
+            self._run(ShardWriter.progress, self._on_progress)
+
+    def _begin_generation(self, index_min: Index) -> None:
+        """Begin a new generation from the oldest snapshot at or after `index_min` that the log continues."""
+        context = self._context
+        self._close_reader()
+        self._end_upload()
+        index_min = max(index_min, Index(context.raft.first_index - 1))
+        kept = [] if self._snapshots is None else self._snapshots.kept
+        snapshot = next((one for one in kept if index_min <= one.index <= context.replica.stream.index), None)
+        if index_min == 0 and (snapshot is None or snapshot.index > 1):  # a restored file has index 1
+            snapshot, start, record, ranges = None, LOG_START, SlotRecord(), list(context.shard.slots)
+        elif snapshot is not None:
+            record = decode_record(bytes.fromhex(snapshot.moves)) if snapshot.moves else SlotRecord()
+            start, ranges = snapshot.point, [parse_slot_range(text) for text in snapshot.slots]
+        else:
+            self._on_failed("this node has no snapshot that its log continues")
+            return
+        # The first shard's configuration also lists the slots of removed shards, which it does not own.
+        slots = {slot for first, last in ranges for slot in range(first, last + 1)} - context.roster.orphans
+        self._reader = self._context.committed_log.read_after(start)
+        self._begin_upload(snapshot)
+        self._progress, self._next_flush_us = None, 0
+        initial = [str(each) for each in ranges_of(slots)]
+        self._run(
+            partial(ShardWriter.begin, start=start, initial_slots=initial, record=record), self._on_progress
+        )
+
+    def _close_reader(self) -> None:
+        if self._reader is not None:
+            self._reader.close()
+
+    # -- the log --
+
+    def _maybe_append(self) -> bool:
+        """Pass the next committed entries to the worker, and return whether there was anything to do."""
+        reader, now_us = self._reader, self._now_us()
+        assert reader is not None
+        entries, gone = self._read(reader)
+        self._was_batch_full = bool(entries) and not reader.has_caught_up
+        has_unstored = self._progress is None or reader.offset > self._progress.archived.offset
+        flush = gone is not None or (now_us >= self._next_flush_us and has_unstored)
+        if not entries and not flush:
+            return False
+        if flush:  # until a time can be restored, every batch is stored at once
+            has_time = self._progress is not None and self._progress.archived.time_ms
+            self._next_flush_us = now_us + (self._policy.flush_us if has_time else 1)
+        append = partial(
+            ShardWriter.append,
+            entries=entries,
+            end=reader.position,
+            modules=self._node.modules(),
+            flush=flush,
+        )
+        self._run(append, self._on_progress if gone is None else partial(self._on_log_ended, gone))
+        return True
+
+    def _read(self, reader: LogReader) -> tuple[list[Entry], LogPositionGone | None]:
+        """Read a batch of entries. Also returns the reason if the log does not continue after them."""
+        entries: list[Entry] = []
+        if reader.position.index > self._context.replica.stream.index:
+            # Either a newer primary has written the archive, or it holds another history.
+            is_newest = self._marker.confirmed_us > self._resumed_us
+            return entries, LogPositionGone("the archive is ahead of the log") if is_newest else None
+        end = reader.offset + self._policy.batch_bytes
+        try:
+            for _ in range(READS_MAX):
+                entries += reader.read(self._policy.batch_bytes)
+                if reader.has_caught_up or reader.offset >= end:
+                    break
+        except LogPositionGone as gone:
+            return entries, gone
+        return entries, None
+
+    def _on_log_ended(self, gone: LogPositionGone, progress: Progress) -> None:
+        if isinstance(gone, DataReplaced):
+            self._begin_generation(gone.index)
+            return
+        self._gap = progress.archived.time_ms, str(gone)
+        self._begin_generation(Index(0))
+
+    # -- base snapshots and pruning --
+
+    def _maybe_upload_or_prune(self) -> bool:
+        progress, context = self._progress, self._context
+        if self._upload is None and progress is not None and progress.wants_base:
+            self._choose_base(progress)
+        if progress is not None and progress.has_expired_objects:  # first, because the store may be full
+            self._run(ShardWriter.delete_expired, self._on_progress)
+        elif self._now_us() >= self._next_prune_us:
+            self._next_prune_us = self._now_us() + self._policy.prune_us
+            shards = [shard.id for shard in context.topology.shards]
+            find = partial(
+                ShardWriter.find_expired,
+                cutoff_ms=self._node.wall_ms() - self._setup.retention_ms,
+                shards=shards if context.shard.id == shards[0] else None,
+            )
+            self._run(find, self._on_progress)
+        elif self._upload is not None:
+            self._continue_upload(self._upload)
+        else:
+            return False
+        return True
+
+    def _choose_base(self, progress: Progress) -> None:
+        """Start uploading the node's newest snapshot that the archive reaches. Asks for a snapshot if the
+        node has none that is newer than the last base snapshot."""
+        snapshots = self._snapshots
+        if snapshots is None:
+            return
+        newer = [one for one in snapshots.kept if one.offset > (progress.base_offset or 0)]
+        if reached := [one for one in newer if one.offset <= progress.archived.offset]:
+            self._begin_upload(reached[-1])
+        elif not newer and self._now_us() >= self._next_snapshot_us:
+            self._next_snapshot_us = self._now_us() + SNAPSHOT_RETRY_US
+            snapshots.take(lambda snapshot, reason: None if snapshot is None else snapshots.release(snapshot))
+
+    def _begin_upload(self, snapshot: Snapshot | None) -> None:
+        header = EMPTY_BASE
+        if snapshot is not None and self._snapshots is not None:
+            self._snapshots.hold(snapshot)
+            header = BaseHeader(
+                Offset(snapshot.offset), snapshot.stream_crc32c, snapshot.size, snapshot.sha256,
+                snapshot.engine_version,
+            )  # fmt: skip
+        self._upload = _BaseUpload(header, snapshot)
+
+    def _end_upload(self) -> None:
+        upload, self._upload = self._upload, None
+        if upload is not None and upload.snapshot is not None and self._snapshots is not None:
+            self._snapshots.release(upload.snapshot)
+
+    def _continue_upload(self, upload: _BaseUpload) -> None:
+        position = upload.parts_done * self._policy.part_bytes
+        if upload.snapshot is not None and position < upload.header.size:
+            assert self._node.files is not None, "it has snapshots"
+            self._is_busy = True
+            read = partial(self._read_part, upload, upload.snapshot.name + DATA_SUFFIX, position)
+            self._node.files.run(read, partial(self._on_done, partial(self._on_part_read, upload)))
+        elif upload.sha256.hexdigest() != upload.header.sha256:
+            assert upload.snapshot is not None and self._snapshots is not None, "an empty file cannot differ"
+            self._snapshots.reverify(upload.snapshot)
+            self._on_failed(f"this node's {upload.snapshot.name} is damaged")
+        else:
+            self._end_upload()
+            self._context.log.info(
+                "archive_base_stored", offset=upload.header.offset, bytes=upload.header.size
+            )
+            self._run(partial(ShardWriter.finish_base, header=upload.header), self._on_progress)
+
+    def _read_part(self, upload: _BaseUpload, name: str, position: int, directory: Directory) -> bytes:
+        """Read a part of a snapshot's file and add it to the hash. This may run in another thread."""
+        with closing(directory.open(name)) as file:
+            data = file.read(position, min(self._policy.part_bytes, upload.header.size - position))
+        upload.sha256.update(data)
+        return data
+
+    def _on_part_read(self, upload: _BaseUpload, data: bytes) -> None:
+        add = partial(ShardWriter.add_part, header=upload.header, number=upload.parts_done, data=data)
+        upload.parts_done += 1
+        self._run(add, self._on_progress)

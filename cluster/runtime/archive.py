@@ -1,0 +1,172 @@
+"""Runs a node's archiver (node/archive/) with the settings in effect and a real store.
+
+The store is accessed by a child process, cluster/control/archive/worker.py. So the S3 client, the key
+provider and encryption never hold the node's interpreter lock, and a store that hangs can be abandoned. The
+child exits when its socket closes.
+"""
+
+import asyncio
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, Final, NamedTuple, TypeVar
+
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node import Node
+from azimuth.cluster.node.archive.session import ArchiveSetup
+from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.security.node_keys import NodeKeys
+from azimuth.cluster.runtime.settings.live import LiveSettings
+from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.writer import ShardWriter
+from azimuth.cluster.types import ShardId
+
+DAY_MS: Final = 86_400_000
+REQUEST_S: Final = 120.0
+EXIT_S: Final = 5.0
+LAST_FLUSH_S: Final = 2.0
+POLL_S: Final = 0.05
+PAUSE_US: Final = 10_000_000  # how long one request to complete the archive holds the clients' writes
+_T = TypeVar("_T")
+_Request = tuple[Callable[[ShardWriter], Any], Callable[[Any], None]]
+
+
+class WorkerConfig(NamedTuple):
+    """The first message to a worker process."""
+
+    store: str
+    cluster: ClusterInfo
+    shard: ShardId
+    key_provider: str  # "" if the cluster is not encrypted
+
+
+class WorkerProcess:
+    """An `ArchiveWorker` that passes its work to a child process through a thread. The child is started when
+    it is needed, and again after it has ended or timed out."""
+
+    def __init__(self, config: Callable[[], WorkerConfig], loop: asyncio.AbstractEventLoop) -> None:
+        self._config = config
+        self._loop = loop
+        self._queue: SimpleQueue[_Request | None] = SimpleQueue()
+        self._child: tuple[subprocess.Popen[bytes], Connection, WorkerConfig] | None = None
+        threading.Thread(target=self._serve, name="archive", daemon=True).start()
+
+    def run(self, work: Callable[[ShardWriter], _T], on_done: Callable[[_T | Exception], None]) -> None:
+        self._queue.put((work, on_done))
+
+    def close(self) -> None:
+        self._queue.put(None)
+
+    def _serve(self) -> None:
+        while (request := self._queue.get()) is not None:
+            work, on_done = request
+            try:
+                result = self._call(work)
+            except (OSError, EOFError) as error:
+                self._end_child()
+                result = AzimuthError(str(error) or "the archive's worker process has ended")
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(on_done, result)
+        self._end_child()
+
+    def _call(self, work: Callable[[ShardWriter], Any]) -> Any:
+        if self._child is not None and work is ShardWriter.resume and self._child[2] != self._config():
+            self._end_child()  # a key rotation has changed the provider
+        if self._child is None:
+            ours, theirs = Pipe()
+            with theirs:
+                argv = [sys.executable, "-P", "-m", "azimuth.cluster.control.archive.worker"]
+                self._child = subprocess.Popen(argv, stdin=theirs.fileno()), ours, self._config()
+            ours.send(self._child[2])
+        connection = self._child[1]
+        connection.send(work)
+        if not connection.poll(REQUEST_S):
+            raise TimeoutError(f"the store has not responded for {REQUEST_S:g} s")
+        return connection.recv()
+
+    def _end_child(self) -> None:
+        if self._child is not None:
+            (process, connection, _), self._child = self._child, None
+            connection.close()
+            try:
+                process.wait(EXIT_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+
+
+class ProcessArchive:
+    """The link between a node's archiver and its process: settings, status and admin requests."""
+
+    def __init__(self, node: Node, settings: LiveSettings, directory: Path, keys: NodeKeys | None) -> None:
+        """Apply the archive settings now and after each change. `directory` holds cluster.toml."""
+        self._node = node
+        self._settings = settings
+        self._directory = directory
+        self._keys = keys
+        self._loop = asyncio.get_running_loop()
+        self._applied = (0, "")
+        node.cluster_settings.observers.append(self._apply)
+        self._apply()
+
+    def _apply(self) -> None:
+        snapshots = self._settings.config.snapshots
+        days = snapshots.archive_days
+        store = snapshots.store_in(self._directory) if days else ""
+        if (days, store) != self._applied:
+            self._applied = days, store
+            open_worker = partial(WorkerProcess, partial(self._worker_config, store), self._loop)
+            self._node.archiver.configure(ArchiveSetup(open_worker, days * DAY_MS) if days else None)
+
+    def _worker_config(self, store: str) -> WorkerConfig:
+        config = self._settings.config
+        cluster = ClusterInfo(config.topology.cluster_id, config.topology.name, config.plain)
+        return WorkerConfig(
+            store, cluster, self._node.shard.id, "" if self._keys is None else self._keys.provider
+        )
+
+    def problems(self) -> list[str]:
+        return [problem] if (problem := self._node.archiver.problem()) else []
+
+    def counters(self) -> dict[str, int]:
+        archiver = self._node.archiver
+        return {
+            "can_archive": 1,
+            **({"archive_failures": archiver.failures} if archiver.is_enabled else {}),
+            **({"archive_lag_ms": archiver.lag_ms()} if archiver.is_active else {}),
+        }
+
+    def answer(self, request: admin_pb2.ArchiveRequest) -> admin_pb2.ArchiveReply:
+        """Make the archive catch up for the next seconds, and report how far it reaches."""
+        node, archiver = self._node, self._node.archiver
+        if archiver.is_enabled:
+            if request.pause_writes:
+                node.clients.pause_clients(PAUSE_US, writes_only=True)
+            archiver.hurry()
+        return admin_pb2.ArchiveReply(
+            enabled=archiver.is_enabled,
+            active=archiver.is_active,
+            archived_ms=archiver.marker.archived.time_ms,
+            settled_ms=archiver.marker.settled_ms,
+            backlog_done=archiver.backlog_done,
+            failures=archiver.failures,
+            failure=archiver.failure or archiver.marker.failure,
+        )
+
+    async def flush(self) -> None:
+        """Store the committed log before a primary without a successor exits. Gives up after a moment."""
+        archiver, deadline = self._node.archiver, self._loop.time() + LAST_FLUSH_S
+        if not archiver.is_active:
+            return
+        self._node.clients.pause_clients(PAUSE_US, writes_only=True)
+        wanted_ms = archiver.marker.last_ms
+        while archiver.is_active and archiver.marker.archived.time_ms < wanted_ms:
+            if self._loop.time() > deadline or archiver.failure:
+                return
+            archiver.hurry()
+            await asyncio.sleep(POLL_S)

@@ -1,0 +1,168 @@
+"""The names and headers of the objects in a cluster's log archive.
+
+    archive.CLUSTER_ID/cluster                                    `ClusterInfo`
+    archive.CLUSTER_ID/key                                        the wrapped key, if the archive is encrypted
+    archive.CLUSTER_ID/SHARD/GENERATION/START-END-MIN-MAX-N.log   a segment: the effects `[START, END)`
+    archive.CLUSTER_ID/SHARD/GENERATION/OFFSET-HASH-I.part        part I of a base snapshot's RDB file
+    archive.CLUSTER_ID/SHARD/GENERATION/OFFSET-HASH-N.base        the header of a base snapshot of N parts
+
+A segment's name has the earliest and latest time of its N spans (timeline.py), so that a listing is enough to
+find gaps and to prune. A base snapshot exists once its header does, which is written last. A *generation* is
+a part of the archive with one history. A new one begins whenever a node cannot continue the archive from its
+log. Offsets of different generations are never combined.
+"""
+
+import re
+from dataclasses import asdict, dataclass, field
+from typing import Final, NamedTuple
+
+from azimuth.cluster.shard.archive.objects import Fields
+from azimuth.cluster.shard.archive.timeline import Timeline, decode_timeline
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
+from azimuth.cluster.shard.snapshot.manifest import StreamPoint
+from azimuth.cluster.types import Offset
+
+ARCHIVE_PREFIX: Final = "archive."
+_SEGMENT: Final = re.compile(r"(.*/\d+/)(\d+)-(\d+)-(\d+)-(\d+)-(\d+)\.log")
+_BASE: Final = re.compile(r"(.*/\d+/)(\d+)-([0-9a-f]+)-(\d+)\.(base|part)")
+
+
+class ClusterInfo(NamedTuple):
+    """The identity of the cluster that an archive belongs to."""
+
+    cluster_id: str
+    name: str
+    plain: bool
+
+
+def archive_folder(cluster_id: str) -> str:
+    return f"{ARCHIVE_PREFIX}{cluster_id}/"
+
+
+def cluster_object(cluster_id: str) -> str:
+    return f"{archive_folder(cluster_id)}cluster"
+
+
+def key_object(cluster_id: str) -> str:
+    return f"{archive_folder(cluster_id)}key"
+
+
+def shard_folder(cluster_id: str, shard: str) -> str:
+    return f"{archive_folder(cluster_id)}{shard}/"
+
+
+def generation_folder(cluster_id: str, shard: str, generation: int) -> str:
+    return f"{shard_folder(cluster_id, shard)}{generation:06d}/"
+
+
+class Segment(NamedTuple):
+    """The name of a segment. The last three fields are 0 if it contains no time mark."""
+
+    folder: str
+    start: Offset
+    end: Offset
+    min_ms: int
+    max_ms: int
+    spans: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.folder}{self.start:016d}-{self.end:016d}-{self.min_ms}-{self.max_ms}-{self.spans}.log"
+
+
+class Base(NamedTuple):
+    """The name of a base snapshot. One without parts stands for a shard without data."""
+
+    folder: str
+    offset: Offset
+    hash: str  # the beginning of the file's SHA-256, because nodes write different files for the same data
+    parts: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.folder}{self.offset:016d}-{self.hash}-{self.parts}.base"
+
+    def part_name(self, number: int) -> str:
+        return f"{self.folder}{self.offset:016d}-{self.hash}-{number}.part"
+
+
+class Part(NamedTuple):
+    """The name of a part of a base snapshot."""
+
+    folder: str
+    offset: Offset
+    name: str
+
+
+def parse_name(name: str) -> Segment | Base | Part | None:
+    """Parse the name of an object in a shard's folder. Returns None for any other file."""
+    parsed: Segment | Base | Part | None = None
+    if found := _SEGMENT.fullmatch(name):
+        start, end, min_ms, max_ms, spans = map(int, found.groups()[1:])
+        parsed = Segment(found[1], Offset(start), Offset(end), min_ms, max_ms, spans)
+    elif (found := _BASE.fullmatch(name)) and found[5] == "base":
+        parsed = Base(found[1], Offset(int(found[2])), found[3], int(found[4]))
+    elif found:
+        parsed = Part(found[1], Offset(int(found[2])), name)
+    return parsed if parsed is not None and parsed.name == name else None
+
+
+class BaseHeader(NamedTuple):
+    """The description of a base snapshot's RDB file."""
+
+    offset: Offset
+    stream_crc32c: int
+    size: int
+    sha256: str
+    engine_version: str
+
+
+class SlotChange(NamedTuple):
+    """A shard's slot record, and the stream offset from which it applies."""
+
+    offset: Offset
+    record: SlotRecord
+
+
+@dataclass(slots=True)
+class SegmentHeader:
+    """The description of a segment's effects. It also holds all the state that a writer needs to continue."""
+
+    start: StreamPoint
+    end: StreamPoint
+    initial_slots: list[str]  # the ranges that the shard owns unless its slot record says otherwise
+    changes: list[SlotChange]  # ascending, beginning with the record of the timeline's first point
+    timeline: Timeline
+    engines: list[str]  # the versions that wrote the effects, in hex (shard/engine_version.py)
+    modules: dict[str, int] = field(default_factory=dict)  # that the engine had loaded (shard/modules.py)
+
+    def encode(self) -> Fields:
+        return {
+            "start": asdict(self.start),
+            "end": asdict(self.end),
+            "initial_slots": self.initial_slots,
+            "changes": [[offset, record.encode().hex()] for offset, record in self.changes],
+            "timeline": asdict(self.timeline),
+            "engines": self.engines,
+            "modules": self.modules,
+        }
+
+    def begin_next(self) -> None:
+        """Turn this header into that of the following segment, which is still empty."""
+        self.timeline.begin_segment()
+        last = self.timeline.last
+        needed = self.changes[-1].record.version if last is None else last.slots_version
+        self.changes = [change for change in self.changes if change.record.version >= needed]
+        self.start, self.engines = self.end, []
+
+
+def decode_segment_header(fields: Fields) -> SegmentHeader:
+    return SegmentHeader(
+        start=StreamPoint(**fields["start"]),
+        end=StreamPoint(**fields["end"]),
+        initial_slots=fields["initial_slots"],
+        changes=[SlotChange(offset, decode_record(bytes.fromhex(it))) for offset, it in fields["changes"]],
+        timeline=decode_timeline(fields["timeline"]),
+        engines=fields["engines"],
+        modules=fields["modules"],
+    )
