@@ -605,7 +605,7 @@ class ModelEngine:
     def ask_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
         self._when_offset_known(lambda: on_digest(self._offset, self.digest()))
 
-    def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
+    def ask_last_digest(self, on_digest: Callable[[Offset, str], None], *, as_saved: bool = False) -> None:
         self.ask_digest(on_digest)  # the model's digest is always complete
 
     def digest(self) -> str:
