@@ -19,6 +19,7 @@ from azimuth.cli.options import (
 )
 from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.settings import warn_about_settings_without_effect
+from azimuth.cli.snapshot.archive import absolute_store, archive_completed
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.local.status import collect, has_caught_up, shared_host_warnings
@@ -37,7 +38,7 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.control.local.up import (
     up as bring_up,
 )
-from azimuth.cluster.runtime.config import SNAPSHOTS_NAME
+from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, SNAPSHOTS_NAME
 
 WATCH_INTERVAL_S = 0.5
 
@@ -82,6 +83,17 @@ WATCH_INTERVAL_S = 0.5
     help="Make a snapshot every day, and keep it for this many days.  [default: 0, none]",
 )
 @click.option(
+    "--archive-days",
+    type=click.IntRange(0, RETENTION_DAYS_MAX),
+    help="Archive the log, so that any second of this many days can be restored.  [default: 0, none]",
+)
+@click.option(
+    "--store",
+    callback=absolute_store,
+    help="Where daily snapshots and the archive go: a directory or s3://BUCKET/PREFIX.  "
+    "[default: snapshots in --dir]",
+)
+@click.option(
     "--tls",
     is_flag=True,
     default=None,
@@ -116,6 +128,7 @@ def up(directory: Path, as_json: bool, **options: Any) -> None:
         azimuth up --durability async --dir loses
         azimuth up --shards 1 --port 8001 --dir small
         azimuth up --retention-days 7
+        azimuth up --archive-days 7 --store s3://backups/azimuth
         azimuth up --tls --encrypt
         azimuth up --plain
         azimuth up --plain --module ./rejson.so --module ./redisearch.so
@@ -178,6 +191,9 @@ def print_up_result(launcher: Launcher, result: UpResult) -> None:
 def down(wipe: bool, directory: Path) -> None:
     """Stop every node and keep the data. (An asynchronous cluster has none on disk.)
 
+    A log archive is completed first. If that fails, the nodes stop anyway, nothing is deleted, and the exit
+    code is 1.
+
     \b
     Examples:
         azimuth down
@@ -187,7 +203,7 @@ def down(wipe: bool, directory: Path) -> None:
     if wipe and not launcher.directory.exists():
         click.echo(f"nothing in {directory}")
         return
-    with progress("stopping"):
+    with progress("stopping") as on_progress, archive_completed(launcher, on_progress, wipe=wipe):
         ended = bring_down(launcher, wipe)
     if ended:
         click.echo(f"stopped {counted(len(ended), 'node')}")

@@ -22,6 +22,7 @@ from azimuth.cli.options import (
     module_option,
 )
 from azimuth.cli.output import make_console, print_json
+from azimuth.cli.snapshot.archive import archive_json, maybe_delete_archive, print_archives
 from azimuth.cli.snapshot.restore import import_command, restore
 from azimuth.cli.snapshot.schedule import schedule
 from azimuth.cli.snapshot.stores import bar, key_provider, open_store, size_text, store_option, vars_of
@@ -117,17 +118,19 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
 @store_option
 @json_option
 def list_command(directory: Path, store: str | None, as_json: bool) -> None:
-    """Show all snapshots of a store, the oldest first.
+    """Show all snapshots of a store, the oldest first, and the times that its log archives can restore.
 
     \b
     Examples:
         azimuth snapshot list
         azimuth snapshot list --store s3://bucket/azimuth --json
     """
+    from azimuth.cluster.control.archive.listing import list_archives
+    from azimuth.cluster.control.archive.store import RepositoryStore
     from azimuth.cluster.control.snapshots.catalog import list_sets
 
     repository = open_store(store, directory)
-    found = list_sets(repository)
+    found, archives = list_sets(repository), list_archives(RepositoryStore(repository))
     if as_json:
         print_json(
             {
@@ -135,6 +138,7 @@ def list_command(directory: Path, store: str | None, as_json: bool) -> None:
                 "snapshots": [summary_json(each) for each in found.sets],
                 "damaged": found.damaged,
                 "unfinished": found.unfinished,
+                "archives": [archive_json(each) for each in archives],
             }
         )
         return
@@ -142,6 +146,7 @@ def list_command(directory: Path, store: str | None, as_json: bool) -> None:
         click.echo(f"no snapshots in {repository.location}")
     else:
         make_console().print(list_table(found.sets))
+    print_archives(archives)
     for text in found.damaged.values():
         click.echo(f"azimuth: {text}", err=True)
     for name in found.unfinished:
@@ -175,7 +180,7 @@ def describe(name: str, directory: Path, store: str | None, as_json: bool) -> No
 @store_option
 @json_option
 def delete(name: str, directory: Path, store: str | None, as_json: bool) -> None:
-    """Delete a snapshot, also an unfinished one.
+    """Delete a snapshot, also an unfinished one. The name archive.CLUSTER_ID deletes a log archive.
 
     \b
     Example:
@@ -184,6 +189,8 @@ def delete(name: str, directory: Path, store: str | None, as_json: bool) -> None
     from azimuth.cluster.control.snapshots.catalog import delete_set
 
     repository = open_store(store, directory)
+    if maybe_delete_archive(repository, name, as_json=as_json):
+        return
     whole = delete_set(repository, name)
     if as_json:
         print_json({"name": name, "store": repository.location, "unfinished": not whole})

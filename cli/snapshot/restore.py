@@ -21,6 +21,7 @@ from azimuth.cli.options import (
 from azimuth.cli.output import print_json
 from azimuth.cli.password_file import read_first_password
 from azimuth.cli.snapshot.stores import bar, open_store, size_text, vars_of
+from azimuth.cli.snapshot.to_time import check_source, prepare, time_options
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions, counted
 from azimuth.cluster.runtime.system.directory import expanded
@@ -52,6 +53,7 @@ def new_cluster_options(command: Command) -> Command:
                 type=int,
                 help="Make a snapshot every day, and keep it for this many days.",
             ),
+            click.option("--archive-days", type=int, help="As for `azimuth up`."),
             click.option(
                 "--plain",
                 is_flag=True,
@@ -82,7 +84,8 @@ def running_cluster_options(command: Command) -> Command:
 
 
 @click.command()
-@click.argument("name")
+@click.argument("name", required=False)
+@time_options
 @click.option(
     "--dir",
     "directory",
@@ -100,7 +103,10 @@ def running_cluster_options(command: Command) -> Command:
 @dry_run_option
 @json_option
 def restore(
-    name: str,
+    name: str | None,
+    to_time: str | None,
+    cluster: str | None,
+    shift_expiry: bool,
     directory: Path,
     store: str | None,
     user: str | None,
@@ -110,7 +116,7 @@ def restore(
     as_json: bool,
     **options: Any,
 ) -> None:
-    """Make a new cluster from a snapshot, with any number of shards.
+    """Make a new cluster from a snapshot or as of a time, with any number of shards.
 
     The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
     deleted. Without --shards it has as many shards as the old one. If the snapshot needs modules, give
@@ -123,6 +129,7 @@ def restore(
     Examples:
         azimuth snapshot restore before-upgrade --dir restored --port 8001
         azimuth snapshot restore nightly --store s3://bucket/azimuth --dir restored --shards 5 --tls
+        azimuth snapshot restore --to-time 2026-12-26T10:15:00Z --store s3://bucket/azimuth --dir restored
     """
     import os
 
@@ -130,11 +137,27 @@ def restore(
     from azimuth.cluster.control.snapshots.needed_modules import check_target_has, modules_in, needed_by
     from azimuth.cluster.control.snapshots.restore.run import restore_set
 
+    check_source(name, to_time, cluster, shift_expiry)
     current = Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY))
     source = open_store(store, current)
-    found = load_set(source, name)
     launcher = Launcher(directory)
     wanted = wanted_cluster(launcher, options)
+    if name is None:
+        login = read_login(user, password_file)
+        with bar() as report:
+            job, wanted, what, fields = prepare(
+                source, str(to_time), cluster, Launcher(current), launcher, wanted, report
+            )
+            if dry_run:
+                job.verify(report)
+            else:
+                done = job.run(report, login, shift_expiry=shift_expiry, may_pause=not no_pause)
+        if dry_run:
+            print_dry_run(what, job.size, launcher, wanted, as_json, **fields)
+        else:
+            print_restored(f"restored {what}", launcher, done, as_json, **fields)
+        return
+    found = load_set(source, name)
     if wanted is not None and wanted.shards is None:
         wanted = replace(wanted, shards=len(found.pieces))
     needed = needed_by(piece.snapshot for piece in found.pieces)
@@ -215,7 +238,9 @@ def import_command(
     print_restored(f"imported {path.name}", launcher, done, as_json)
 
 
-def print_dry_run(what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool) -> None:
+def print_dry_run(
+    what: str, size: int, launcher: Launcher, wanted: UpOptions | None, as_json: bool, **fields: object
+) -> None:
     """Print what a snapshot restore or an RDB import would write, for --dry-run.
 
     `what` names the source and `size` is its size in bytes. `wanted` holds the options for a new target
@@ -225,7 +250,7 @@ def print_dry_run(what: str, size: int, launcher: Launcher, wanted: UpOptions | 
     shards = (wanted.shards or default) if wanted else len(launcher.topology.shards)
     if as_json:
         where = {"dir": str(launcher.directory), "shards": shards, "new": wanted is not None}
-        print_json({"done": False, "bytes": size, **where})
+        print_json({"done": False, "bytes": size, **where, **fields})
         return
     into = "a new cluster" if wanted else "the cluster"
     click.echo(
@@ -234,9 +259,9 @@ def print_dry_run(what: str, size: int, launcher: Launcher, wanted: UpOptions | 
     )
 
 
-def print_restored(what: str, launcher: Launcher, done: Any, as_json: bool) -> None:
+def print_restored(what: str, launcher: Launcher, done: Any, as_json: bool, **fields: object) -> None:
     if as_json:
-        print_json({"dir": str(launcher.directory), **vars_of(done)})
+        print_json({"dir": str(launcher.directory), **vars_of(done), **fields})
         return
     click.echo(
         f"{what}: {counted(done.keys, 'key')}, {size_text(done.bytes)}, in {done.seconds:.1f} s; "

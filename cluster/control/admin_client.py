@@ -167,6 +167,11 @@ class AdminClient:
         request = admin_pb2.KeysRequest(provider=provider)
         return self._ask_all(nodes, lambda stub: stub.Keys, request, timeout_s)
 
+    def archive(self, nodes: Sequence[NodeId], *, pause_writes: bool) -> dict[NodeId, admin_pb2.ArchiveReply]:
+        """Make `nodes` archive their logs without delay, and return the state of those that answer."""
+        request = admin_pb2.ArchiveRequest(pause_writes=pause_writes)
+        return self._ask_all(nodes, lambda stub: stub.Archive, request, 1.0)
+
     def digests(
         self, nodes: Sequence[NodeId], timeout_s: float = 30.0
     ) -> dict[NodeId, admin_pb2.DigestReply]:

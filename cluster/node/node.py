@@ -24,6 +24,8 @@ from azimuth.cluster.front.engine.cursors import mark_of
 from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.users import EngineUsers
+from azimuth.cluster.node.archive.archiver import Archiver
+from azimuth.cluster.node.archive.session import NodeParts
 from azimuth.cluster.node.auto_replace import AutoReplace
 from azimuth.cluster.node.balancing import Balancing
 from azimuth.cluster.node.bootstrap import ShardBootstrap
@@ -137,6 +139,11 @@ class Node(NodeContext):
         self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
         self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
         self.following = Following(self, self.clients, rng, self._pass_effects)
+        files = None if snapshot_setup is None else snapshot_setup.shell.files
+        self.archiver = Archiver(
+            NodeParts(self, files, self.clients.wall_ms, lambda: self.modules.in_use),
+            self.clients.lanes.execute,
+        )
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
             self.clients.native_path = make_native_path(self.clients)
@@ -226,6 +233,7 @@ class Node(NodeContext):
 
     def stop(self) -> None:
         self.following.close()
+        self.archiver.stop()
         if self.snapshots is not None:
             self.snapshots.stop()
         self.replica.stop()
@@ -386,6 +394,7 @@ class Node(NodeContext):
             raise ValueError(self.clients.write_refusal)
         if self.snapshots is None or self.moves.busy:
             raise ValueError("snapshots are disabled on this node, or slots are moving")
+        seen = self.archiver.before_upload(seen)
         return Upload(self.raft, self.replica, self.snapshots.adopt(manifest), seen)
 
     def _load(self, entry: Entry) -> None:
@@ -525,6 +534,7 @@ class Node(NodeContext):
                 self.cluster_settings.on_committed(entry)
         if self.snapshots is not None and self.following.record is not following:
             self.snapshots.origin = replace(self.snapshots.origin, following=self.following.encoded)
+        self.archiver.on_committed(committed)
         self.replica.on_committed(committed)
         self.following.on_progress()
         if slots_changed:
@@ -783,6 +793,7 @@ class Node(NodeContext):
             self.clients.unblock_for_failover()
         self.clients.update_native_path()
         self._gossip.update_health(self.host.now_us())
+        self.archiver.on_serving_changed()
         self.clients.retry_soon()
 
     # -- from the engine (`EngineEvents`) --------------------------------------------------------------

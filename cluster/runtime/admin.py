@@ -452,6 +452,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._process.node.bootstrap.accept_loss()
         return admin_pb2.AcceptLossReply()
 
+    async def Archive(self, request: admin_pb2.ArchiveRequest, context: Context) -> admin_pb2.ArchiveReply:
+        await self._admit(context)
+        return self._process.archive.answer(request)
+
     async def _change_access(self, action: str, fields: dict[str, Any]) -> users.Access:
         node = self._process.node
         if node.shard.id != node.topology.shards[0].id or not node.is_primary or node.users.engine is None:

@@ -106,6 +106,7 @@ class SnapshotSettings:
     daily_at: str = "03:00"  # HH:MM, UTC
     retention_days: int = 0  # 0: no automatic snapshots
     store: str = ""  # see `store_in`
+    archive_days: int = 0  # how long the log is archived for point-in-time restore; 0: not at all
     enabled: bool = True
     log_bytes: int = 64 << 20
     size_fraction: float = 0.5
@@ -117,6 +118,8 @@ class SnapshotSettings:
             raise ConfigError(f'snapshots.daily_at: must be a time like "03:00", not {self.daily_at!r}')
         if not 0 <= self.retention_days <= RETENTION_DAYS_MAX:
             raise ConfigError(f"snapshots.retention_days: must be between 0 and {RETENTION_DAYS_MAX}")
+        if not 0 <= self.archive_days <= RETENTION_DAYS_MAX:
+            raise ConfigError(f"snapshots.archive_days: must be between 0 and {RETENTION_DAYS_MAX}")
         if not LOG_BYTES_LEAST <= self.log_bytes <= LOG_BYTES_MOST:
             raise ConfigError(f"snapshots.log_bytes: must be between {LOG_BYTES_LEAST} and {LOG_BYTES_MOST}")
         if not 0 <= self.size_fraction <= SIZE_FRACTION_MAX:
@@ -517,6 +520,8 @@ def render(config: ClusterConfig) -> str:
     if raft.round_trip_ms and config.limits.unavailable_wait_ms == derived_wait_ms:
         del values["limits"]["unavailable_wait_ms"]  # so that it follows an edited round_trip_ms
     values["snapshots"] = asdict(config.snapshots)
+    if not config.snapshots.archive_days:
+        del values["snapshots"]["archive_days"]  # version 0.2.0 refuses the key
     values["shards"] = [_shard_values(shard) for shard in topology.shards]
     return _HEADER + tomli_w.dumps(values)
 

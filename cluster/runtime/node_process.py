@@ -44,6 +44,7 @@ from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.node.native_handoff import LogHandoff
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.runtime.archive import ProcessArchive
 from azimuth.cluster.runtime.auto_replace import AutoReplacer
 from azimuth.cluster.runtime.config import (
     ClusterConfig,
@@ -351,6 +352,7 @@ class NodeProcess:
         self.snapshots.follow(self.node)
         links = self.node.following.links = SourceLinks(lambda: self.topology)
         self.replication = ReplicationAdmin(self.node, links)
+        self.archive = ProcessArchive(self.node, self.settings, self._config_path.parent, self.keys)
         if self.engine is not None:
             self._crash_loop = CrashLoop(self.engine)
             self.checker = ConsistencyChecker(
@@ -549,6 +551,8 @@ class NodeProcess:
             self.stopped.set()
 
     async def close(self) -> None:
+        if self._node_created:
+            await self.archive.flush()
         self._end_engines()
         if self._listener is not None:
             self._listener.close()
@@ -595,6 +599,7 @@ class NodeProcess:
             *follower_problems(self.node),
             *self._daily.problems(),
             *self.replication.problems(),
+            *self.archive.problems(),
             *self.settings.problems(),
             *self._settings_files.problems(),
             *self._history_files.problems([spec.id for spec in self.node.shard.nodes]),
@@ -641,6 +646,7 @@ class NodeProcess:
             "serving_after_ms": self._serving_after_us // 1000,
             **({} if self.keys is None else {"key_lost": int(bool(self.keys.lost))}),
             **self.snapshots.counters(),
+            **self.archive.counters(),
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.checker is None else self.checker.counters()),
             **self.node.bootstrap.counters(),

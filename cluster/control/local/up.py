@@ -76,6 +76,7 @@ class UpOptions:
     allow_unsafe_placement: bool = False
     durability: Durability | None = None
     retention_days: int | None = None
+    archive_days: int | None = None
     tls: bool | None = None
     plain: bool | None = None
     sentinel_master_name: str | None = None
@@ -148,7 +149,8 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     if launcher.half_restored:
         raise ConfigError(launcher.half_restored)
     launcher.startable()
-    asks_for_settings = options.retention_days is not None or options.preferred_region is not None
+    settings = (options.retention_days, options.archive_days, options.store, options.preferred_region)
+    asks_for_settings = any(setting is not None for setting in settings)
     check_agrees(effective_config(launcher) if asks_for_settings else config, options)
     check_same_modules(launcher, options.modules)
     warnings = check_survives_a_zone(config, launcher.config_path)
@@ -224,6 +226,8 @@ def plan(options: UpOptions) -> ClusterConfig:
         raise ConfigError("--region and --round-trip-ms cannot be used with --durability async")
     if durability == "async" and options.retention_days:
         raise ConfigError("an asynchronous cluster has no snapshots: leave --retention-days out")
+    if durability == "async" and options.archive_days:
+        raise ConfigError("an asynchronous cluster has no log to archive: leave --archive-days out")
     engine = find_engine(options.engine)
     version = check_engine(engine)
     modules = find_modules(options.modules)
@@ -258,7 +262,11 @@ def plan(options: UpOptions) -> ClusterConfig:
         modules=tuple(map(str, modules)),
         allow_unsafe_placement=bool(unsafe),
         durability=durability,
-        snapshots=SnapshotSettings(retention_days=options.retention_days or 0, store=options.store or ""),
+        snapshots=SnapshotSettings(
+            retention_days=options.retention_days or 0,
+            archive_days=options.archive_days or 0,
+            store=options.store or "",
+        ),
         tls=TLS_NAME if options.tls else "",
         plain=bool(options.plain),
         sentinel_master_name=DEFAULT_MASTER_NAME if master_name is None else master_name,
@@ -340,6 +348,11 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
     configuration."""
     if options.encrypt and not config.encryption:
         raise ConfigError("this cluster is not encrypted; `azimuth keys enable` encrypts it while it runs")
+    if options.archive_days not in (None, config.snapshots.archive_days):
+        raise ConfigError(
+            f"this cluster has --archive-days {config.snapshots.archive_days}: `azimuth snapshot schedule "
+            f"--archive-days {options.archive_days}` changes that"
+        )
     topology = config.topology
     saved_replicas = sum(not (node.journal_only or node.joining) for node in topology.shards[0].nodes) - 1
     saved_engine = config.engine_path
@@ -355,6 +368,7 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
         ("--engine", asked_engine, saved_engine or "the bundled one"),
         ("--durability", options.durability, config.durability),
         ("--retention-days", options.retention_days, config.snapshots.retention_days),
+        ("--store", options.store, config.snapshots.store or "none"),
         ("--tls", options.tls, bool(config.tls)),
         ("--plain", options.plain, config.plain),
         ("--sentinel-master-name", options.sentinel_master_name, config.sentinel_master_name),

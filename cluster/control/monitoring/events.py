@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.control.archive.events import archive_message, event_time
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.types import NodeId
@@ -111,7 +112,7 @@ def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
     }
 
     def place(line: Line) -> tuple[str, int, str, str]:
-        at = line["timestamp"]
+        at = event_time(line)
         if line["event"] == "serving_changed":
             at = max(at, primaries.get((line["shard"], line.get("term")), at))
         return at, _PRIMARY_FIRST.get(line.get("new", ""), 1), line["node"], line["timestamp"]
@@ -188,6 +189,8 @@ class _History:
             case "mismatch_repaired":
                 key = f"Key {line['key']}" if line["key"] else "A key that differed"
                 add_event("mismatch_repaired", f"{key} is the same on all members of shard {shard} again")
+            case "archive_failed" | "archive_gap" | "archive_resumed" | "flushed":
+                add_event(kind, archive_message(line))
             case "snapshot_taken":
                 add_event("snapshot_made", f"Node {node} made a snapshot of shard {shard}")
             case "daily_snapshot" if line.get("made", True):  # false if that day's snapshot existed

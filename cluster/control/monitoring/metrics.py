@@ -51,6 +51,8 @@ NODE = (
     Figure("snapshots_made", "snapshots_made", "Snapshots that the node has made."),
     Figure("snapshots_failed", "snapshots_failed", "Snapshots that came to nothing."),
     Figure("daily_snapshots_failed", "daily_snapshots_failed", "Daily snapshots that came to nothing."),
+    Figure("archive_lag_ms", "archive_lag_seconds", "The age of the newest restorable time.", "gauge", 0.001),
+    Figure("archive_failures", "archive_failures", "Failed attempts to archive the log."),
     Figure("snapshot_bytes", "snapshot_bytes", "The newest snapshot.", "gauge"),
     Figure("check_keys", "consistency_keys_compared", "Keys that the node has compared with its replicas."),
     Figure("check_passes", "consistency_passes", "Passes of the consistency check over all keys."),

@@ -24,6 +24,9 @@ AUDIT_BYTES_MAX: Final = 8 << 20
 NOTABLE: Final = frozenset(
     {
         "all_logs_lost",
+        "archive_failed",
+        "archive_gap",
+        "archive_resumed",
         "daily_snapshot",
         "daily_snapshot_failed",
         "data_loss_accepted",
@@ -34,6 +37,7 @@ NOTABLE: Final = frozenset(
         "following_link_broken",
         "following_started",
         "following_stopped",
+        "flushed",
         "members_changed",
         "mismatch_found",
         "mismatch_repaired",

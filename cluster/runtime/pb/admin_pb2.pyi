@@ -360,6 +360,30 @@ class AcceptLossReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
+class ArchiveRequest(_message.Message):
+    __slots__ = ("pause_writes",)
+    PAUSE_WRITES_FIELD_NUMBER: _ClassVar[int]
+    pause_writes: bool
+    def __init__(self, pause_writes: _Optional[bool] = ...) -> None: ...
+
+class ArchiveReply(_message.Message):
+    __slots__ = ("enabled", "active", "archived_ms", "settled_ms", "backlog_done", "failures", "failure")
+    ENABLED_FIELD_NUMBER: _ClassVar[int]
+    ACTIVE_FIELD_NUMBER: _ClassVar[int]
+    ARCHIVED_MS_FIELD_NUMBER: _ClassVar[int]
+    SETTLED_MS_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_DONE_FIELD_NUMBER: _ClassVar[int]
+    FAILURES_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    enabled: bool
+    active: bool
+    archived_ms: int
+    settled_ms: int
+    backlog_done: int
+    failures: int
+    failure: str
+    def __init__(self, enabled: _Optional[bool] = ..., active: _Optional[bool] = ..., archived_ms: _Optional[int] = ..., settled_ms: _Optional[int] = ..., backlog_done: _Optional[int] = ..., failures: _Optional[int] = ..., failure: _Optional[str] = ...) -> None: ...
+
 class EventsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -109,6 +109,11 @@ class AdminStub:
                 request_serializer=admin__pb2.AcceptLossRequest.SerializeToString,
                 response_deserializer=admin__pb2.AcceptLossReply.FromString,
                 _registered_method=True)
+        self.Archive = channel.unary_unary(
+                '/azimuth.admin.Admin/Archive',
+                request_serializer=admin__pb2.ArchiveRequest.SerializeToString,
+                response_deserializer=admin__pb2.ArchiveReply.FromString,
+                _registered_method=True)
         self.MoveSlots = channel.unary_unary(
                 '/azimuth.admin.Admin/MoveSlots',
                 request_serializer=admin__pb2.MoveSlotsRequest.SerializeToString,
@@ -239,6 +244,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Archive(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def MoveSlots(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -358,6 +369,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.AcceptLoss,
                     request_deserializer=admin__pb2.AcceptLossRequest.FromString,
                     response_serializer=admin__pb2.AcceptLossReply.SerializeToString,
+            ),
+            'Archive': grpc.unary_unary_rpc_method_handler(
+                    servicer.Archive,
+                    request_deserializer=admin__pb2.ArchiveRequest.FromString,
+                    response_serializer=admin__pb2.ArchiveReply.SerializeToString,
             ),
             'MoveSlots': grpc.unary_unary_rpc_method_handler(
                     servicer.MoveSlots,
@@ -800,6 +816,33 @@ class Admin:
             '/azimuth.admin.Admin/AcceptLoss',
             admin__pb2.AcceptLossRequest.SerializeToString,
             admin__pb2.AcceptLossReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Archive(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/Archive',
+            admin__pb2.ArchiveRequest.SerializeToString,
+            admin__pb2.ArchiveReply.FromString,
             options,
             channel_credentials,
             insecure,

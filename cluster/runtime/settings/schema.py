@@ -100,6 +100,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     NETWORK_ALLOW: Setting(_read_networks, _write_networks),
     ALLOWED_COMMANDS: Setting(_read_commands, _write_commands),
     PREFERRED_REGION: Setting(_read_preferred_region, _write_preferred_region),
+    SNAPSHOT + "archive_days": _snapshot_setting("archive_days"),
     SNAPSHOT + "daily_at": _snapshot_setting("daily_at"),
     SNAPSHOT + "retention_days": _snapshot_setting("retention_days"),
     SNAPSHOT + "store": _snapshot_setting("store"),

@@ -244,8 +244,12 @@ class ShardSnapshots:
         self._wanted.append(on_done)
         self.on_tick()
 
+    def hold(self, snapshot: Snapshot) -> None:
+        """Keep the files of one of the `kept` snapshots until `release` is called."""
+        self._held[snapshot.name] = self._held.get(snapshot.name, 0) + 1
+
     def release(self, snapshot: Snapshot) -> None:
-        """Release a snapshot obtained from `take`, so that it can be pruned."""
+        """Release a snapshot obtained from `take` or `hold`, so that it can be pruned."""
         left = self._held.get(snapshot.name, 0) - 1
         if left > 0:
             self._held[snapshot.name] = left
