@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import hiredis
 import redis
@@ -20,7 +20,7 @@ import redis
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, last_words
-from azimuth.cluster.shard.archive.replay import ReplayReader
+from azimuth.cluster.shard.archive.layout import BaseHeader
 
 CONNECT_S: Final = 30.0
 POLL_S: Final = 0.01
@@ -28,7 +28,16 @@ REPLICATION_TIMEOUT_S: Final = 86_400  # the store may be slow
 _RECEIVE_BYTES: Final = 1 << 16
 
 
-def replay_into(client: Any, reader: ReplayReader, end: int, on_bytes: Callable[[int], None]) -> None:
+class ReplaySource(Protocol):
+    """A base snapshot and the effects after it, such as a `ReplayReader`."""
+
+    @property
+    def base(self) -> BaseHeader: ...
+    def base_file(self) -> Iterable[bytes]: ...
+    def effects(self) -> Iterable[bytes]: ...
+
+
+def replay_into(client: Any, reader: ReplaySource, end: int, on_bytes: Callable[[int], None]) -> None:
     """Replace the data of the temporary engine behind `client` with the shard's data at offset `end`.
 
     `on_bytes` gets the size of each piece that was sent. Raises EngineError if the engine does not apply
