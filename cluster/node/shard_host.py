@@ -9,12 +9,6 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.migration.messages import SlotMessage, SlotUpdate
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.routing.gossip import (
-    FunctionsChange,
-    FunctionsChanged,
-    FunctionsReply,
-    FunctionsRequest,
-)
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId, Offset, Slot
 
@@ -66,13 +60,4 @@ class ShardHost:
             self._context.host.send(to, message)
 
     def on_functions(self, sender: NodeId, message: FunctionsMessage) -> None:
-        functions, shard = self._context.functions, shard_of(sender)
-        match message:
-            case FunctionsRequest():
-                functions.on_request(sender, shard, message)
-            case FunctionsReply():
-                functions.on_reply(message)
-            case FunctionsChange():
-                functions.on_change(sender, message)
-            case FunctionsChanged():
-                functions.on_changed(shard, message)
+        self._context.functions.on_message(sender, shard_of(sender), message)

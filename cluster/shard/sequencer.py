@@ -1,0 +1,385 @@
+"""Keeps state that every shard needs, such as function libraries or index definitions, equal on all shards.
+
+Any node accepts a command that changes the state, and it is applied on all shards before it is answered.
+
+1. The primary of the first shard, the *sequencer*, executes all changes in order. After each change it sends
+   the other shards the complete state, not the command. So all shards converge, even after concurrent or
+   missed changes.
+2. A change carries the sequencer's term and a number. A shard ignores a change that is older than its last
+   one.
+3. Messages get lost and primaries change, so every message is resent until it is answered. If a shard does
+   not apply a change in time, the client gets an INDOUBT error that names the shard, and the sequencer keeps
+   retrying in the background. A new sequencer does not know which shards are up to date, so it sends its
+   state to all of them.
+
+A subclass defines how its state is changed, read and replaced. The messages are named after functions.
+"""
+
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from azimuth.cluster.errors import ClusterDown, InDoubt
+from azimuth.cluster.shard.messages import FunctionsMessage
+from azimuth.cluster.shard.routing.gossip import (
+    FunctionsChange,
+    FunctionsChanged,
+    FunctionsReply,
+    FunctionsRequest,
+)
+from azimuth.cluster.types import NodeId, ShardId, Term
+
+RESEND_US: Final = 250_000
+FOLLOW_US: Final = 10_000_000  # timeout for all shards to apply a change
+REPLY_US: Final = 15_000_000  # timeout for the sequencer's reply
+PAUSE_US: Final = 2_000_000  # interval between background retries
+REMEMBERED_MAX: Final = 100
+OnReply = Callable[[bytes], None]
+
+
+class SequencerHost(Protocol):
+    def now_us(self) -> int: ...
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
+    def primary_of(self, shard: ShardId) -> NodeId | None:
+        """Return the last known primary of `shard`, or None."""
+        ...
+
+    def send_functions(self, to: NodeId, message: FunctionsMessage) -> None:
+        """Send a message to a node, which may be this node. Delivery is not guaranteed."""
+        ...
+
+    def served_term(self) -> Term | None:
+        """Return the term in which this node serves as primary, or None if it does not."""
+        ...
+
+    def execute(self, words: Sequence[bytes], on_reply: OnReply) -> None:
+        """Execute a command on the local engine with all permissions. `on_reply` gets the reply after the
+        command commits, and may never be called if the node stops serving."""
+        ...
+
+
+@dataclass(slots=True)
+class _PendingRequest:
+    """A client's command that is waiting for the sequencer's reply."""
+
+    words: tuple[bytes, ...]
+    on_done: OnReply
+    give_up_us: int
+    sequencer: NodeId | None = None
+    again: bool = False  # the command was sent to a different sequencer before
+
+
+@dataclass(slots=True)
+class Task:
+    """A queued operation of the sequencer, usually a client's command. One task runs at a time."""
+
+    asker: NodeId | None  # the requesting node; None for the sequencer's own task
+    shard: ShardId
+    number: int  # the requesting node's number for the request
+    words: tuple[bytes, ...]
+    came_us: int
+    reply: bytes = b""  # the engine's reply, once it has executed the command
+
+
+class Sequencer(ABC):
+    """A node's part in keeping one kind of state equal on all shards."""
+
+    subject: str  # the name of the state in error messages, in the plural
+
+    def __init__(
+        self, host: SequencerHost, shards: Sequence[ShardId], own: ShardId, first_number: int
+    ) -> None:
+        """Create the service for a node of the shard `own`.
+
+        Request ids count up from `first_number`. The caller must pass a different value at each start of the
+        node, so that ids are not reused.
+        """
+        self._host = host
+        self._shards = shards
+        self._own = own
+        self._number = first_number
+        self._asked: dict[int, _PendingRequest] = {}
+        self._tasks: deque[Task] = deque()  # the first task is running
+        self._answered: dict[tuple[NodeId | None, int], bytes] = {}
+        self._change = FunctionsChange(Term(0), 0, ())  # the last change sent or received
+        # The shards that have not applied the sequencer's `_change` yet, with the reason. None if the
+        # state may have changed since `_change` was made.
+        self._missing: dict[ShardId, str] | None = None
+        self._next_attempt_us = 0
+        self._followed = True
+        self._follows_until_us = 0  # deadline for the engine to apply `_change`
+
+    # -- what a subclass defines
+
+    @abstractmethod
+    def _execute(self, task: Task, on_reply: OnReply) -> None:
+        """Execute a task's command on the sequencer's engine. A reply that is an error must mean that nothing
+        has changed."""
+
+    @abstractmethod
+    def _dump(self, on_reply: OnReply) -> None:
+        """Read the complete state from the engine, as a bulk string. An `ERR` reply means that the engine has
+        no such state."""
+
+    @abstractmethod
+    def _words_of(self, dump: bytes) -> tuple[bytes, ...]:
+        """Return the words of the message that carries the state `dump` to the other shards."""
+
+    @abstractmethod
+    def _replace(self, change: FunctionsChange, on_reply: OnReply) -> None:
+        """Replace the engine's state with the one in `change`, unless a newer change arrives first."""
+
+    def _repeated_reply(self, task: Task) -> bytes | None:
+        """Return the reply for a task that only repeats an earlier command, or None to execute it."""
+        return None
+
+    def _on_applied(self, task: Task) -> None:  # noqa: B027
+        """Handle a successful command that all shards have applied."""
+
+    def _on_timeout(self) -> None:  # noqa: B027
+        """Handle a command that not all shards have applied in time."""
+
+    # -- events
+
+    def set_shards(self, shards: Sequence[ShardId]) -> None:
+        """Update the list of shards after shards were added or removed."""
+        if self._missing is not None:
+            left = {shard: why for shard, why in self._missing.items() if shard in shards}
+            new = [shard for shard in shards if shard not in self._shards]
+            self._missing = left | dict.fromkeys(new, "it does not answer")
+        self._shards = shards
+
+    def forget(self) -> None:
+        """Drop all pending commands, because the engine has stopped serving. Their clients have
+        already received errors."""
+        self._asked.clear()
+        if self._tasks:  # The first task may have been executed, so a retry must not get "already exists".
+            doubt = InDoubt(f"The {self.subject} may or may not have been changed").resp()
+            self._answered[self._tasks[0].asker, self._tasks[0].number] = doubt
+        self._tasks.clear()
+        self._missing = None
+        self._follows_until_us = 0
+
+    def on_message(self, sender: NodeId, shard: ShardId, message: FunctionsMessage) -> None:
+        """Handle a message from `sender`, a node of `shard`."""
+        match message:
+            case FunctionsRequest():
+                self.on_request(sender, shard, message)
+            case FunctionsReply():
+                self.on_reply(message)
+            case FunctionsChange():
+                self.on_change(sender, message)
+            case FunctionsChanged():
+                self.on_changed(shard, message)
+
+    # -- requests of this node's clients
+
+    def ask(self, words: Sequence[bytes], on_done: OnReply) -> None:
+        self._number += 1
+        self._asked[self._number] = _PendingRequest(tuple(words), on_done, self._host.now_us() + REPLY_US)
+        self._ask(self._number)
+
+    def _ask(self, number: int) -> None:
+        asked = self._asked.get(number)
+        if asked is None:
+            return
+        if self._host.now_us() > asked.give_up_us:
+            del self._asked[number]
+            if asked.sequencer is None:
+                asked.on_done(ClusterDown(f"Shard {self._shards[0]} has no primary").resp())
+            else:
+                asked.on_done(InDoubt(f"The {self.subject} may or may not have been changed").resp())
+            return
+        sequencer = self._host.primary_of(self._shards[0])
+        if sequencer is not None:
+            asked.again = asked.again or asked.sequencer not in (None, sequencer)
+            asked.sequencer = sequencer
+            self._host.send_functions(sequencer, FunctionsRequest(number, asked.words))
+        self._host.call_later(RESEND_US, lambda: self._ask(number))
+
+    def on_reply(self, message: FunctionsReply) -> None:
+        asked = self._asked.pop(message.number, None)
+        if asked is None:
+            return
+        if asked.again and message.reply[:1] == b"-":  # perhaps "already exists" from the old sequencer
+            asked.on_done(InDoubt(f"The {self.subject} may have been changed when a primary died").resp())
+        else:
+            asked.on_done(message.reply)
+
+    # -- as the sequencer
+
+    def on_request(self, asker: NodeId, shard: ShardId, request: FunctionsRequest) -> None:
+        if self._own != self._shards[0] or self._host.served_term() is None:
+            return
+        known = self._answered.get((asker, request.number))
+        if known is not None:
+            self._host.send_functions(asker, FunctionsReply(request.number, known))
+        elif not any((task.asker, task.number) == (asker, request.number) for task in self._tasks):
+            self._queue(Task(asker, shard, request.number, request.words, self._host.now_us()))
+
+    def _queue(self, task: Task) -> None:
+        self._tasks.append(task)
+        if len(self._tasks) == 1:
+            self._begin(task)
+
+    def _begin(self, task: Task) -> None:
+        if not self._is_first(task):
+            return
+        now_us = self._host.now_us()
+        if now_us > task.came_us + REPLY_US:
+            # The requester has timed out
+            self._end(task, InDoubt(f"The {self.subject} have not been changed in time").resp())
+            return
+        if self._host.served_term() is None:  # a handover may be in progress
+            self._host.call_later(RESEND_US, lambda: self._begin(task))
+            return
+        if (repeated := self._repeated_reply(task)) is not None:
+            self._end(task, repeated)
+            return
+        self._host.call_later(FOLLOW_US, lambda: self._give_up(task))
+        shards, before, self._missing = self._shards, self._missing, None
+
+        def on_reply(reply: bytes) -> None:  # a shard that was added meanwhile needs the state too
+            self._on_executed(task, before if shards == self._shards else None, reply)
+
+        self._execute(task, on_reply)
+
+    def _on_executed(self, task: Task, before: dict[ShardId, str] | None, reply: bytes) -> None:
+        if not self._is_first(task):
+            return
+        task.reply = reply
+        if reply[:1] == b"-" and before is not None:  # the command failed, so nothing changed
+            self._missing = before
+            self._propagate(task)
+        elif len(self._shards) == 1:  # `_missing` stays None, so a new shard will get the whole state
+            self._propagate(task)
+        else:
+            self._dump(lambda dump: self._on_dumped(task, dump))
+
+    def _on_dumped(self, task: Task, dump: bytes) -> None:
+        if self._is_first(task) and self._take_dump(dump):  # otherwise the task times out in doubt
+            self._propagate(task)
+
+    def _take_dump(self, dump: bytes) -> bool:
+        term = self._host.served_term()
+        if term is None or dump[:1] != b"$":
+            return False
+        words = self._words_of(bulk_content(dump))
+        self._change = FunctionsChange(term, self._change.number + 1, words)
+        self._missing = dict.fromkeys(self._shards[1:], "it does not answer")
+        return True
+
+    def _propagate(self, task: Task) -> None:
+        if not self._is_first(task):
+            return
+        if not self._missing:
+            if task.reply[:1] != b"-":
+                self._on_applied(task)
+            self._end(task, task.reply)
+            return
+        self._send_to_missing()
+        self._host.call_later(RESEND_US, lambda: self._propagate(task))
+
+    def _send_to_missing(self) -> None:
+        for shard in self._missing or ():
+            primary = self._host.primary_of(shard)
+            if primary is not None:
+                self._host.send_functions(primary, self._change)
+
+    def on_changed(self, shard: ShardId, message: FunctionsChanged) -> None:
+        last = (self._change.term, self._change.number)
+        if self._missing is None or (message.term, message.number) != last:
+            return
+        if message.error:
+            self._missing[shard] = message.error.decode("utf-8", "replace").strip()
+            return
+        self._missing.pop(shard, None)
+        if not self._missing and self._tasks and self._tasks[0].reply:
+            self._propagate(self._tasks[0])
+
+    def _give_up(self, task: Task) -> None:
+        if self._is_first(task):
+            self._on_timeout()
+            missing = [f"shard {shard}: {why}" for shard, why in sorted((self._missing or {}).items())]
+            why = ", ".join(missing) or "the engine does not answer"
+            self._end(task, InDoubt(f"The {self.subject} may not be the same everywhere: {why}").resp())
+
+    def on_tick(self) -> None:
+        """Resend the state to shards that missed a change. Call this about twice a second."""
+        self._propagate_in_background()
+
+    def _propagate_in_background(self) -> None:
+        if self._own != self._shards[0] or len(self._shards) == 1 or self._missing == {} or self._tasks:
+            return
+        now_us = self._host.now_us()
+        if now_us < self._next_attempt_us or self._host.served_term() is None:
+            return
+        self._next_attempt_us = now_us + PAUSE_US
+        if self._missing is None:
+            self._dump(self._on_background_dump)
+        else:
+            self._send_to_missing()
+
+    def _on_background_dump(self, dump: bytes) -> None:
+        if self._tasks:
+            return  # a new task will update the shards
+        if dump[:4] == b"-ERR":
+            self._missing = {}  # for example, the simulator's engine has no functions
+        elif self._take_dump(dump):
+            self._send_to_missing()
+
+    def _is_first(self, task: Task) -> bool:
+        return bool(self._tasks) and self._tasks[0] is task
+
+    def _end(self, task: Task, reply: bytes) -> None:
+        self._answered[task.asker, task.number] = reply
+        limit_size(self._answered)
+        if task.asker is not None:
+            self._host.send_functions(task.asker, FunctionsReply(task.number, reply))
+        self._tasks.popleft()
+        if self._tasks:
+            following = self._tasks[0]
+            # Deferred, because thousands of queued tasks would overflow the stack.
+            self._host.call_later(0, lambda: self._begin(following))
+
+    # -- as the primary of another shard
+
+    def on_change(self, sequencer: NodeId, change: FunctionsChange) -> None:
+        if self._own == self._shards[0] or self._host.served_term() is None:
+            return
+        if sequencer != self._host.primary_of(self._shards[0]):
+            # A former sequencer. This shard's previous primary may already have applied a newer change.
+            return
+        version, last = (change.term, change.number), (self._change.term, self._change.number)
+        if version < last:
+            return
+        if version == last and self._followed:
+            self._host.send_functions(sequencer, FunctionsChanged(change.term, change.number, b""))
+            return
+        if version == last and self._host.now_us() < self._follows_until_us:
+            return
+        self._change, self._followed = change, False
+        self._follows_until_us = self._host.now_us() + FOLLOW_US
+
+        def on_executed(reply: bytes) -> None:
+            if self._change is not change:
+                return
+            self._follows_until_us = 0
+            self._followed = reply[:1] != b"-"
+            error = b"" if self._followed else reply[1:]
+            self._host.send_functions(sequencer, FunctionsChanged(change.term, change.number, error))
+
+        self._replace(change, on_executed)
+
+
+def bulk_content(bulk: bytes) -> bytes:
+    """Return the content of an encoded bulk string."""
+    return bulk[bulk.index(b"\r\n") + 2 : -2]
+
+
+def limit_size(remembered: dict[Any, Any]) -> None:
+    """Remove the oldest items of `remembered` that exceed REMEMBERED_MAX."""
+    while len(remembered) > REMEMBERED_MAX:
+        del remembered[next(iter(remembered))]
