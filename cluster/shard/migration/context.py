@@ -101,7 +101,12 @@ class SlotLedger:
         self.shard_map = shard_map
         self.own = own
         self.record = SlotRecord()
+        self.refusal = ""  # why no move to or from this shard may start
         self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
+        self.emptied: frozenset[Slot] = frozenset()  # leftover slots whose keys are known to be deleted
+        # Whether the keys of each step are deleted at once, because a search index would show them.
+        self.deletes_early: Callable[[], bool] = lambda: False
+        self.on_step_finished: Callable[[], None] = lambda: None  # `has_foreign_keys` may have become false
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     def change(self, **fields: Any) -> bool:

@@ -68,6 +68,7 @@ class SlotMoves(SlotLedger):
             return
         news = record.ownership.news(self.record.ownership)
         self.record = record
+        self.emptied &= record.leftovers
         self.shard_map.learn_slots(record.ownership)
         new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
         given = frozenset(
@@ -107,6 +108,7 @@ class SlotMoves(SlotLedger):
             if self.export is not None:
                 self.export.on_record()
             self.incoming.on_record()
+            self.on_step_finished()
 
     # -- slot owners --
 
@@ -148,6 +150,12 @@ class SlotMoves(SlotLedger):
         return (self.export is not None and bool(self.export.step)) or self.incoming.holds_whole
 
     @property
+    def has_foreign_keys(self) -> bool:
+        """Whether the primary's engine may hold keys of slots that this shard does not serve, because they
+        are arriving or have not been deleted yet."""
+        return self.incoming.holds_whole or bool(self.unclaimed) or not self.record.leftovers <= self.emptied
+
+    @property
     def shard_numbers_named(self) -> int:
         """The highest shard number in the ownership records of migrated slots, or 0 if there are none.
 
@@ -183,6 +191,8 @@ class SlotMoves(SlotLedger):
         term = self.host.served_term()
         if term is None:
             raise ValueError("this node is not the shard's primary, or is handing over")
+        if self.refusal:
+            raise ValueError(self.refusal)
         if self.export is not None:
             raise ValueError(f"a move of slots to shard {self.export.to} is under way")
         if not wanted or len(wanted) > SLOTS_MAX:

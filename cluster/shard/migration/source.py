@@ -17,6 +17,8 @@
    timeout.
 6. A move belongs to one primary in one term. If that node loses its role the move ends, and the target asks
    the next primary for the outcome.
+7. The keys of given slots are deleted after the move (manager.py). With a search module they are deleted
+   after each step, because the shard answers searches only while it has no keys of other shards.
 
 A step holds as many slots as fit into `STEP_KEYS` keys, and at least one. If a step cannot be copied within
 `hold_us`, the move is aborted and the source keeps serving. Left out: copying a slot while it is served and
@@ -359,11 +361,28 @@ class Export:
             return
         self._proposed = False
         self.left -= self.step
-        for slot in self.step:
-            self._keys.pop(slot, None)
+        given = [self._keys.pop(slot, {}) for slot in sorted(self.step)]
+        if self._ledger.deletes_early():
+            self._delete(self.step, [key for keys in given for key in keys])
         self._enter(Phase.TELL)
         self._until_us = self._host.now_us() + TELL_US + self._request_us
         self._ask(MoveGiven(ownership.encode()), self._on_target_committed)
+
+    def _delete(self, slots: frozenset[Slot], keys: list[bytes]) -> None:
+        """Delete `keys`, which are all keys of the given-away `slots`, without waiting for the end of the
+        move. If that fails, they are deleted with the other leftovers."""
+        ledger = self._ledger
+        if not keys:
+            ledger.emptied |= slots & ledger.record.leftovers
+            ledger.on_step_finished()
+            return
+
+        def on_deleted(reply: bytes) -> None:
+            if reply[:1] != b"-":
+                del keys[-SCAN_KEYS:]
+                self._delete(slots, keys)
+
+        self._host.execute((b"UNLINK", *keys[-SCAN_KEYS:]), on_deleted)
 
     def _on_target_committed(self) -> None:
         self._release()

@@ -88,6 +88,7 @@ class Import:
                 if not self._ledger.unclaimed:
                     self._has_keys = self._has_keys and not self._is_newest(request)
                     self._answer("")
+                    self._ledger.on_step_finished()
             case MoveOver():
                 self._on_over(request, request.body)
 
@@ -119,6 +120,8 @@ class Import:
         record = self._ledger.record
         if record.incoming is not None and record.incoming.move == request.move:
             self._answer("")
+        elif self._ledger.refusal:
+            self._answer(self._ledger.refusal)
         elif any(self._ledger.shard_map.owner(slot) == self._ledger.own for slot in offer.slots):
             self._answer("it owns some of them already")
         elif record.incoming is None and not record.leftovers & offer.slots:
