@@ -32,11 +32,12 @@ class Transaction:
         self.changes_any = False
         self.crossed = False  # the keys are in several slots, so EXEC returns CROSSSLOT
         self.has_effects = False  # it writes, or changes something other than data
-        self.asynchronous: list[int] = []  # positions of the commands in ASYNCHRONOUS
+        self.asynchronous: list[int] = []  # positions of the commands in ASYNCHRONOUS, and of search commands
         self.request: object = None  # the pipeline's request that runs them
         self.has_subscription = False
         self.changes_functions = False
         self.uses_changed_functions = False  # a command such as FCALL follows one such as FUNCTION LOAD
+        self.reads_indexes = self.changes_indexes = self.deletes_documents = False  # see search_commands.py
         self.loads_script = False
         self.last_script_flush = -1  # a position
         self.needs_dedicated_lane = False  # a command sets per-connection state in the engine
@@ -73,7 +74,7 @@ class Transaction:
             raise Err(f"transaction exceeds {self._bytes_max} bytes")
         if len(self.queued) >= TRANSACTION_COMMANDS_MAX:
             raise Err(f"transaction exceeds {TRANSACTION_COMMANDS_MAX} commands")
-        if spec.full_name in ASYNCHRONOUS:
+        if spec.full_name in ASYNCHRONOUS or spec.is_about_index:
             self.asynchronous.append(len(self.queued))
         if spec.full_name == "script|flush":
             self.last_script_flush = len(self.queued)
@@ -83,6 +84,8 @@ class Transaction:
         self.has_subscription |= spec.full_name in PUBSUB
         self.uses_changed_functions |= self.changes_functions and spec.full_name in _USES_FUNCTIONS
         self.changes_functions |= spec.full_name in CHANGING
+        self.reads_indexes |= spec.is_about_index and not spec.is_write
+        self.changes_indexes |= spec.is_about_index and spec.is_write
         self.loads_script |= spec.full_name == "script|load"
         self.changes_any |= slot is None and spec.name in CHANGES_ANY
         self.needs_dedicated_lane |= spec.full_name in NOTED

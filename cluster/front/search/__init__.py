@@ -1,0 +1,16 @@
+"""The search commands (FT.*), without I/O: what each shard is asked, and how the replies are merged.
+
+| module | contents |
+|---|---|
+| plan.py | the interface of a planned query, and the limits on replies |
+| options.py | the options of FT.SEARCH and FT.AGGREGATE, and the KNN clause of a query |
+| hits.py | FT.SEARCH |
+| aggregation.py, rows.py, groups.py, expressions.py | FT.AGGREGATE |
+| cursors.py | FT.CURSOR |
+| summaries.py | FT.INFO, FT.TAGVALS and FT.SPELLCHECK |
+| index_state.py | the check of an index that precedes each query in the engine |
+| definitions.py, definition_store.py | index definitions, and how a shard stores them |
+| permissions.py | a user's right to the documents of an index |
+
+cluster/node/search/ sends the queries to the shards.
+"""

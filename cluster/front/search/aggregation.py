@@ -1,0 +1,313 @@
+"""Plans FT.AGGREGATE across shards, and merges the shards' rows.
+
+The shards run all steps up to and including the first GROUPBY, and the node runs the rest.
+
+* Without GROUPBY, each shard returns its rows that could be in the result. The node keeps the nearest ones of
+  a KNN query, and sorts and limits them again. A FILTER after KNN, SORTBY or LIMIT must not remove rows
+  before that, so the shards only mark the rows that it would remove.
+* With GROUPBY, the node combines the shards' groups (groups.py), and runs the later steps itself.
+
+Refused across shards: a GROUPBY after KNN, SORTBY, LIMIT or another GROUPBY, and reducers and functions that
+the node does not have.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+from typing import Any, Final, NamedTuple
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.protocol.resp import encode_array, encode_integer
+from azimuth.cluster.front.search import replies
+from azimuth.cluster.front.search.expressions import Expression, compile_expression
+from azimuth.cluster.front.search.groups import Grouping, Row, read_row
+from azimuth.cluster.front.search.hits import page_of
+from azimuth.cluster.front.search.options import (
+    AGGREGATE_OPTIONS,
+    Knn,
+    Option,
+    find_knn,
+    quoted,
+    split_options,
+    timeout_of,
+    whole_number,
+    words_of,
+)
+from azimuth.cluster.front.search.plan import (
+    MERGED_ROWS_MAX,
+    Plan,
+    Words,
+    check_row_count,
+    not_mergeable,
+    only_reply,
+)
+from azimuth.cluster.front.search.rows import (
+    DEFAULT_LIMIT,
+    MISSING,
+    Missing,
+    Value,
+    ask_typed,
+    display,
+    sort_by,
+)
+
+EXPIRY_CHECKS: Final = 10_000  # so many matches are checked for expiry
+CURSOR_ROWS_MAX: Final = 1_000_000  # if the rows are only concatenated
+CURSOR_TIMEOUT_MS: Final = 3_000  # the default for a cursor, whose rows are all computed at once
+_STEPS: Final = frozenset(b"LOAD APPLY FILTER GROUPBY REDUCE SORTBY LIMIT".split())
+_NOT_FOR_SEARCH: Final = frozenset({b"ADDSCORES", b"FORMAT", b"WITHOUTCOUNT"})
+
+Step = Callable[[list[Row]], list[Row]]
+
+
+class Result(NamedTuple):
+    """The complete result of an FT.AGGREGATE."""
+
+    total: int
+    rows: list[Any]  # the fields of each row: a dict, or a flat list of names and values
+    value_format: bytes = b"STRING"
+
+    def encode(self, protocol: int) -> bytes:
+        if protocol == 2:
+            return encode_array([encode_integer(self.total), *(replies.encode(row, 2) for row in self.rows)])
+        results = [{b"extra_attributes": replies.as_map(row), b"values": []} for row in self.rows]
+        return replies.encode_results(
+            self.total, list(map(replies.encode_result, results)), self.value_format
+        )
+
+
+# Stores a result that a client reads in pages, and returns the first. Takes the option WITHCURSOR.
+OpenCursor = Callable[[Option, Result], bytes]
+
+
+def plan_aggregate(
+    args: Sequence[bytes], protocol: int, open_cursor: OpenCursor, *, has_one_shard: bool
+) -> Plan:
+    """Plan `FT.AGGREGATE index query …`. Raises Err if the arguments are invalid, or if the shards' results
+    could not be merged exactly."""
+    options = split_options(args[3:], AGGREGATE_OPTIONS)
+    named = {option.name: option for option in options}
+    steps = [option for option in options if option.name in _STEPS]
+    settings = [option for option in options if option.name not in _STEPS and option.name != b"WITHCURSOR"]
+    cursor, timeout_ms = named.get(b"WITHCURSOR"), timeout_of(named)
+    head = (*args[:3], *words_of(settings))
+    if cursor is not None and timeout_ms is None:
+        head, timeout_ms = (*head, b"TIMEOUT", b"%d" % CURSOR_TIMEOUT_MS), CURSOR_TIMEOUT_MS
+    matching = words_of(option for option in settings if option.name not in _NOT_FOR_SEARCH)
+    expiry_check = (b"FT.SEARCH", *args[1:3], *matching, b"NOCONTENT", b"LIMIT", b"0", b"%d" % EXPIRY_CHECKS)
+    if has_one_shard:
+        words, merge = tuple(words_of(steps)), partial(_result_of_one, protocol=protocol)
+    else:
+        if b"GROUPBY" in named and b"FORMAT" in named and named[b"FORMAT"].arguments[0].upper() != b"STRING":
+            raise not_mergeable("GROUPBY with FORMAT EXPAND", "leave out FORMAT")
+        pipeline = _Pipeline(steps, find_knn(args[2], named), protocol, has_cursor=cursor is not None)
+        words, merge = tuple(pipeline.words), partial(pipeline.merge)
+
+    def reply_to(shard_replies: Sequence[bytes]) -> bytes:
+        if cursor is not None:
+            return open_cursor(cursor, merge(shard_replies))
+        if has_one_shard and not _has_null(shard_replies[0]):
+            return only_reply(shard_replies)
+        return merge(shard_replies).encode(protocol)
+
+    return Plan((*head, *words), reply_to, expiry_check, timeout_ms)
+
+
+def _has_null(reply: bytes) -> bool:
+    """Return whether a reply may contain a null, as the row of an expired document is."""
+    return b"\r\n$-1\r\n" in reply or b"\r\n_\r\n" in reply
+
+
+def _result_of_one(shard_replies: Sequence[bytes], protocol: int) -> Result:
+    """Return the result of a cluster's only shard, without the rows of expired documents."""
+    reply = replies.decode(only_reply(shard_replies))
+    if protocol == 2:
+        return Result(reply[0], [row for row in reply[1:] if row is not None])
+    rows = (result[b"extra_attributes"] for result in reply[b"results"])
+    return Result(reply[b"total_results"], [row for row in rows if row is not None], reply[b"format"])
+
+
+@dataclass(slots=True)
+class _Arrangement:
+    """The SORTBY and LIMIT between two GROUPBY steps. The engine joins them at the position of the first."""
+
+    sort: Option | None = None
+    keys: list[tuple[bytes, bool]] = field(default_factory=list)  # name, and whether it is descending
+    offset: int = 0
+    count: int | None = None
+    is_loaded_later: bool = False  # a LOAD follows, so the rows may show other values than were sorted
+
+    def add(self, option: Option) -> None:
+        if option.name == b"LIMIT":
+            self.offset, self.count = page_of(option)
+            return
+        if self.sort is not None:
+            raise Err("Multiple SORTBY steps are not allowed. Sort multiple fields in a single step")
+        self.sort = option
+        for word in option.arguments:
+            if word[:1] == b"@":
+                self.keys.append((word[1:], False))
+            elif word.upper() in (b"ASC", b"DESC") and self.keys:
+                self.keys[-1] = self.keys[-1][0], word.upper() == b"DESC"
+            else:
+                raise Err(f"MISSING ASC or DESC after sort field ({quoted(word)})")
+        if b"MAX" in option.clauses:
+            self.count = whole_number(option.clauses[b"MAX"][0], b"MAX") or None
+
+    @property
+    def end(self) -> int:
+        """The number of rows up to the end of the page."""
+        return self.offset + (DEFAULT_LIMIT if self.count is None else self.count)
+
+    def words(self, count: int) -> Words:
+        """Return the steps that make a shard return its first `count` rows."""
+        sort = () if self.sort is None else self.sort.words[: 2 + len(self.sort.arguments)]
+        return *sort, b"LIMIT", b"0", b"%d" % min(count, MERGED_ROWS_MAX + 1)
+
+    def run(self, rows: list[Row]) -> list[Row]:
+        for name, descending in reversed(self.keys):
+            rows = sort_by(rows, partial(self._sort_value, name), descending=descending)
+        return rows[self.offset : self.end]
+
+    def _sort_value(self, name: bytes, row: Row) -> Value | Missing:
+        value, shown = row.values[name], row.shown.get(name, MISSING)
+        if isinstance(value, list) or (value is None and isinstance(shown, list)):
+            raise not_mergeable("SORTBY a list", "sort by a field with simple values")
+        if value is None:
+            return None if shown is None else MISSING
+        # The typed value of a SORTABLE field is in lower case, but the engine sorts by the loaded one.
+        if isinstance(value, bytes) and isinstance(shown, bytes) and not self.is_loaded_later:
+            return shown if _folded(shown) == _folded(value) else value
+        return value
+
+
+def _folded(text: bytes) -> str:
+    return text.decode("utf-8", "replace").casefold()
+
+
+def _join_arrangements(steps: Sequence[Option]) -> list[Option | _Arrangement]:
+    """Replace the SORTBY and LIMIT among `steps`, which contain no GROUPBY, with one `_Arrangement`."""
+    joined, arrangement = list[Option | _Arrangement](), None
+    for step in steps:
+        if step.name == b"REDUCE":
+            raise Err("REDUCE must follow GROUPBY")
+        if step.name not in (b"SORTBY", b"LIMIT"):
+            joined.append(step)
+            continue
+        if arrangement is None:
+            joined.append(arrangement := _Arrangement())
+        arrangement.add(step)
+    return joined
+
+
+class _Pipeline:
+    """The steps of an FT.AGGREGATE, divided between the shards and the node."""
+
+    def __init__(self, steps: Sequence[Option], knn: Knn | None, protocol: int, *, has_cursor: bool) -> None:
+        self.words: list[bytes] = []  # the shards' steps
+        self._knn, self._protocol = knn, protocol
+        self._typed = [] if knn is None else [knn.distance]  # the fields whose typed values the node needs
+        self._grouping: Grouping | None = None
+        self._steps: list[Step] = []  # the node's steps
+        self._is_limited = knn is not None  # the steps so far leave out rows because of other shards' rows
+        before = list(takewhile(lambda step: step.name != b"GROUPBY", steps))
+        self._plan_rows(_join_arrangements(before))
+        if len(before) < len(steps):
+            self._plan_groups(steps[len(before)], steps[len(before) + 1 :])
+        self._rows_max = (
+            CURSOR_ROWS_MAX if has_cursor and not (self._typed or self._steps) else MERGED_ROWS_MAX
+        )
+        if not self._is_limited:
+            self.words += (b"LIMIT", b"0", b"%d" % min(self._rows_max + 1, CURSOR_ROWS_MAX))
+        self._typed = list(dict.fromkeys(self._typed))
+        self.words += ask_typed(self._typed)
+
+    def _plan_rows(self, steps: Sequence[Option | _Arrangement]) -> None:
+        arrangement = None
+        for step in steps:
+            if isinstance(step, _Arrangement):
+                arrangement = step
+                self.words += step.words(step.end if self._knn is None else self._knn.nearest)
+                self._typed += [name for name, _ in step.keys]
+                self._steps.append(step.run)
+                self._is_limited = True
+            elif step.name == b"FILTER" and self._is_limited:
+                mark = b"__azimuth_rejected_%d" % len(self._steps)
+                self.words += (b"APPLY", b"!(%b)" % step.arguments[0], b"AS", mark)
+                self._steps.append(partial(_remove_marked, mark))
+            else:
+                if step.clauses.get(b"AS", (None,))[0] in self._typed:
+                    raise not_mergeable("An APPLY that replaces a sort field or distance", "use another name")
+                if step.name == b"LOAD" and arrangement is not None:
+                    arrangement.is_loaded_later = True
+                self.words += step.words
+
+    def _plan_groups(self, group_by: Option, later: Sequence[Option]) -> None:
+        if self._is_limited:
+            raise not_mergeable(
+                "GROUPBY after KNN, SORTBY or LIMIT",
+                "select the documents with a range query or FILTER, or group them in the client",
+            )
+        if any(step.name == b"GROUPBY" for step in later):
+            raise not_mergeable("A second GROUPBY", "group the rows of the first one in the client")
+        reducers = list(takewhile(lambda step: step.name == b"REDUCE", later))
+        grouping = self._grouping = Grouping(group_by, reducers)
+        self.words += grouping.words
+        self._typed += grouping.typed
+        fields = set(grouping.fields)
+        for step in _join_arrangements(later[len(reducers) :]):
+            if isinstance(step, _Arrangement):
+                if unknown := [name for name, _ in step.keys if name not in fields]:
+                    raise Err(f"Property {quoted(unknown[0])} not loaded nor in schema")
+                self._steps.append(step.run)
+            elif step.name == b"LOAD":
+                raise Err("LOAD cannot be applied after projectors or reducers")
+            elif step.name == b"FILTER":
+                self._steps.append(partial(_filter, compile_expression(step.arguments[0], fields)))
+            else:
+                (alias,) = step.clauses.get(b"AS", step.arguments)
+                self._steps.append(partial(_apply, compile_expression(step.arguments[0], fields), alias))
+                fields.add(alias)
+
+    def merge(self, shard_replies: Sequence[bytes]) -> Result:
+        total, rows, value_format = 0, list[Row](), b"STRING"
+        for reply in map(replies.decode, shard_replies):
+            if self._protocol == 3:
+                total, value_format = total + reply[b"total_results"], reply[b"format"]
+                found = [
+                    (result.get(b"extra_attributes"), result.get(b"required_fields", {}))
+                    for result in reply[b"results"]
+                ]
+            else:
+                total, width = total + reply[0], len(self._typed)
+                found = [
+                    (reply[at + width], dict(zip(self._typed, reply[at : at + width], strict=True)))
+                    for at in range(1, len(reply), width + 1)
+                ]
+            check_row_count(len(rows) + len(found), min(self._rows_max, CURSOR_ROWS_MAX - 1))
+            rows += [read_row(replies.as_map(shown), typed) for shown, typed in found if shown is not None]
+        if self._knn is not None:
+            total, distance = min(total, self._knn.nearest), self._knn.distance
+            rows = sort_by(rows, lambda row: row.values[distance], descending=False)[: self._knn.nearest]
+        if self._grouping is not None:
+            rows = self._grouping.merge(rows)
+            total = len(rows)
+        for step in self._steps:
+            rows = step(rows)
+        return Result(total, [row.shown for row in rows], value_format)
+
+
+def _remove_marked(mark: bytes, rows: list[Row]) -> list[Row]:
+    return [row for row in rows if row.shown.pop(mark) in (b"0", 0)]
+
+
+def _filter(expression: Expression, rows: list[Row]) -> list[Row]:
+    return [row for row in rows if expression(row.values)]
+
+
+def _apply(expression: Expression, alias: bytes, rows: list[Row]) -> list[Row]:
+    for row in rows:
+        row.values[alias] = expression(row.values)
+        row.shown[alias] = display(row.values[alias])
+    return rows

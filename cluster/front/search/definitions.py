@@ -1,0 +1,204 @@
+"""Index definitions: everything about search that is not in the documents, and the commands that change it.
+
+`Definitions.changes_to` computes the commands that make one shard's definitions equal to another's.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.options import COUNTED, take
+from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.front.search.replies import as_map
+
+FORMAT_VERSION: Final = 1
+RESERVED: Final = b"azimuth:"  # begins the names of the dictionaries that hold the definitions
+NAME_BYTES_MAX: Final = 120  # of an alias or dictionary, whose name must fit into a dictionary's term
+_CREATE_ARGUMENTS: Final = {
+    **dict.fromkeys(b"ON FILTER LANGUAGE LANGUAGE_FIELD SCORE SCORE_FIELD PAYLOAD_FIELD".split(), 1),
+    **dict.fromkeys((b"PREFIX", b"STOPWORDS"), COUNTED),
+}
+_REFUSED_OPTIONS: Final = {
+    b"TEMPORARY": "each engine would drop the index and its documents by its own clock; let the documents "
+    "expire with EXPIRE, and drop the index with FT.DROPINDEX",
+    b"ASYNC": "a search could miss acknowledged writes",
+}
+
+
+class Index(NamedTuple):
+    # The arguments of FT.CREATE after the name, followed by the fields of each FT.ALTER.
+    parts: tuple[Words, ...]
+    synonyms: frozenset[tuple[bytes, bytes]] = frozenset()  # group and term
+    stamp: bytes = b""  # different after every change; empty if the index was created outside Azimuth
+
+
+class Change(NamedTuple):
+    """A command that changes definitions."""
+
+    words: Words
+    stamp: bytes = b""  # the index's stamp afterwards
+    parts: tuple[Words, ...] = ()  # what FT.CREATE or FT.ALTER adds to `Index.parts`
+
+
+def change_of(words: Sequence[bytes], stamp: bytes) -> Change:
+    """Return a client's command as a change."""
+    first = {b"FT.CREATE": 2, b"FT.ALTER": 4}.get(words[0].upper())
+    return Change(tuple(words), stamp, () if first is None else (tuple(words[first:]),))
+
+
+@dataclass(frozen=True, slots=True)
+class Definitions:
+    indexes: Mapping[bytes, Index] = field(default_factory=dict)
+    aliases: Mapping[bytes, bytes] = field(default_factory=dict)  # the name of each alias's index
+    dictionaries: Mapping[bytes, frozenset[bytes]] = field(default_factory=dict)
+
+    def __bool__(self) -> bool:
+        return bool(self.indexes or self.dictionaries)
+
+    def encode(self) -> bytes:
+        indexes = {
+            name: (index.parts, sorted(index.synonyms), index.stamp) for name, index in self.indexes.items()
+        }
+        dictionaries = {name: sorted(terms) for name, terms in self.dictionaries.items()}
+        return bytes(msgpack.packb((FORMAT_VERSION, indexes, self.aliases, dictionaries)))
+
+    def changes_to(self, wanted: "Definitions") -> Iterator[Change]:
+        """Yield the changes that turn these definitions into `wanted`. No change deletes documents."""
+        kept = {
+            name: index
+            for name, index in self.indexes.items()
+            if name in wanted.indexes and _can_grow_into(index, wanted.indexes[name])
+        }
+        aliases = {
+            alias: name for alias, name in self.aliases.items() if name in kept and wanted.aliases.get(alias) == name
+        }
+        for alias in sorted(self.aliases.keys() - aliases.keys()):
+            yield Change((b"FT.ALIASDEL", alias))
+        for name in sorted(self.indexes.keys() - kept.keys()):
+            yield Change((b"FT.DROPINDEX", name))
+        for name, index in sorted(wanted.indexes.items()):
+            yield from _index_changes(name, kept.get(name), index)
+        for alias in sorted(wanted.aliases.keys() - aliases.keys()):
+            yield Change((b"FT.ALIASUPDATE", alias, wanted.aliases[alias]))
+        for name in sorted({*self.dictionaries, *wanted.dictionaries}):
+            have, want = (one.dictionaries.get(name, frozenset()) for one in (self, wanted))
+            for command, terms in (b"FT.DICTDEL", have - want), (b"FT.DICTADD", want - have):
+                if terms:
+                    yield Change((command, name, *sorted(terms)))
+
+
+def _can_grow_into(index: Index, wanted: Index) -> bool:
+    return index.parts == wanted.parts[: len(index.parts)] and index.synonyms <= wanted.synonyms
+
+
+def _index_changes(name: bytes, index: Index | None, wanted: Index) -> Iterator[Change]:
+    if index is None:
+        yield Change((b"FT.CREATE", name, *chain(*wanted.parts)), wanted.stamp, wanted.parts)
+    elif added := wanted.parts[len(index.parts) :]:
+        yield Change((b"FT.ALTER", name, b"SCHEMA", b"ADD", *chain(*added)), wanted.stamp, added)
+    elif index.stamp != wanted.stamp:
+        yield Change((b"FT.INFO", name), wanted.stamp)  # changes only the stamp
+    groups: dict[bytes, list[bytes]] = {}
+    for group, term in sorted(wanted.synonyms - (index.synonyms if index else frozenset())):
+        groups.setdefault(group, []).append(term)
+    for group, terms in groups.items():
+        yield Change((b"FT.SYNUPDATE", name, group, *terms), wanted.stamp)
+
+
+def decode_definitions(data: bytes) -> Definitions:
+    """Decode the result of `Definitions.encode`. Raises ValueError if it is malformed or has another
+    format."""
+    try:
+        version, *content = msgpack.unpackb(data, use_list=False)
+        if version != FORMAT_VERSION:
+            raise ValueError(f"format {version}, and this version reads {FORMAT_VERSION}")
+        indexes, aliases, dictionaries = content
+        return Definitions(
+            {name: Index(parts, frozenset(terms), stamp) for name, (parts, terms, stamp) in indexes.items()},
+            dict(aliases),
+            {name: frozenset(terms) for name, terms in dictionaries.items()},
+        )
+    except (ValueError, TypeError, AttributeError, msgpack.UnpackException) as error:
+        raise ValueError(f"not a record of index definitions: {error}") from None
+
+
+# -- clients' commands ---------------------------------------------------------------------------------------
+
+
+def prefixes_to_create(args: Sequence[bytes]) -> list[bytes]:
+    """Return the key prefixes of `FT.CREATE index …`. Raises Err if it has an option that is refused."""
+    prefixes, at = list[bytes](), 2
+    while at < len(args) and (option := args[at].upper()) != b"SCHEMA":
+        if option in _REFUSED_OPTIONS:
+            raise Err(f"'ft.create' with {option.decode()} is refused: {_REFUSED_OPTIONS[option]}")
+        arguments, at = take(args, at + 1, _CREATE_ARGUMENTS.get(option, 0), option)
+        prefixes += arguments if option == b"PREFIX" else ()
+    return prefixes or [b""]
+
+
+def deletes_documents(args: Sequence[bytes]) -> bool:
+    """Return whether a command is FT.DROPINDEX with DD, or the older FT.DROP without KEEPDOCS."""
+    name, options = args[0].upper(), [word.upper() for word in args[2:]]
+    if name == b"FT.DROP":
+        return len(options) <= 1 and options not in ([b"KEEPDOCS"], [b"_FORCEKEEPDOCS"])
+    return name == b"FT.DROPINDEX" and options == [b"DD"]
+
+
+def check_name(name: bytes, what: str) -> None:
+    """Raise Err unless `name` is allowed for a new "index" or "alias", or for a "dictionary"."""
+    if any(byte in name for byte in b"\0\r\n"):
+        raise Err(f"The name of the {what} must not contain a line break or a null byte")
+    if what != "index" and len(name) > NAME_BYTES_MAX:
+        raise Err(f"The name of the {what} is longer than {NAME_BYTES_MAX} bytes")
+    if what == "dictionary" and name.startswith(RESERVED):
+        raise Err(f"Dictionaries whose name begins with '{RESERVED.decode()}' hold the index definitions")
+
+
+# -- indexes that were created outside Azimuth ---------------------------------------------------------------
+
+_RULE_OPTIONS: Final = {
+    b"filter": b"FILTER",
+    b"default_language": b"LANGUAGE",
+    b"language_field": b"LANGUAGE_FIELD",
+    b"score_field": b"SCORE_FIELD",
+    b"payload_field": b"PAYLOAD_FIELD",
+}
+_VECTOR_OPTIONS: Final = {b"data_type": b"TYPE"}  # the others differ from FT.CREATE only in their case
+
+
+def parts_from_info(info: Any) -> tuple[Words, ...]:
+    """Reconstruct `Index.parts` from a decoded RESP2 reply to FT.INFO, with one part for each field. FT.INFO
+    does not show PHONETIC, EF_RUNTIME and EPSILON, so these are lost."""
+    info = as_map(info)
+    rule = as_map(info[b"index_definition"])
+    words = [b"ON", rule[b"key_type"], *_counted(b"PREFIX", rule.get(b"prefixes") or [b""])]
+    words += [word for name, option in _RULE_OPTIONS.items() if name in rule for word in (option, rule[name])]
+    words += [b"SCORE", rule.get(b"default_score", b"0"), *info[b"index_options"]]
+    if b"stopwords_list" in info:
+        words += _counted(b"STOPWORDS", sorted(info[b"stopwords_list"]))
+    first, *others = map(_field_from_info, info[b"attributes"])
+    return ((*words, b"SCHEMA", *first), *others)
+
+
+def _field_from_info(attribute: Sequence[Any]) -> Words:
+    _, path, _, name, _, kind, *rest = (b"%d" % word if isinstance(word, int) else word for word in attribute)
+    if kind == b"VECTOR":
+        options = as_map(rest[: len(rest) - len(rest) % 2])
+        algorithm = options.pop(b"algorithm")
+        pairs = [(_VECTOR_OPTIONS.get(option, option.upper()), value) for option, value in options.items()]
+        rest = [*_counted(algorithm, list(chain(*pairs))), *rest[len(rest) - len(rest) % 2 :]]
+    elif kind == b"GEOSHAPE":
+        del rest[0]  # the label of the coordinate system
+    elif kind == b"TAG" and rest[1] == b"":
+        del rest[:2]  # a tag in JSON has no separator by default
+    # The engine expects these after the options of the field's type.
+    last = [flag for flag in (b"SORTABLE", b"UNF", b"NOINDEX") if flag in rest]
+    return path, b"AS", name, kind, *(word for word in rest if word not in last), *last
+
+
+def _counted(option: bytes, words: Sequence[bytes]) -> list[bytes]:
+    return [option, b"%d" % len(words), *words]

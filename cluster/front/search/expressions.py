@@ -1,0 +1,176 @@
+"""Evaluates the APPLY and FILTER expressions that follow a GROUPBY across shards.
+
+Earlier expressions run in the engines. Later ones need the merged groups, so the node evaluates them. It
+supports all operators with the precedence of RediSearch 2.10, and the functions in `_FUNCTIONS`.
+"""
+
+import math
+import operator
+import re
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.options import quoted
+from azimuth.cluster.front.search.plan import not_mergeable
+from azimuth.cluster.front.search.rows import Value, as_number
+
+Expression = Callable[[Mapping[bytes, Value]], Value]
+DEPTH_MAX: Final = 50
+_TOKEN: Final = re.compile(
+    rb"""\s*(\d+(?:\.\d+)?(?:[eE]-?\d+)?|@(?:[\w\x80-\xff]|\\.)+|[A-Za-z]\w*|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'"""
+    rb"|[=!<>]=|&&|\|\||[-+*/%^<>!(),])"
+)
+_ESCAPE: Final = re.compile(rb"\\([^\w\x80-\xff]|_)")
+# From the lowest precedence to the highest. All are left-associative.
+_LEVELS: Final = [level.split() for level in (b"&& ||", b"== != < <= > >=", b"+ -", b"* / % ^")]
+_ARITHMETIC: Final[dict[bytes, Callable[[float, float], float]]] = {
+    b"+": operator.add,
+    b"-": operator.sub,
+    b"*": operator.mul,
+    b"/": operator.truediv,
+    b"%": lambda left, right: math.fmod(math.trunc(left), math.trunc(right)),
+    b"^": math.pow,
+}
+_COMPARISONS: Final = {b"<": operator.lt, b"<=": operator.le, b">": operator.gt, b">=": operator.ge}
+
+
+def _calculate(function: Callable[..., float], *numbers: float) -> float:
+    try:
+        return float(function(*numbers))
+    except OverflowError:
+        return math.inf
+    except (ValueError, ZeroDivisionError):
+        return math.nan
+
+
+def _numeric(function: Callable[[float], float]) -> Callable[[Value], Value]:
+    return lambda value: math.nan if (number := as_number(value)) is None else _calculate(function, number)
+
+
+_FUNCTIONS: Final[dict[bytes, Callable[[Value], Value]]] = {
+    b"abs": _numeric(abs),
+    b"ceil": _numeric(math.ceil),
+    b"floor": _numeric(math.floor),
+    b"sqrt": _numeric(math.sqrt),
+    b"exp": _numeric(math.exp),
+    b"log": _numeric(lambda number: math.log(number) if number else -math.inf),
+    b"log2": _numeric(lambda number: math.log2(number) if number else -math.inf),
+    b"lower": lambda value: value.lower() if isinstance(value, bytes) else None,
+    b"upper": lambda value: value.upper() if isinstance(value, bytes) else None,
+    b"exists": lambda value: float(value is not None),
+}
+
+
+def compile_expression(text: bytes, fields: Collection[bytes]) -> Expression:
+    """Return a function that evaluates the expression `text` for a row that has `fields`. Raises Err if the
+    expression is invalid or not supported."""
+    parser = _Parser(text, fields)
+    expression = parser.binary(0)
+    parser.expect(b"")
+    return expression
+
+
+class _Parser:
+    def __init__(self, text: bytes, fields: Collection[bytes]) -> None:
+        self._text, self._fields = text.strip(), fields
+        self._token, self._end, self._depth = b"", 0, 0
+        self._advance()
+
+    def _advance(self) -> bytes:
+        """Return the current token, and read the next one. The token b"" is the end of the text."""
+        current, found = self._token, _TOKEN.match(self._text, self._end)
+        if found is None and self._end < len(self._text):
+            raise self._syntax_error()
+        self._token, self._end = (found[1], found.end()) if found else (b"", self._end)
+        return current
+
+    def _syntax_error(self) -> Err:
+        return Err(f"Syntax error at offset {self._end} of the expression {quoted(self._text)}")
+
+    def expect(self, token: bytes) -> None:
+        if self._advance() != token:
+            raise self._syntax_error()
+
+    def binary(self, level: int) -> Expression:
+        """Parse operands that are joined by the operators of `_LEVELS[level]`."""
+        if level == len(_LEVELS):
+            return self._operand()
+        first, rest = self.binary(level + 1), list[tuple[bytes, Expression]]()
+        while self._token in _LEVELS[level]:
+            rest.append((self._advance(), self.binary(level + 1)))
+
+        def evaluate(row: Mapping[bytes, Value]) -> Value:
+            value = first(row)
+            for symbol, operand in rest:
+                if symbol == b"&&":
+                    value = float(bool(value and operand(row)))
+                elif symbol == b"||":
+                    value = float(bool(value or operand(row)))
+                else:
+                    value = _operate(symbol, value, operand(row))
+            return value
+
+        return evaluate if rest else first
+
+    def _nested(self, level: int) -> Expression:
+        self._depth += 1
+        if self._depth > DEPTH_MAX:
+            raise Err(f"The expression is nested more than {DEPTH_MAX} levels deep")
+        expression = self.binary(level)
+        self._depth -= 1
+        return expression
+
+    def _operand(self) -> Expression:
+        token = self._advance()
+        if token == b"(":
+            inner = self._nested(0)
+            self.expect(b")")
+            return inner
+        if token == b"!":
+            negated = self._nested(1)
+            return lambda row: float(not negated(row))
+        if token[:1] == b"@":
+            name = token[1:]
+            if name not in self._fields:
+                raise Err(f"Property {quoted(name)} not loaded nor in pipeline")
+            return operator.itemgetter(name)
+        if token[:1].isalpha() and self._token == b"(":
+            return self._call(token)
+        value = self._literal(token)
+        return lambda row: value
+
+    def _call(self, name: bytes) -> Expression:
+        function = _FUNCTIONS.get(name.lower())
+        if function is None:
+            raise not_mergeable(
+                f"The function {quoted(name)} after GROUPBY", "apply it before GROUPBY or in the client"
+            )
+        argument = self._operand()
+        return lambda row: function(argument(row))
+
+    def _literal(self, token: bytes) -> Value:
+        if token[:1] in (b'"', b"'"):
+            return _ESCAPE.sub(rb"\1", token[1:-1])
+        if token == b"NULL":
+            return None
+        number = as_number(token + self._advance() if token in (b"-", b"+") else token)
+        if number is None:
+            raise self._syntax_error()
+        return number
+
+
+def _operate(symbol: bytes, left: Any, right: Any) -> float:
+    """Apply an arithmetic or comparison operator. Raises Err if an operand has the wrong type."""
+    if isinstance(left, list) or isinstance(right, list):
+        raise not_mergeable("An operator on a list after GROUPBY", "apply it in the client")
+    is_equality = symbol in (b"==", b"!=")
+    if symbol not in _ARITHMETIC and (left is None or right is None):
+        left, right = left is not None, right is not None  # null is less than any other value
+    elif symbol in _ARITHMETIC or type(left) is not type(right):
+        left, right = as_number(left), as_number(right)
+        if not is_equality and None in (left, right):
+            raise Err("Could not convert value to a number")
+    if symbol in _ARITHMETIC:
+        return _calculate(_ARITHMETIC[symbol], left, right)
+    return float((left == right) == (symbol == b"==") if is_equality else _COMPARISONS[symbol](left, right))

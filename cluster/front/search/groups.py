@@ -1,0 +1,139 @@
+"""Runs the GROUPBY of FT.AGGREGATE across shards: each shard reduces its own documents to partial results,
+and the node combines those of equal groups."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.options import Option, quoted
+from azimuth.cluster.front.search.plan import Words, not_mergeable
+from azimuth.cluster.front.search.rows import Value, as_number, display, from_typed
+
+SHOWN_DIGITS: Final = 12  # of a number that is not whole, in a reply
+
+
+class Row(NamedTuple):
+    """A row of FT.AGGREGATE."""
+
+    shown: dict[bytes, Any]  # the fields, as the reply shows them
+    values: dict[bytes, Value]  # the exact values of the fields that the merge needs
+
+
+def _distinct(lists: Iterable[list[Any]]) -> list[Any]:
+    """Return the union of the shards' lists of distinct values. Raises Err if it cannot be told exactly."""
+    lists = list(lists)
+    if any(isinstance(item, list | dict) for items in lists for item in items):
+        raise not_mergeable("A list of lists", "reduce a field with simple values")
+    counts = Counter(item for items in lists for item in items)
+    for item, count in counts.items():
+        if count > 1 and _may_be_rounded(item):
+            raise not_mergeable(
+                f"A list of numbers with {SHOWN_DIGITS} or more digits", "round them with APPLY before GROUPBY"
+            )
+    return list(counts)
+
+
+def _may_be_rounded(shown: bytes | None) -> bool:
+    """Return whether `shown` looks like a number that was rounded for a reply."""
+    if shown is None or b"." not in shown or as_number(shown) is None:
+        return False
+    return len(shown.partition(b"e")[0].replace(b".", b"").lstrip(b"-0")) >= SHOWN_DIGITS
+
+
+def _count_distinct(partials: Sequence[Any]) -> float:
+    if any(len(set(filter(_is_simple, items))) != count for items, count in partials):
+        raise not_mergeable("COUNT_DISTINCT of lists or long numbers", "group by the field instead")
+    return float(sum(item is not None for item in _distinct(items for items, _ in partials)))
+
+
+def _is_simple(item: object) -> bool:
+    return isinstance(item, bytes)
+
+
+class _Reducer(NamedTuple):
+    partials: Words  # the reducers that each shard runs instead
+    combine: Callable[[Sequence[Any]], Value]  # takes each shard's results of these
+
+
+def _sum(partials: Sequence[Any], at: int = 0) -> float:
+    numbers = [partial[at] for partial in partials]
+    return math.fsum(numbers) if all(map(math.isfinite, numbers)) else float(sum(numbers))
+
+
+# MIN and MAX are 0 for a group without values, so a shard also reports whether it has any.
+_REDUCERS: Final = {
+    b"COUNT": _Reducer((b"COUNT",), _sum),
+    b"SUM": _Reducer((b"SUM",), _sum),
+    b"AVG": _Reducer((b"SUM", b"COUNT"), lambda partials: _sum(partials) / _sum(partials, 1)),
+    b"MIN": _Reducer(
+        (b"MIN", b"COUNT_DISTINCT"), lambda partials: min((low for low, any_ in partials if any_), default=0.0)
+    ),
+    b"MAX": _Reducer(
+        (b"MAX", b"COUNT_DISTINCT"), lambda partials: max((top for top, any_ in partials if any_), default=0.0)
+    ),
+    b"TOLIST": _Reducer((b"TOLIST",), lambda partials: _distinct(items for (items,) in partials)),
+    b"COUNT_DISTINCT": _Reducer((b"TOLIST", b"COUNT_DISTINCT"), _count_distinct),
+    b"COUNT_DISTINCTISH": _Reducer((b"TOLIST", b"COUNT_DISTINCT"), _count_distinct),
+}
+
+
+class Grouping:
+    """One GROUPBY with its reducers."""
+
+    def __init__(self, group_by: Option, reducers: Sequence[Option]) -> None:
+        """Plan the shards' part. Raises Err if a reducer is invalid or cannot be merged."""
+        self._keys = [name.removeprefix(b"@") for name in group_by.arguments]
+        self.words = [*group_by.words]  # what the shards execute
+        self.typed = [*self._keys]  # the fields whose typed values the shards must return
+        self._outputs: dict[bytes, tuple[_Reducer, list[bytes]]] = {}  # with the names of the partial results
+        for option in reducers:
+            self._add(option)
+        self.fields = [*self._keys, *self._outputs]  # of a merged row
+
+    def _add(self, option: Option) -> None:
+        function, *arguments = option.arguments
+        reducer = _REDUCERS.get(function.upper())
+        if reducer is None:
+            known = ", ".join(name.decode() for name in _REDUCERS)
+            raise not_mergeable(f"The reducer {quoted(function)}", f"use {known}, or reduce in the client")
+        if len(arguments) != (function.upper() != b"COUNT"):
+            raise Err(f"Bad arguments for {function.upper().decode()}")
+        generated = b"__generated_alias" + function + b",".join(name.lstrip(b"@") for name in arguments)
+        (alias,) = option.clauses.get(b"AS", (generated.lower(),))
+        if alias in self._outputs or alias in self._keys:
+            raise Err(f"Property {quoted(alias)} specified more than once")
+        names = [b"__azimuth_%d_%b" % (len(self._outputs), partial) for partial in reducer.partials]
+        for partial, name in zip(reducer.partials, names, strict=True):
+            counted = (b"0",) if partial == b"COUNT" else (b"1", *arguments)
+            self.words += (b"REDUCE", partial, *counted, b"AS", name)
+            self.typed += [] if partial == b"TOLIST" else [name]
+        self._outputs[alias] = reducer, names
+
+    def merge(self, rows: Iterable[Row]) -> list[Row]:
+        """Combine the shards' rows that belong to the same group."""
+        groups: dict[tuple[Any, ...], list[Row]] = {}
+        for row in rows:
+            groups.setdefault(tuple(display_exactly(row.values[key]) for key in self._keys), []).append(row)
+        return [self._combine(parts) for parts in groups.values()]
+
+    def _combine(self, parts: Sequence[Row]) -> Row:
+        first = parts[0]
+        merged = Row(
+            {key: first.shown.get(key) for key in self._keys}, {key: first.values[key] for key in self._keys}
+        )
+        for alias, (reducer, names) in self._outputs.items():
+            partials = [[part.values.get(name, part.shown[name]) for name in names] for part in parts]
+            merged.values[alias] = reducer.combine(partials)
+            merged.shown[alias] = display(merged.values[alias])
+        return merged
+
+
+def display_exactly(value: Value) -> object:
+    """Return a hashable form of a group's key, in which NaN equals NaN."""
+    return (value.hex(),) if isinstance(value, float) else value
+
+
+def read_row(shown: dict[bytes, Any], typed: Mapping[bytes, bytes | None]) -> Row:
+    return Row(shown, {name: from_typed(value) for name, value in typed.items()})

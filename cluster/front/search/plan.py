@@ -1,0 +1,48 @@
+"""A query's plan: the command that every shard executes, and the function that merges the replies."""
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from azimuth.cluster.errors import Err, TryAgain
+
+REPLY_BYTES_MAX: Final = 64 << 20  # of all shards' replies to one query together
+MERGED_ROWS_MAX: Final = 100_000  # documents, rows or groups that the shards may return for one merge
+
+Words = tuple[bytes, ...]
+
+
+class Plan(NamedTuple):
+    words: Words
+    # Takes the shards' replies, none of which is an error. Raises ReplyError if they cannot be merged.
+    merge: Callable[[Sequence[bytes]], bytes]
+    # An FT.SEARCH for the keys that the query is about. Those that have expired are removed first.
+    expiry_check: Words = ()
+    timeout_ms: int | None = None  # the query's TIMEOUT, if it has one
+
+
+def only_reply(replies: Sequence[bytes]) -> bytes:
+    """Return the reply of a cluster's only shard. Raises TryAgain if a shard was added during the query."""
+    if len(replies) != 1:
+        raise TryAgain("A shard was added during the search")
+    return replies[0]
+
+
+def reply_too_large() -> Err:
+    return Err(
+        f"The shards' replies are larger than {REPLY_BYTES_MAX >> 20} MB: ask for fewer documents with "
+        "LIMIT, or for fewer fields with RETURN or LOAD"
+    )
+
+
+def check_row_count(count: int, count_max: int = MERGED_ROWS_MAX) -> None:
+    """Raise Err if the shards have returned more than `count_max` documents, rows or groups."""
+    if count > count_max:
+        raise Err(
+            f"The shards returned more than {count_max} results to merge: use a smaller LIMIT, or narrow the "
+            "query, for example to a range of the sort field"
+        )
+
+
+def not_mergeable(what: str, way_out: str) -> Err:
+    """Return the error for a query that one engine can answer, but several shards cannot answer exactly."""
+    return Err(f"{what} cannot be merged exactly across shards: {way_out}, or use a cluster of one shard")

@@ -1,0 +1,85 @@
+"""The adapter that gives the parts of search access to other nodes, the slot map and the engine."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Protocol
+
+from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
+from azimuth.cluster.front.engine.lane import ReplyTo
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.node.clients.lanes import Lanes
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.search.messages import Message, encode
+from azimuth.cluster.node.search.shard_queries import Slots
+from azimuth.cluster.shard.messages import SearchMessage
+from azimuth.cluster.types import NodeId, ShardId
+
+_MULTI, _EXEC = encode_command([b"MULTI"]), encode_command([b"EXEC"])
+
+
+class ClientServices(Protocol):
+    """The parts of a node's `Clients` that search uses."""
+
+    table: CommandTable | None
+    lanes: Lanes
+    turns: Turns
+    write_refusal: str
+
+    @property
+    def cluster_enabled(self) -> bool: ...
+
+
+class SearchHost:
+    """The `FanOutHost`, `ShardQueriesHost` and `DefinitionsHost` of a node."""
+
+    def __init__(
+        self, context: NodeContext, clients: ClientServices, receive: Callable[[NodeId, Message], None]
+    ) -> None:
+        """`receive` gets the messages that this node sends to itself."""
+        self._context, self._clients, self._receive = context, clients, receive
+        self.now_us, self.call_later = context.host.now_us, context.host.call_later
+        self.primary_of, self.served_term = context.primary_of, context.served_term
+        self.execute, self.send_functions = clients.lanes.execute, self.send
+
+    def send(self, to: NodeId, message: Message) -> None:
+        if to == self._context.node_id:
+            self._context.host.call_soon(partial(self._receive, to, message))
+        else:
+            self._context.host.send(to, SearchMessage(encode(message)))
+
+    def has_command(self, name: str) -> bool:
+        table = self._clients.table
+        return table is not None and name in table.specs
+
+    def can_record_definitions(self) -> bool:
+        return self.has_command("ft.dictadd")
+
+    def is_serving(self) -> bool:
+        return not self._context.installing and self.served_term() is not None
+
+    def _slots_of(self, shard: ShardId) -> Slots:
+        return tuple((first, last) for first, last in self._context.shard_map.slots_of(shard))
+
+    def own_slots(self) -> Slots:
+        return self._slots_of(self._context.shard.id)
+
+    def slot_owners(self) -> Mapping[ShardId, Slots]:
+        return {shard.id: self._slots_of(shard.id) for shard in self._context.topology.shards}
+
+    def has_foreign_keys(self) -> bool:
+        return self._context.moves.has_foreign_keys
+
+    def is_copying_slots(self) -> bool:
+        return self._context.moves.holds_whole
+
+    def unavailable(self, text: str) -> ReplyError:
+        return ClusterDown(text) if self._clients.cluster_enabled else Loading(text)
+
+    def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
+        block = b"".join([_MULTI, *map(encode_command, commands), _EXEC])
+        lane = self._clients.lanes.shared(Route.PRIMARY, protocol, None)
+        lane.submit_block(ReplyTo(on_reply), block, skipped=len(commands) + 1)

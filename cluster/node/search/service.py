@@ -1,0 +1,355 @@
+"""Answers clients' search commands on any node.
+
+| commands | executed by |
+|---|---|
+| FT.SEARCH, AGGREGATE, INFO, TAGVALS, SPELLCHECK, PROFILE | every shard's primary (fan_out.py) |
+| FT._LIST, EXPLAIN, EXPLAINCLI, SYNDUMP, DICTDUMP, CONFIG GET | the first shard's primary |
+| FT.CREATE, ALTER, DROPINDEX, ALIAS…, SYNUPDATE, DICTADD, DICTDEL | the sequencer (definitions.py) |
+| FT.DROPINDEX … DD | every shard deletes its documents; then the sequencer drops the index |
+| FT.CURSOR | this node |
+
+The engines execute these with the node's own permissions, so the user's are checked here: the right to the
+command, and to all keys with the index's prefixes (front/search/permissions.py).
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.errors import Err, InDoubt, NoPermission, ReplyError
+from azimuth.cluster.front.commands.read_only import write_refused
+from azimuth.cluster.front.engine.acl_rules import selectors_that_allow
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.resp import OK
+from azimuth.cluster.front.search import summaries
+from azimuth.cluster.front.search.aggregation import Result, plan_aggregate
+from azimuth.cluster.front.search.cursors import Cursors
+from azimuth.cluster.front.search.definitions import (
+    Definitions,
+    check_name,
+    deletes_documents,
+    prefixes_to_create,
+)
+from azimuth.cluster.front.search.hits import plan_search
+from azimuth.cluster.front.search.index_state import IndexState
+from azimuth.cluster.front.search.options import Option
+from azimuth.cluster.front.search.permissions import KeyAccess
+from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Plan, only_reply, reply_too_large
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.search.definitions import DROP_ALL, ClusterDefinitions
+from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
+from azimuth.cluster.node.search.host import ClientServices, SearchHost
+from azimuth.cluster.node.search.messages import (
+    DefinitionsDiffer,
+    Message,
+    ShardAnswer,
+    ShardDelay,
+    ShardQuery,
+    decode,
+)
+from azimuth.cluster.node.search.shard_queries import ShardQueries
+from azimuth.cluster.shard.messages import SearchMessage
+from azimuth.cluster.shard.migration.manager import SlotMoves
+from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.shard.sequencer import OnReply
+from azimuth.cluster.types import NodeId
+
+# A query waits this many times as long as a command waits for a primary: 4 s, which outlasts a failover and
+# ends before the 5 s after which redis-py gives up.
+WAIT_FACTOR: Final = 4
+TIMEOUT_MS_MAX: Final = 600_000  # also for TIMEOUT 0
+_ABOUT_DEFINITIONS: Final = frozenset(
+    {"ft._list", "ft.config", "ft.dictdump", "ft.explain", "ft.explaincli", "ft.syndump"}
+)
+_WITHOUT_INDEX: Final = frozenset({"ft._list", "ft.config", "ft.dictadd", "ft.dictdel", "ft.dictdump"})
+# The least number of words. The module reports no arity.
+_WORDS_MIN: Final = {"ft._list": 1, "ft.search": 3, "ft.aggregate": 3, "ft.aliasadd": 3, "ft.aliasupdate": 3}
+_UNKNOWN_INDEX: Final = b"-Unknown Index name\r\n"  # the engine's text, by which clients recognize the error
+_NOTHING_LEFT: Final = b"$0\r\n\r\n"
+
+
+@dataclass(slots=True)
+class _Call:
+    """A client's search command that is being answered."""
+
+    name: str
+    args: list[bytes]
+    user: str
+    protocol: int
+    access: KeyAccess
+    on_done: OnReply
+    prefixes: Sequence[bytes] = ()  # of the index, once the shards have answered
+    reply_bytes: int = 0  # of all shards
+
+
+class Search:
+    """A node's search service."""
+
+    def __init__(self, context: NodeContext, clients: ClientServices) -> None:
+        self._context, self._clients = context, clients
+        host = self._host = SearchHost(context, clients, self._receive)
+        shards = [shard.id for shard in context.topology.shards]
+        self.definitions = ClusterDefinitions(host, shards, context.shard.id, first_number=host.now_us())
+        self._fan_out = FanOut(host)
+        self._queries = ShardQueries(host)
+        self._cursors = Cursors(host.now_us)
+        self._accesses: dict[tuple[str, str], KeyAccess] = {}  # by user and command
+        self._accesses_for: tuple[object, object] = (None, None)  # the users and the command table
+
+    # -- events ----------------------------------------------------------------------------------------------
+
+    def watch(self, moves: SlotMoves) -> None:
+        """Make slot moves leave room for queries between their steps, if the engine has a search module."""
+        moves.deletes_early = partial(self._host.has_command, "ft.search")
+        moves.on_step_finished = self._queries.run_held
+
+    def on_tick(self) -> None:
+        """Run the periodic work. Call this about twice a second."""
+        self.definitions.on_tick()
+        self._queries.run_held()
+        self._cursors.remove_expired()
+
+    def forget(self) -> None:
+        """Drop the work of this node's engine, because it has stopped serving."""
+        self.definitions.forget()
+        self._queries.forget()
+
+    def on_message(self, sender: NodeId, message: SearchMessage) -> None:
+        try:
+            decoded = decode(message.data)
+        except ValueError as error:
+            self._context.log.warning("peer_broke_protocol", peer=sender, reason=str(error))
+            return
+        self._receive(sender, decoded)
+
+    def _receive(self, sender: NodeId, message: Message) -> None:
+        if isinstance(message, ShardQuery):
+            self._queries.on_query(sender, message)
+        elif isinstance(message, ShardAnswer):
+            self._fan_out.on_answer(message)
+        elif isinstance(message, ShardDelay):
+            self._fan_out.on_delay(message)
+        elif isinstance(message, DefinitionsDiffer):
+            self.definitions.resend()
+        else:
+            self.definitions.on_message(sender, shard_of(sender), message)
+
+    # -- for sessions (`SearchService`)
+    # ------------------------------------------------------------------------
+
+    def authorize(self, client: Client, spec: CommandSpec) -> KeyAccess:
+        """Return the keys that the client may access with a search command. Raises NoPermission if it may not
+        run the command."""
+        users, table = self._context.users, self._clients.table
+        assert table is not None, "the command was looked up"
+        if self._accesses_for[0] is not users.access or self._accesses_for[1] is not table:
+            self._accesses, self._accesses_for = {}, (users.access, table)
+        is_refused = not users.is_open and users.engine is not None and client.user in users.engine.refused
+        access = None if is_refused else self._accesses.get((client.user, spec.name))
+        if access is None:
+            user = None if is_refused else users.access.admitted().get(client.user)
+            rules = "~* +@all" if users.is_open else "" if user is None else user.access
+            if not (selectors := selectors_that_allow(rules, spec, table)):
+                raise NoPermission(f"User {client.user} has no permissions to run the '{spec.name}' command")
+            access = self._accesses[client.user, spec.name] = KeyAccess(client.user, selectors)
+        return access
+
+    def execute(self, client: Client, spec: CommandSpec, args: list[bytes], on_done: OnReply) -> None:
+        """Run a search command, and pass its reply to `on_done`, which is not called before this returns."""
+        try:
+            call = _Call(spec.name, args, client.user, client.protocol, self.authorize(client, spec), on_done)
+            self._check(call, client.database)
+            if spec.is_write:
+                self._change(call)
+            elif spec.name == "ft.cursor":
+                reply = self._cursors.answer(args, call.user, call.protocol, call.access.check)
+                self._context.host.call_soon(partial(on_done, reply))
+            else:
+                self._read(call)
+        except ReplyError as error:
+            self._context.host.call_soon(partial(on_done, error.resp()))
+
+    @property
+    def spans_shards(self) -> bool:
+        """Whether index definitions must be kept equal on several shards."""
+        return not self._has_one_shard and self._host.can_record_definitions()
+
+    def drop_definitions(self, on_done: OnReply) -> None:
+        """Remove all index definitions from all shards, before this primary executes FLUSHALL. If it has
+        none, no other shard is needed."""
+
+        def on_read(found: Definitions) -> None:
+            if found:
+                self.definitions.ask(DROP_ALL, on_done)
+            else:
+                on_done(OK)
+
+        self.definitions.read(on_read, on_done)
+
+    # -- commands
+    # ----------------------------------------------------------------------------------------------
+
+    @property
+    def _has_one_shard(self) -> bool:
+        return len(self._context.topology.shards) == 1
+
+    def _check(self, call: _Call, database: int) -> None:
+        """Raise Err if a command cannot be run, whatever the state of its index."""
+        name, args = call.name, call.args
+        if len(args) < _WORDS_MIN.get(name, 2):
+            raise Err(f"wrong number of arguments for '{name}' command")
+        if database:
+            raise Err(
+                "Cannot create index on db != 0" if name == "ft.create" else "Indexes are in database 0"
+            )
+        if not self._has_one_shard and not self.spans_shards:
+            raise Err("This search module works only in a cluster of one shard")
+        if name == "ft.config" and args[1].upper() not in (b"GET", b"HELP"):
+            raise Err(
+                "'ft.config|set' is refused: it would configure one engine only; pass the option as an "
+                "argument of the module"
+            )
+        if name.startswith("ft.dict"):
+            check_name(args[1], "dictionary")
+        elif name in ("ft.create", "ft.aliasadd", "ft.aliasupdate"):
+            check_name(args[1], "index" if name == "ft.create" else "alias")
+
+    def _ask(
+        self,
+        call: _Call,
+        query: ShardQuery,
+        on_gathered: Callable[[Gathered], None],
+        *,
+        timeout_ms: int | None = None,
+        writes: bool = False,
+        on_error: Callable[[ReplyError], None] | None = None,
+    ) -> None:
+        """Ask the shards, and check the user's right to read the index's documents, or with `writes` to
+        delete them. An error is sent to the client, also one that `on_gathered` raises."""
+        fail = on_error or (lambda error: call.on_done(error.resp()))
+
+        def authorize(index: IndexState) -> None:
+            call.access.check(index.prefixes, writes=writes)
+
+        def on_done(gathered: Gathered) -> None:
+            try:
+                on_gathered(gathered)
+            except ReplyError as error:
+                fail(error)
+
+        timeout_us = WAIT_FACTOR * self._context.settings.unavailable_wait_us
+        if timeout_ms is not None:
+            timeout_us += 1000 * min(timeout_ms or TIMEOUT_MS_MAX, TIMEOUT_MS_MAX)
+        needs_filled = query.reads_documents and call.name != "ft.info"
+        self._fan_out.start(Request(query, timeout_us, authorize, on_done, fail, needs_filled))
+
+    def _read(self, call: _Call) -> None:
+        plan, index = self._plan(call), None if call.name in _WITHOUT_INDEX else call.args[1]
+
+        def on_gathered(gathered: Gathered) -> None:
+            if error := _first_error(gathered.replies):
+                call.on_done(error)
+            elif index is not None and gathered.state is None:
+                call.on_done(_UNKNOWN_INDEX)  # no permission was checked
+            else:
+                call.prefixes = gathered.state.prefixes if gathered.state else ()
+                call.reply_bytes = sum(map(len, gathered.replies))
+                if call.reply_bytes > REPLY_BYTES_MAX:
+                    raise reply_too_large()
+                self._clients.turns.expect(call.reply_bytes)
+                call.on_done(plan.merge(gathered.replies))
+
+        reads_documents = call.name not in _ABOUT_DEFINITIONS
+        query = ShardQuery(0, index, plan.words, call.protocol, plan.expiry_check, reads_documents)
+        self._ask(call, query, on_gathered, timeout_ms=plan.timeout_ms)
+
+    def _plan(self, call: _Call) -> Plan:
+        args, protocol, has_one_shard = call.args, call.protocol, self._has_one_shard
+        match call.name:
+            case "ft.search":
+                return plan_search(args, protocol, has_one_shard=has_one_shard)
+            case "ft.aggregate":
+                open_cursor = partial(self._open_cursor, call)
+                return plan_aggregate(args, protocol, open_cursor, has_one_shard=has_one_shard)
+            case "ft.info":
+                return summaries.plan_info(args, protocol)
+            case "ft.tagvals":
+                return summaries.plan_tag_values(args, protocol)
+            case "ft.spellcheck":
+                return summaries.plan_spellcheck(args, protocol, has_one_shard=has_one_shard)
+            case "ft.profile":
+                return summaries.plan_profile(args, has_one_shard=has_one_shard)
+            case _:
+                assert call.name in _ABOUT_DEFINITIONS, call.name
+                return Plan(tuple(args), only_reply)
+
+    def _open_cursor(self, call: _Call, option: Option, result: Result) -> bytes:
+        return self._cursors.open(
+            option,
+            result,
+            user=call.user,
+            prefixes=call.prefixes,
+            size=call.reply_bytes,
+            protocol=call.protocol,
+        )
+
+    # -- changes of definitions
+    # --------------------------------------------------------------------------------
+
+    def _change(self, call: _Call) -> None:
+        name, args = call.name, call.args
+        if self._clients.write_refusal:
+            raise write_refused(self._clients.write_refusal)
+        if name == "ft.create":
+            call.access.check(prefixes_to_create(args))
+        if deletes_documents(args):
+            self._ask(call, ShardQuery(0, args[1], ()), partial(self._drop_with_documents, call), writes=True)
+        elif name == "ft.create" or name in _WITHOUT_INDEX or call.access.allows([b""]):
+            self.definitions.ask(args, call.on_done)
+        else:
+            self._change_if_permitted(
+                call, args[1:3] if name in ("ft.aliasadd", "ft.aliasupdate") else args[1:2]
+            )
+
+    def _change_if_permitted(self, call: _Call, names: list[bytes]) -> None:
+        """Check the user's right to the indexes or aliases `names`, of which the last must exist. Then send
+        the command to the sequencer."""
+
+        def on_gathered(gathered: Gathered) -> None:
+            if len(names) > 1:
+                self._change_if_permitted(call, names[1:])
+            elif gathered.state is None:
+                call.on_done(b"-Alias does not exist\r\n" if call.name == "ft.aliasdel" else _UNKNOWN_INDEX)
+            else:
+                self.definitions.ask(call.args, call.on_done)
+
+        self._ask(call, ShardQuery(0, names[0], (), reads_documents=False), on_gathered)
+
+    def _drop_with_documents(self, call: _Call, checked: Gathered) -> None:
+        """Delete the documents of an index in rounds, and then drop the index. `checked` shows that all
+        shards are ready, and that the user is permitted."""
+        if (index := checked.state) is None:
+            call.on_done(_UNKNOWN_INDEX)
+            return
+        query = ShardQuery(0, index.name, (), deletes_with_stamp=index.stamp)
+
+        def on_error(error: ReplyError) -> None:
+            call.on_done(
+                InDoubt(f"The index still exists, and some documents may be deleted: {error.text}").resp()
+            )
+
+        def on_deleted(before: list[bytes], gathered: Gathered) -> None:
+            if error := _first_error(gathered.replies):
+                raise Err(error[1:-2].decode("utf-8", "replace"))
+            if all(reply == _NOTHING_LEFT or reply in before for reply in gathered.replies):
+                self.definitions.ask((b"FT.DROPINDEX", index.name), call.on_done)
+            else:
+                self._ask(call, query, partial(on_deleted, gathered.replies), writes=True, on_error=on_error)
+
+        self._ask(call, query, partial(on_deleted, []), writes=True, on_error=on_error)
+
+
+def _first_error(replies: Sequence[bytes]) -> bytes:
+    return next((reply for reply in replies if reply[:1] == b"-"), b"")

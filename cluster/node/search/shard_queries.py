@@ -1,0 +1,125 @@
+"""Executes other nodes' search queries on a shard's primary.
+
+1. A query runs on a gated lane. So its answer shows only committed data, and every write that this shard
+   acknowledged before the query arrived.
+2. A query waits while the engine holds keys of slots that the shard does not serve, which happens during each
+   step of a slot move. The answer names the shard's slots, and holds exactly their documents. Arriving keys
+   cannot overtake a query, because a move drains all lanes before it writes the first key of a step.
+3. Documents are deleted only while no slot is being copied, because a copy would bring them back.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Protocol
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.protocol.module_commands import SEARCH_READS
+from azimuth.cluster.front.search.index_state import command_to_check, command_to_delete_documents
+from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Words, reply_too_large
+from azimuth.cluster.node.search.messages import Message, ShardAnswer, ShardDelay, ShardQuery
+from azimuth.cluster.types import NodeId
+
+HELD_US: Final = 2_000_000  # a waiting query is dropped unless its sender repeats it within this time
+Slots = tuple[tuple[int, int], ...]
+
+
+class ShardQueriesHost(Protocol):
+    def now_us(self) -> int: ...
+    def send(self, to: NodeId, message: Message) -> None: ...
+
+    def is_serving(self) -> bool:
+        """Return whether this node serves as its shard's primary."""
+        ...
+
+    def own_slots(self) -> Slots: ...
+    def has_foreign_keys(self) -> bool: ...
+    def is_copying_slots(self) -> bool: ...
+
+    def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
+        """Execute `commands` as one transaction on the primary's engine, with all permissions. `on_reply`
+        gets the reply to EXEC once it is committed, and is never called if the node stops serving."""
+        ...
+
+
+@dataclass(slots=True)
+class _Held:
+    query: ShardQuery
+    until_us: int
+
+
+class ShardQueries:
+    def __init__(self, host: ShardQueriesHost) -> None:
+        self._host = host
+        self._held: dict[tuple[NodeId, int], _Held] = {}
+        self._running: set[tuple[NodeId, int]] = set()
+
+    def forget(self) -> None:
+        """Drop all queries, because the engine has stopped serving. Their senders will repeat them."""
+        self._held.clear()
+        self._running.clear()
+
+    def on_query(self, sender: NodeId, query: ShardQuery) -> None:
+        host, key = self._host, (sender, query.number)
+        if not host.is_serving():
+            return
+        if key in self._running:
+            host.send(sender, ShardDelay(query.number, "is still executing the query"))
+        elif not _only_reads(query.words) or not _only_reads(query.expiry_check):
+            host.send(sender, ShardAnswer(query.number, (), b"", Err("Not a search command").resp()))
+        elif self._must_wait(query):
+            if key in self._held:
+                host.send(sender, ShardDelay(query.number, "is moving slots"))
+            self._held[key] = _Held(query, host.now_us() + HELD_US)
+        else:
+            self._held.pop(key, None)
+            self._execute(sender, query)
+
+    def _must_wait(self, query: ShardQuery) -> bool:
+        if query.deletes_with_stamp is not None and self._host.is_copying_slots():
+            return True
+        return query.reads_documents and self._host.has_foreign_keys()
+
+    def run_held(self) -> None:
+        """Execute the queries that have waited for a slot move, if that is possible now."""
+        for key, held in list(self._held.items()):
+            if held.until_us < self._host.now_us() or not self._host.is_serving():
+                del self._held[key]
+            elif not self._must_wait(held.query):
+                del self._held[key]
+                self._execute(key[0], held.query)
+
+    def _execute(self, sender: NodeId, query: ShardQuery) -> None:
+        commands = [query.words] if query.words else []
+        if query.index_name is not None:
+            if query.deletes_with_stamp is not None:
+                commands = [command_to_delete_documents(query.index_name, query.deletes_with_stamp)]
+            commands.insert(0, command_to_check(query.index_name, query.expiry_check))
+        self._running.add((sender, query.number))
+        on_reply = partial(self._on_reply, sender, query, self._host.own_slots())
+        self._host.transact(commands, query.protocol, on_reply)
+
+    def _on_reply(self, sender: NodeId, query: ShardQuery, slots: Slots, reply: bytes) -> None:
+        host = self._host
+        self._running.discard((sender, query.number))
+        if query.reads_documents and slots != host.own_slots():
+            self.on_query(sender, query)  # keys may have been deleted before the query ran
+            return
+        if reply[:1] != b"*":
+            host.send(sender, ShardDelay(query.number, "is busy with a script, or has no search module"))
+            return
+        state, at = b"", reply.index(b"\r\n") + 2
+        if query.index_name is not None:
+            line_end = reply.index(b"\r\n", at)
+            if reply[at : at + 1] != b"$":
+                why = reply[at + 1 : line_end].decode("utf-8", "replace")
+                host.send(sender, ShardDelay(query.number, f"cannot check the index: {why}"))
+                return
+            end = line_end + 2 + int(reply[at + 1 : line_end])
+            state, at = bytes(reply[line_end + 2 : end]), end + 2
+        result = reply_too_large().resp() if len(reply) > REPLY_BYTES_MAX else bytes(reply[at:])
+        host.send(sender, ShardAnswer(query.number, slots, state, result))
+
+
+def _only_reads(words: Words) -> bool:
+    return not words or words[0].lower().decode("ascii", "replace") in SEARCH_READS
