@@ -30,7 +30,7 @@ def test_a_cluster_of_the_last_release_upgrades_under_load(tmp_path):
             return said(subprocess.run(command, input=stdin, capture_output=True, text=True))
 
         def versions():
-            return {answer.version for answer in cluster.admin.statuses().values()}
+            return {answer.version for answer in cluster.admin.statuses(launcher.node_ids()).values()}
 
         port = free_base_port(2, 2, DEFAULT_AZS)
         run(old, "up", "--shards", "2", "--port", str(port), "--tls", "--encrypt")
