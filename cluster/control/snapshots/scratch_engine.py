@@ -28,6 +28,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
+from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands, value_digest_commands
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_database
 
@@ -88,14 +89,22 @@ class Scratch:
         return self._raw
 
     def digest(self) -> str:
-        """Return the DEBUG DIGEST of all data in the loaded file, as 40 hex digits like the digest in a
-        manifest.
+        """Return the digest of all data in the loaded file, as 40 hex digits like the digest in a manifest.
 
         It includes keys and hash fields that have expired since the file was written (see
         `ValkeyEngine.ask_last_digest`).
         """
         with self._importer() as importer:
-            return str(importer.execute_command("DEBUG", "DIGEST").decode())
+            _, of_modules, _ = _checked(ask_raw(importer, digest_commands(as_saved=False)))
+            return combined(importer.execute_command("DEBUG", "DIGEST").decode(), of_modules)
+
+    def digest_of_dumps(self, digest: str) -> str:
+        """Convert the loaded file's `digest` to that of a file made from its keys' DUMP payloads. The two
+        differ if the JSON module changes a float when it loads a document."""
+        with self._importer() as importer:
+            for as_saved in (False, True):
+                digest = combined(digest, _checked(ask_raw(importer, digest_commands(as_saved=as_saved)))[1])
+        return digest
 
     def everything(self) -> Iterator[tuple[int, list[bytes], list[int], list[bytes]]]:
         """Yield all keys of all databases in batches of (database, keys, expiry times, DUMP payloads).
@@ -179,17 +188,20 @@ class Scratch:
     def meanings(self, payloads: Sequence[bytes]) -> list[bytes]:
         """Return a digest of the value in each DUMP payload. This method is thread-safe.
 
-        The digest ignores the order within sets and hashes, and treats a score of -0 as 0.
+        The digest ignores the order within sets and hashes, and treats a score of -0 as 0. It also ignores
+        the floats in a JSON document, because each RESTORE may change their last digits.
         """
         names = [b"%d" % number for number in range(len(payloads))]
         commands: list[Words] = [("MULTI",)]
         commands += [("RESTORE", name, 0, payload) for name, payload in zip(names, payloads, strict=True)]
         commands += [normalize_database(FREE_DATABASE)]
-        commands += [("DEBUG", "DIGEST-VALUE", *names), ("DEL", *names), ("EXEC",)]
+        commands += [("DEBUG", "DIGEST-VALUE", *names), *value_digest_commands(names)]
+        commands += [("DEL", *names), ("EXEC",)]
         with _make_client(
             unix_socket_path=self._socket_path, db=FREE_DATABASE, single_connection_client=True
         ) as free:
-            return list(_checked(_checked(ask_raw(free, commands))[-1])[-2])
+            *_, digests, _, of_modules, _, _ = _checked(_checked(ask_raw(free, commands))[-1])
+        return [digest + of_module for digest, of_module in zip(digests, of_modules, strict=True)]
 
 
 def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:

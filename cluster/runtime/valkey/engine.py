@@ -176,9 +176,9 @@ class ValkeyEngine(EngineState):
         if self._incarnation is not None:
             self._incarnation.ask_digest(on_digest)
 
-    def ask_last_digest(self, on_digest: Callable[[Offset, str], None]) -> None:
+    def ask_last_digest(self, on_digest: Callable[[Offset, str], None], *, as_saved: bool = False) -> None:
         if self._incarnation is not None:
-            self._incarnation.ask_last_digest(on_digest)
+            self._incarnation.ask_last_digest(on_digest, as_saved=as_saved)
 
     def dump(self, name: str, on_dumped: Callable[[str], None]) -> None:
         path = self.snapshot_path(name)

@@ -280,7 +280,7 @@ class SnapshotJob(EngineEvents):
                 self._fail("what was fed is not the committed stream")
                 return
             self.phase = Phase.DIGEST
-        self._engine.ask_last_digest(self._on_digest)
+        self._engine.ask_last_digest(self._on_digest, as_saved=self.phase is Phase.DIGEST)
 
     def _on_digest(self, offset: Offset, digest: str) -> None:
         if self.over:
