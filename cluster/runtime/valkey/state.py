@@ -71,6 +71,11 @@ class EngineState:
     deaths: int = field(default=0, init=False)  # since the node started
     last_death: str = field(default="", init=False)  # the reason for the most recent death
 
+    @property
+    def has_modules(self) -> bool:
+        """Whether the process has modules, or may get some at any time."""
+        return bool(self.modules or self.installed_modules)
+
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[0-9a-f]{40}", self.replication_id):
             raise EngineError("a replication id is 40 lower-case hex digits")
