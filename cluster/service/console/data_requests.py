@@ -56,8 +56,8 @@ class DataRequest:
     def keys(self) -> Body:
         database = self._database(self.session.login)
         pattern, kind, cursor = (self._text(name) for name in ("pattern", "type", "cursor"))
-        if kind and kind not in key_browser.LENGTH_COMMANDS:
-            raise ConfigError(f"type: must be one of {', '.join(key_browser.LENGTH_COMMANDS)}")
+        if kind and kind not in key_browser.FILTER_TYPES:
+            raise ConfigError(f"type: must be one of {', '.join(key_browser.FILTER_TYPES)}")
         return key_browser.scan(database, self.key_ids, self._number_in(database), pattern, kind, cursor)
 
     def value(self) -> Body:

@@ -1,11 +1,13 @@
 """The console's key browser: lists the keys of all shards, and reads a value of any type page by page.
 
-It sends only read commands, and none that reads a whole collection. A cursor belongs to the page, so the
-service keeps no state for a scan. The proof's keys are left out.
+It sends only read commands. None reads a whole collection, except for a JSON document of limited size. A
+cursor belongs to the page, so the service keeps no state for a scan. The proof's keys are left out.
 """
 
 import base64
 import hashlib
+import json
+import re
 import threading
 import time
 from collections.abc import Sequence
@@ -31,6 +33,16 @@ _ITEMS: Final = Limits(string_bytes=4 << 10)
 LENGTH_COMMANDS: Final = {
     "string": "STRLEN", "list": "LLEN", "set": "SCARD", "zset": "ZCARD", "hash": "HLEN", "stream": "XLEN",
 }  # fmt: skip
+# The names that are shown for the types of modules, by what TYPE reports
+MODULE_TYPES: Final = {
+    "ReJSON-RL": "JSON", "MBbloom--": "Bloom filter", "bloomfltr": "Bloom filter",
+    "MBbloomCF": "cuckoo filter", "CMSk-TYPE": "count-min sketch", "TopK-TYPE": "top-k sketch",
+    "TDIS-TYPE": "t-digest", "TSDB-TYPE": "time series", "vectorset": "vector set",
+}  # fmt: skip
+JSON: Final = "ReJSON-RL"  # also the type of valkey-json
+FILTER_TYPES: Final = (*LENGTH_COMMANDS, JSON)
+JSON_BYTES_MAX: Final = 4 << 20  # of memory. Each page reads the whole document, which blocks the engine
+_DOCUMENT: Final = Limits(string_bytes=64 << 20, total_bytes=64 << 20)  # indentation can multiply the size
 
 
 class KeyIds:
@@ -127,6 +139,7 @@ def _describe(connection: Connection, keys: Sequence[bytes]) -> list[Row]:
             {
                 "name": shown(Bulk(key[:NAME_BYTES], len(key)), is_name=True),
                 "type": kind if isinstance(kind, str) else None,
+                "type_name": MODULE_TYPES.get(kind, kind) if isinstance(kind, str) else None,
                 "problem": kind.text[:200] if isinstance(kind, ErrorReply) else "",
                 "ttl_ms": _number(ttl_ms),
                 "bytes": _number(memory),
@@ -150,8 +163,8 @@ def _number(reply: Reply) -> int | None:
 def read_value(database: Database, number: int, key: bytes, cursor: str) -> Row:
     """Return a key's description and one page of its value, as `columns` and `rows` of strings.
 
-    `cursor` is "" or the `cursor` of the previous page, which is None on the last page. Raises AzimuthError
-    if the key does not exist or cannot be read.
+    `cursor` is "" or the `cursor` of the previous page, which is None on the last page. For a value that
+    cannot be shown, `note` says why. Raises AzimuthError if the key does not exist or cannot be read.
     """
     if not cursor.replace("-", "", 1).isdecimal() and cursor:
         raise ConfigError("the cursor is invalid")
@@ -159,15 +172,24 @@ def read_value(database: Database, number: int, key: bytes, cursor: str) -> Row:
         kind = checked(connection.call(["TYPE", key]))
         if kind == "none":
             raise AzimuthError("this key no longer exists")
-        if not isinstance(kind, str) or kind not in LENGTH_COMMANDS:
-            raise AzimuthError(f"values of type {kind} cannot be shown")
         (described,) = _describe(connection, [key])
+        if note := _why_not_shown(kind, described["bytes"]):
+            return {**described, "columns": [], "rows": [], "cursor": None, "note": note}
         item_bytes = (described["bytes"] or 0) // (described["length"] or 1)
         count = max(1, min(PAGE_ITEMS, PAGE_BYTES // max(1, item_bytes)))
-        columns, read = _READERS[kind]
+        columns, read = _READERS[str(kind)]
         rows, following = read(connection, key, cursor, count)
     cells = [[shown(cell) for cell in row] for row in rows]
     return {**described, "columns": columns, "rows": cells, "cursor": following}
+
+
+def _why_not_shown(kind: Reply, memory_bytes: int | None) -> str:
+    """Return why a value of the type `kind` is not shown, or "" if it is."""
+    if not isinstance(kind, str) or kind not in _READERS:
+        return "This value belongs to a module. Read it with the module's commands on the command line."
+    if kind == JSON and (memory_bytes or 0) > JSON_BYTES_MAX:
+        return "This document is too large to show. Read a part of it with JSON.GET and a path."
+    return ""
 
 
 Page = tuple[list[list[Bulk]], str | None]  # rows, and the cursor of the next page
@@ -192,6 +214,27 @@ def _strings(reply: Reply, width: int) -> list[list[Bulk]]:
 def _read_string(connection: Connection, key: bytes, cursor: str, count: int) -> Page:
     first = _offset(cursor)
     data = as_bulk(connection.call(["GETRANGE", key, first, first + STRING_PAGE_BYTES])).data
+    return _text_page(data, first)
+
+
+def _read_json(connection: Connection, key: bytes, cursor: str, count: int) -> Page:
+    """Return a page of the indented document. The engine indents it, so numbers keep their digits."""
+    first = _offset(cursor)
+    document = connection.call(["JSON.GET", key, "INDENT", "  ", "NEWLINE", "\n", "SPACE", " "], _DOCUMENT)
+    return _text_page(_with_visible_characters(as_bulk(document).data)[first:], first)
+
+
+def _with_visible_characters(document: bytes) -> bytes:
+    """Replace unprintable characters with JSON's escapes, so that the document is still shown as lines."""
+
+    def replace(found: re.Match[str]) -> str:
+        return found[0] if found[0].isprintable() else json.dumps(found[0])[1:-1]
+
+    return re.sub(r"[^\n -~]", replace, document.decode(errors="replace")).encode()
+
+
+def _text_page(data: bytes, first: int) -> Page:
+    """Return the first page of `data`, which begins at the byte offset `first` of a text."""
     if len(data) <= STRING_PAGE_BYTES:
         return [[Bulk(data, len(data))]], None
     data = whole_characters(data[:STRING_PAGE_BYTES])
@@ -245,6 +288,7 @@ def _read_stream(connection: Connection, key: bytes, cursor: str, count: int) ->
 
 _READERS: Final = {
     "string": (["Value"], _read_string),
+    JSON: (["Document"], _read_json),
     "list": (["Index", "Element"], _read_list),
     "set": (["Member"], _read_set),
     "zset": (["Rank", "Member", "Score"], _read_zset),

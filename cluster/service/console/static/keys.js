@@ -2,6 +2,7 @@
 import { bytes, count, duration, h, mark, plural, say } from "./dom.js";
 
 const UNITS = { string: "byte", list: "element", set: "member", zset: "member", hash: "field", stream: "entry" };
+const JSON_TYPE = "ReJSON-RL";
 const DATABASES = 16, DAY_MS = 86_400_000;
 const PAGE_KEYS = 50, SEARCH_MS = 10_000; // a search stops when it has this many new keys, or after this long
 
@@ -21,7 +22,7 @@ export class KeyBrowser {
     this.session = session;
     this.pattern = h("input", { id: "key-pattern", placeholder: "user:*", autocomplete: "off", spellcheck: "false", autocapitalize: "off" });
     const select = (id, options) => h("select", { id, onchange: () => this.search() }, ...options.map(([value, label]) => h("option", { value }, label)));
-    this.type = select("key-type", [["", "all"], ...Object.keys(UNITS).map((type) => [type, type])]);
+    this.type = select("key-type", [["", "all"], ...Object.keys(UNITS).map((type) => [type, type]), [JSON_TYPE, "JSON"]]);
     this.database = select("key-database", Array.from({ length: DATABASES }, (_, number) => [number, String(number)]));
     const field = (label, input) => h("div", { class: "field" }, h("label", { for: input.id }, label), input);
     this.rows = h("tbody", {});
@@ -76,7 +77,7 @@ export class KeyBrowser {
     this.seen.add(key.id);
     const row = h("tr", {},
       h("th", { scope: "row" }, h("button", { type: "button", class: "link", onclick: () => this.select(row, { key: key.id, database }) }, text(key.name))),
-      h("td", { title: key.problem || null }, key.type ?? (key.problem.startsWith("NOPERM") ? "no access" : "unknown")), h("td", {}, bytes(key.bytes)), h("td", {}, ttl(key.ttl_ms)));
+      h("td", { title: key.problem || null }, key.type_name ?? (key.problem.startsWith("NOPERM") ? "no access" : "unknown")), h("td", {}, bytes(key.bytes)), h("td", {}, ttl(key.ttl_ms)));
     this.rows.append(row);
   }
 
@@ -104,7 +105,8 @@ export class KeyBrowser {
   valueParts(page, key, cursors) {
     const button = (label, to, disabled) => h("button", { type: "button", disabled, onclick: () => this.showPage(key, to) }, label);
     const isPaged = cursors.length > 1 || page.cursor !== null;
-    const content = page.type === "string" ? h("div", { class: "string" }, text(page.rows[0][0]))
+    const content = page.note ? h("p", { class: "empty" }, page.note)
+      : ["string", JSON_TYPE].includes(page.type) ? h("div", { class: "string" }, text(page.rows[0][0]))
       : h("table", {}, h("thead", {}, h("tr", {}, ...page.columns.map((head) => h("th", { scope: "col" }, head)))),
         h("tbody", {}, ...page.rows.map((row) => h("tr", {}, ...row.map((cell, index) => {
           const isLabel = ["Index", "Rank", "ID", "Score"].includes(page.columns[index]);
@@ -112,7 +114,7 @@ export class KeyBrowser {
         })))));
     return [
       h("h3", {}, text(page.name)),
-      h("p", { class: "note" }, `${page.type} · ${length(page)} · memory ${bytes(page.bytes)} · TTL ${ttl(page.ttl_ms)}`),
+      h("p", { class: "note" }, [page.type_name, page.type in UNITS && length(page), `memory ${bytes(page.bytes)}`, `TTL ${ttl(page.ttl_ms)}`].filter(Boolean).join(" · ")),
       h("div", { class: "scroll", tabindex: "0" }, content),
       h("div", { class: "table-head" }, h("p", { class: "note" }, isPaged ? `Page ${cursors.length}` : ""), h("span", { class: "row-buttons" },
         isPaged && button("Previous", cursors.slice(0, -1), cursors.length < 2), isPaged && button("Next", [...cursors, page.cursor], page.cursor === null),
