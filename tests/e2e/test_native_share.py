@@ -9,7 +9,7 @@ from azimuth.cluster import native
 from azimuth.cluster.live.bench.connections import fill
 from azimuth.cluster.live.bench.generator import drive
 from azimuth.cluster.live.bench.load import Load
-from azimuth.cluster.live.bench.workloads import WORKLOADS
+from azimuth.cluster.live.bench.workloads import CORE_WORKLOADS, WORKLOADS
 from tests.support.programs import run_azimuth
 
 pytestmark = [
@@ -60,6 +60,6 @@ def test_every_workload_stays_native(plain, make_cluster):
     shares = {
         f"{work} at the {place}": native_share(replace(load, port=port, work=work))
         for place, port in ports.items()
-        for work in WORKLOADS
+        for work in CORE_WORKLOADS
     }
     assert {name: share for name, share in shares.items() if share < SHARE_MIN} == {}

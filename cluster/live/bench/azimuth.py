@@ -132,12 +132,18 @@ class PausedCluster:
 
 @contextmanager
 def our_cluster(
-    shards: int, *, encrypted: bool = False, tls: bool = False, plain: bool = False
+    shards: int,
+    *,
+    encrypted: bool = False,
+    tls: bool = False,
+    plain: bool = False,
+    modules: tuple[str, ...] = (),
 ) -> Iterator[OurCluster]:
     """Start and yield a temporary cluster of `shards` shards over three AZs, with two replicas each."""
     with TemporaryClusters() as temporary:
         launcher = temporary.launcher()
         key = f"file:{temporary.directory / 'master.keys'}" if encrypted else None
-        result = make_anywhere(launcher, UpOptions(shards=shards, encrypt=key, tls=tls, plain=plain))
+        options = UpOptions(shards=shards, encrypt=key, tls=tls, plain=plain, modules=modules)
+        result = make_anywhere(launcher, options)
         with launcher.admin() as admin:
             yield OurCluster(launcher, admin, result)

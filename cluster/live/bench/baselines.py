@@ -27,6 +27,7 @@ import redis
 
 from azimuth.cluster.control.local.processes import end_children, uninterrupted
 from azimuth.cluster.live.bench.targets import Side, wait_until
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.types import SLOT_COUNT
 
 DURABLE = "Valkey, 3 nodes, appendfsync always, WAITAOF 1 1"
@@ -82,9 +83,9 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def plain_valkey(binary: Path) -> Iterator[Side]:
+def plain_valkey(binary: Path, modules: Sequence[ModuleFile] = ()) -> Iterator[Side]:
     """Start and yield a single Valkey server without persistence."""
-    with _valkeys(binary, 1, "--save", "", "--appendonly", "no") as servers:
+    with _valkeys(binary, 1, "--save", "", "--appendonly", "no", *map(ModuleFile.option, modules)) as servers:
         yield _side(PLAIN, servers)
 
 
@@ -96,9 +97,10 @@ def syncing_valkey(binary: Path) -> Iterator[Side]:
 
 
 @contextmanager
-def durable_valkey(binary: Path) -> Iterator[Side]:
+def durable_valkey(binary: Path, modules: Sequence[ModuleFile] = ()) -> Iterator[Side]:
     """Start and yield a Valkey primary with two replicas, all of which fsync every write."""
-    with _valkeys(binary, 3, *SYNC_OPTIONS, "--repl-diskless-sync-delay", "0", "--hz", "100") as servers:
+    options = ("--repl-diskless-sync-delay", "0", "--hz", "100", *map(ModuleFile.option, modules))
+    with _valkeys(binary, 3, *SYNC_OPTIONS, *options) as servers:
         for server in servers[1:]:
             with client(server.port) as replica:
                 replica.replicaof("127.0.0.1", str(servers[0].port))

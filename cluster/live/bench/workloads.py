@@ -45,6 +45,7 @@ class Workload:
     needs_keys: bool = False  # every $key must exist before the run
     reads_replica: bool = False  # in a cluster, connect to a replica of each shard
     subscribers: int = 0  # connections that subscribe to CHANNEL; each delivery counts as an operation
+    needs_module: bool = False
 
 
 GET, SET = [read("GET $key")], [write("SET $key $value")]
@@ -73,7 +74,12 @@ WORKLOADS = {
     ),
     "publish": Workload([[read("PUBLISH channel:$key $value")]]),
     "subscribers": Workload([[read(f"PUBLISH {CHANNEL} $value")]], subscribers=50),
+    "json-set": Workload(
+        [[write('JSON.SET $key $ {"id":12345,"tags":["red","green"],"seen":true,"text":"$value"}')]],
+        needs_module=True,
+    ),
 }
+CORE_WORKLOADS = [name for name, workload in WORKLOADS.items() if not workload.needs_module]
 
 
 class Request(NamedTuple):

@@ -19,7 +19,7 @@ from azimuth.cluster.live.bench.generator import drive, run_generator
 from azimuth.cluster.live.bench.load import Load
 from azimuth.cluster.live.bench.load_loop import Connection, compile_loop, run_in_c, run_in_python
 from azimuth.cluster.live.bench.run import BenchSettings, Run
-from azimuth.cluster.live.bench.workloads import WORKLOADS, RequestBuilder, encode
+from azimuth.cluster.live.bench.workloads import CORE_WORKLOADS, WORKLOADS, RequestBuilder, encode
 
 # The command that each operation of a workload executes exactly once.
 COUNTED = {
@@ -59,7 +59,7 @@ def run_loop(library):
     return partial(run_in_c, library) if library else run_in_python
 
 
-@pytest.mark.parametrize("work", WORKLOADS)
+@pytest.mark.parametrize("work", CORE_WORKLOADS)
 def test_reported_operations_are_those_that_the_server_executed(work, run_loop, valkey):
     load = Load(valkey.port, work, connections=4, key_count=50)
     fill(load)
