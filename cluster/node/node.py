@@ -48,7 +48,13 @@ from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.acl import decode as decode_access
 from azimuth.cluster.shard.functions import ClusterFunctions
-from azimuth.cluster.shard.messages import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.messages import (
+    PeerMessage,
+    SearchMessage,
+    SnapshotChunk,
+    SnapshotFetch,
+    SnapshotOffer,
+)
 from azimuth.cluster.shard.migration.manager import SlotMoves
 from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.replica import ShardReplica
@@ -138,6 +144,7 @@ class Node(NodeContext):
         shards = [shard.id for shard in topology.shards]
         self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
         self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
+        self.clients.search.watch(self.moves)
         self.following = Following(self, self.clients, rng, self._pass_effects)
         files = None if snapshot_setup is None else snapshot_setup.shell.files
         self.archiver = Archiver(
@@ -296,6 +303,7 @@ class Node(NodeContext):
                 self._gossip.send(self._rng.choice(self.peers))
             self._report_ready_to_loading_leader()
             self.functions.on_tick()
+            self.clients.search.on_tick()
         if self.handoff_manager is not None and self.raft.reclaim is None:
             self.host.call_later(HAND_OFF_AFTER_US, self._hand_off_if_quiescent)
         self._touch_if_needed()
@@ -448,6 +456,8 @@ class Node(NodeContext):
             if isinstance(message, Gossip):
                 self._gossip.receive(sender, message)
                 self.bootstrap.on_gossip(sender, message)
+            elif isinstance(message, SearchMessage):
+                self.clients.search.on_message(sender, message)
             elif isinstance(message, Publication):
                 self.clients.cross_shard.on_publication(message)
             elif isinstance(message, (FunctionsRequest, FunctionsReply, FunctionsChange, FunctionsChanged)):
@@ -635,6 +645,7 @@ class Node(NodeContext):
         journals = frozenset(node.id for node in self.shard.nodes if node.journal_only)
         self.replica.leader_transfer.journals = journals
         self.functions.set_shards([shard.id for shard in self.topology.shards])
+        self.clients.search.definitions.set_shards([shard.id for shard in self.topology.shards])
         self.moves.update_held()
         self.host.on_topology(self.topology)
         self._noticed = None  # the leader may be a node that was unknown until now

@@ -52,6 +52,14 @@ class SnapshotChunk:
     crc: int
 
 
+@dataclass(frozen=True, slots=True)
+class SearchMessage:
+    """A search query, its answer or a change of index definitions, encoded by node/search/messages.py. Only
+    nodes whose engines have a search module send it."""
+
+    data: bytes
+
+
 SnapshotMessage = SnapshotOffer | SnapshotFetch | SnapshotChunk
 FunctionsMessage = FunctionsRequest | FunctionsReply | FunctionsChange | FunctionsChanged
 PeerMessage = (
@@ -61,6 +69,7 @@ PeerMessage = (
     | MembersRecord
     | Publication
     | FunctionsMessage
+    | SearchMessage
     | SnapshotMessage
     | SlotMessage
 )

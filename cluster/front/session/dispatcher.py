@@ -6,6 +6,7 @@
 | one that the node answers: PING, HELLO, CLUSTER SLOTS, WAIT, FUNCTION LOAD … | `NodeCommands` |
 | MULTI, EXEC, WATCH …, and any command inside a transaction | `TransactionCommands` |
 | SUBSCRIBE and the like | `Subscriber` |
+| FT.SEARCH, FT.CREATE … | `SearchCommands` |
 
 If a login is required, a client may do nothing else first. If a command that would have changed the
 connection's state fails with a transient error, the commands after it do not run in the old state
@@ -27,6 +28,7 @@ from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
 from azimuth.cluster.front.session.restore import RESTORES, RestoreConverter
+from azimuth.cluster.front.session.search_commands import FLUSHES, SearchCommands
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import (
     STATE_COMMANDS,
@@ -70,6 +72,7 @@ class Dispatcher:
         self._watch = watch
         self._subscriber = subscriber
         self._state_change = state_change
+        self._search = SearchCommands(client, host, pipeline)
         self._restores: RestoreConverter | None = None  # most clients never need one
 
     # -- CommandHandler ------------------------------------------------------------------------------------
@@ -191,7 +194,9 @@ class Dispatcher:
                 self._pipeline.ask_host(command, host.describe_user)
         elif name in CHANGING:
             self._node_commands.change_functions(command, spec)
-        else:
+        elif spec.is_about_index:
+            self._search.execute(command, spec)
+        elif name not in FLUSHES or not self._search.maybe_drop_indexes(command, spec):
             # The lane's ROLE after CONFIG SET may evict keys, which NOLOOP would not report on the same lane.
             uses_settings = self._lanes.has_settings and spec.name != "config"
             self._send(command, spec, dedicated=uses_settings or name in command_sets.NEED_OWN_LANE)

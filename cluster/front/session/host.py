@@ -258,6 +258,18 @@ class SessionHost(Protocol):
     def add_waiting(self, session: Client) -> None: ...
 
 
+class SearchService(Protocol):
+    """The node's service that answers search commands across shards (node/search/service.py)."""
+
+    @property
+    def spans_shards(self) -> bool: ...
+    def authorize(self, client: Client, spec: CommandSpec) -> object: ...
+    def drop_definitions(self, on_done: Callable[[bytes], None]) -> None: ...
+    def execute(
+        self, client: Client, spec: CommandSpec, args: list[bytes], on_done: Callable[[bytes], None]
+    ) -> None: ...
+
+
 HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 
@@ -282,3 +294,4 @@ class SharedServerState:
     # Whether this node of a plain cluster has long been without a leader (node/clients/availability.py).
     is_unavailable: Callable[[], bool] = lambda: False
     sentinel_view: Callable[[], SentinelView] | None = None  # None: the node is not a Sentinel
+    search: SearchService | None = None

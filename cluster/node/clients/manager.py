@@ -47,6 +47,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.psync.server import Followers
+from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Offset, Slot
@@ -136,6 +137,7 @@ class Clients:
         self._sentinel = None
         if connect is not None and context.settings.sentinel_master_name:
             self._sentinel = Sentinel(context, self.sessions, self._availability.serving_leader)
+        self.search = Search(context, self)
         self.server_state = SharedServerState(
             scripts,
             self.answered,
@@ -149,6 +151,7 @@ class Clients:
             is_unavailable=self._availability.is_unavailable,
             sentinel_view=None if self._sentinel is None else self._sentinel.view,
             count_fallback=self._count_fallback,
+            search=self.search,
         )
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -593,6 +596,7 @@ class Clients:
             undone_from = context.replica.undone_from
             self.native_path.lose(why, None if undone_from is None else (undone_from, UNDONE))
         context.functions.forget()
+        self.search.forget()
         context.moves.forget(is_primary=self.is_primary)
         self.cross_shard.forget()
         if self.server_state.script_loader is not None:

@@ -35,7 +35,13 @@ from azimuth.cluster.raft.messages import (
 from azimuth.cluster.runtime.net import slots_codec
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.acl import decode as decode_access
-from azimuth.cluster.shard.messages import PeerMessage, SnapshotChunk, SnapshotFetch, SnapshotOffer
+from azimuth.cluster.shard.messages import (
+    PeerMessage,
+    SearchMessage,
+    SnapshotChunk,
+    SnapshotFetch,
+    SnapshotOffer,
+)
 from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.routing.gossip import (
     AccessRecord,
@@ -73,6 +79,7 @@ _FLAT: dict[str, type[PeerMessage]] = {
     "functions_reply": FunctionsReply,
     "functions_change": FunctionsChange,
     "functions_changed": FunctionsChanged,
+    "search_message": SearchMessage,
     "access_record": AccessRecord,
     "members_record": MembersRecord,
 }

@@ -272,8 +272,14 @@ class FunctionsChanged(_message.Message):
     error: bytes
     def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., error: _Optional[bytes] = ...) -> None: ...
 
+class SearchMessage(_message.Message):
+    __slots__ = ("data",)
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    data: bytes
+    def __init__(self, data: _Optional[bytes] = ...) -> None: ...
+
 class Message(_message.Message):
-    __slots__ = ("request_vote", "vote_response", "append_entries", "append_response", "timeout_now", "gossip", "recovery_request", "recovery_response", "snapshot_offer", "snapshot_fetch", "snapshot_chunk", "access_record", "publication", "functions_change", "functions_changed", "functions_request", "functions_reply", "members_record", "move_request", "move_answer", "move_question", "slot_update")
+    __slots__ = ("request_vote", "vote_response", "append_entries", "append_response", "timeout_now", "gossip", "recovery_request", "recovery_response", "snapshot_offer", "snapshot_fetch", "snapshot_chunk", "access_record", "publication", "functions_change", "functions_changed", "functions_request", "functions_reply", "members_record", "move_request", "move_answer", "move_question", "slot_update", "search_message")
     REQUEST_VOTE_FIELD_NUMBER: _ClassVar[int]
     VOTE_RESPONSE_FIELD_NUMBER: _ClassVar[int]
     APPEND_ENTRIES_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +302,7 @@ class Message(_message.Message):
     MOVE_ANSWER_FIELD_NUMBER: _ClassVar[int]
     MOVE_QUESTION_FIELD_NUMBER: _ClassVar[int]
     SLOT_UPDATE_FIELD_NUMBER: _ClassVar[int]
+    SEARCH_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     request_vote: RequestVote
     vote_response: VoteResponse
     append_entries: AppendEntries
@@ -318,7 +325,8 @@ class Message(_message.Message):
     move_answer: MoveAnswer
     move_question: MoveQuestion
     slot_update: SlotUpdate
-    def __init__(self, request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., vote_response: _Optional[_Union[VoteResponse, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_response: _Optional[_Union[AppendResponse, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., gossip: _Optional[_Union[Gossip, _Mapping]] = ..., recovery_request: _Optional[_Union[RecoveryRequest, _Mapping]] = ..., recovery_response: _Optional[_Union[RecoveryResponse, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., snapshot_fetch: _Optional[_Union[SnapshotFetch, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., access_record: _Optional[_Union[AccessRecord, _Mapping]] = ..., publication: _Optional[_Union[Publication, _Mapping]] = ..., functions_change: _Optional[_Union[FunctionsChange, _Mapping]] = ..., functions_changed: _Optional[_Union[FunctionsChanged, _Mapping]] = ..., functions_request: _Optional[_Union[FunctionsRequest, _Mapping]] = ..., functions_reply: _Optional[_Union[FunctionsReply, _Mapping]] = ..., members_record: _Optional[_Union[MembersRecord, _Mapping]] = ..., move_request: _Optional[_Union[MoveRequest, _Mapping]] = ..., move_answer: _Optional[_Union[MoveAnswer, _Mapping]] = ..., move_question: _Optional[_Union[MoveQuestion, _Mapping]] = ..., slot_update: _Optional[_Union[SlotUpdate, _Mapping]] = ...) -> None: ...
+    search_message: SearchMessage
+    def __init__(self, request_vote: _Optional[_Union[RequestVote, _Mapping]] = ..., vote_response: _Optional[_Union[VoteResponse, _Mapping]] = ..., append_entries: _Optional[_Union[AppendEntries, _Mapping]] = ..., append_response: _Optional[_Union[AppendResponse, _Mapping]] = ..., timeout_now: _Optional[_Union[TimeoutNow, _Mapping]] = ..., gossip: _Optional[_Union[Gossip, _Mapping]] = ..., recovery_request: _Optional[_Union[RecoveryRequest, _Mapping]] = ..., recovery_response: _Optional[_Union[RecoveryResponse, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., snapshot_fetch: _Optional[_Union[SnapshotFetch, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., access_record: _Optional[_Union[AccessRecord, _Mapping]] = ..., publication: _Optional[_Union[Publication, _Mapping]] = ..., functions_change: _Optional[_Union[FunctionsChange, _Mapping]] = ..., functions_changed: _Optional[_Union[FunctionsChanged, _Mapping]] = ..., functions_request: _Optional[_Union[FunctionsRequest, _Mapping]] = ..., functions_reply: _Optional[_Union[FunctionsReply, _Mapping]] = ..., members_record: _Optional[_Union[MembersRecord, _Mapping]] = ..., move_request: _Optional[_Union[MoveRequest, _Mapping]] = ..., move_answer: _Optional[_Union[MoveAnswer, _Mapping]] = ..., move_question: _Optional[_Union[MoveQuestion, _Mapping]] = ..., slot_update: _Optional[_Union[SlotUpdate, _Mapping]] = ..., search_message: _Optional[_Union[SearchMessage, _Mapping]] = ...) -> None: ...
 
 class MoveId(_message.Message):
     __slots__ = ("source", "term", "number")
