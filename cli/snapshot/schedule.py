@@ -1,4 +1,4 @@
-"""`azimuth snapshot schedule`: the time, retention and store of the daily snapshot."""
+"""`azimuth snapshot schedule`: the settings of the daily snapshot and of the log archive."""
 
 from pathlib import Path
 
@@ -8,6 +8,7 @@ from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import progress
 from azimuth.cli.settings import show_change, show_settings
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.settings import read_settings, set_schedule
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX
@@ -22,15 +23,25 @@ from azimuth.cluster.runtime.settings.schema import SNAPSHOT, with_values
     help="How long daily snapshots are kept; 0: none are taken.",
 )
 @click.option(
+    "--archive-days",
+    type=click.IntRange(0, RETENTION_DAYS_MAX),
+    help="Archive the log, so that any second of this many days can be restored; 0: do not archive.",
+)
+@click.option(
     "--store",
     help="s3://BUCKET/PREFIX, or a directory on the nodes' hosts; a relative path starts at cluster.toml.",
 )
 @dir_option
 @json_option
 def schedule(
-    daily_at: str | None, retention_days: int | None, store: str | None, directory: Path, as_json: bool
+    daily_at: str | None,
+    retention_days: int | None,
+    archive_days: int | None,
+    store: str | None,
+    directory: Path,
+    as_json: bool,
 ) -> None:
-    """Show or change the schedule of the daily snapshot.
+    """Show or change the schedule of the daily snapshot, and the log archive.
 
     A change returns when the nodes have applied it. Exit code 3 means that some have not; they are named.
 
@@ -38,22 +49,40 @@ def schedule(
     Examples:
         azimuth snapshot schedule
         azimuth snapshot schedule --at 02:30 --retention-days 7 --store s3://backups/azimuth
+        azimuth snapshot schedule --archive-days 7
     """
     if store is not None and "://" in store and not store.startswith("s3://"):
         raise ConfigError("--store: must be a directory or s3://BUCKET/PREFIX")
     launcher = Launcher(directory)
-    is_change = (daily_at, retention_days, store) != (None, None, None)
+    is_change = any(value is not None for value in (daily_at, retention_days, archive_days, store))
     if is_change:
         with progress("waiting for the nodes"):
-            settings = set_schedule(launcher, daily_at=daily_at, retention_days=retention_days, store=store)
+            settings = set_schedule(
+                launcher,
+                daily_at=daily_at,
+                retention_days=retention_days,
+                store=store,
+                archive_days=archive_days,
+            )
     else:
         settings = read_settings(launcher, SNAPSHOT)
     now = with_values(launcher.config, settings.values).snapshots
     place = now.store or "`snapshots` beside cluster.toml"
     text = f"daily at {now.daily_at} UTC, to {place}; retention in days: {now.retention_days}"
+    if not now.retention_days:
+        text = f"no daily snapshots: the retention is 0 days. The store is {place}"
+    if now.archive_days:
+        text += f"\nthe log is archived there for {counted(now.archive_days, 'day')}"
+    elif archive_days is not None:
+        text += "\nthe log is not archived; an existing archive stays in the store"
     (show_change if is_change else show_settings)(
         settings,
-        {"daily_at": now.daily_at, "retention_days": now.retention_days, "store": now.store},
-        text if now.retention_days else f"no daily snapshots: the retention is 0 days. The store is {place}",
+        {
+            "daily_at": now.daily_at,
+            "retention_days": now.retention_days,
+            "store": now.store,
+            "archive_days": now.archive_days,
+        },
+        text,
         as_json=as_json,
     )

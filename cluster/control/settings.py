@@ -349,9 +349,21 @@ def set_schedule(
     daily_at: str | None = None,
     retention_days: int | None = None,
     store: str | None = None,
+    archive_days: int | None = None,
 ) -> Settings:
-    """Change the settings of the daily snapshot. Those that are None stay as they are."""
-    given = {"daily_at": daily_at, "retention_days": retention_days, "store": store}
+    """Change the settings of the daily snapshot and the log archive. Those that are None stay as they are.
+    Raises ConfigError if archiving is asked for while a node of an older release runs."""
+    given = {
+        "daily_at": daily_at,
+        "retention_days": retention_days,
+        "store": store,
+        "archive_days": archive_days,
+    }
+    if archive_days is not None and launcher.config.durability != "async":
+        with launcher.admin() as admin:
+            statuses = admin.statuses(launcher.node_ids())
+        if old := sorted(node for node, status in statuses.items() if "can_archive" not in status.counters):
+            raise ConfigError(f"the version on {', '.join(old)} cannot archive: run `azimuth upgrade` first")
     changes = {SNAPSHOT + name: str(value) for name, value in given.items() if value is not None}
     with_changes(launcher.config, changes)
     return change_settings(launcher, lambda values: changes)
