@@ -22,16 +22,19 @@ from tests.engine.module_writes import random_command
 from tests.engine.test_determinism import WAYS, Front
 from tests.engine.test_module_determinism import raw_reply
 from tests.native.test_translation import SERVED_SLOT, run_in_c, run_in_python
-from tests.support.modules import ALL, DIRECTORY, needs_modules
+from tests.support.modules import ALL, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = needs_modules
-TIME_SERIES = str(DIRECTORY / "redistimeseries.so")  # a module that Azimuth does not know
+UNKNOWN = [  # entries of the reply to COMMAND
+    [name, -2, [flag, b"module"], 1, 1, 1, [], [], [], []]
+    for name, flag in ((b"ts.add", b"write"), (b"ts.del", b"write"), (b"ts.get", b"readonly"))
+]
 
 
 @pytest.fixture(scope="module")
 def server():
-    options = [word for path in (*ALL, TIME_SERIES) for word in ("--loadmodule", path)]
+    options = [word for path in ALL for word in ("--loadmodule", path)]
     with stock_engine(valkey_binary(), *options) as started:
         yield started
 
@@ -46,7 +49,7 @@ def engine(server):
 @pytest.fixture(scope="module")
 def command_reply(server):
     with server.connect() as connection:
-        return connection.call(b"COMMAND")
+        return connection.call(b"COMMAND") + UNKNOWN
 
 
 @pytest.fixture(scope="module")
@@ -59,10 +62,7 @@ def words_of(text):
 
 
 def test_every_command_of_the_known_modules_is_classified(table):
-    assert {spec.name.partition(".")[0] for spec in table.added_specs if spec.is_unknown} == {
-        "ts",
-        "timeseries",
-    }
+    assert [spec.name for spec in table.added_specs if spec.is_unknown] == ["ts.add", "ts.del", "ts.get"]
     assert table.specs.keys() >= module_commands.SUPPORTED
     for name in module_commands.CORRECTIONS.keys() - {"ft._list", "ft.config", "ft.dictdump"}:
         assert table.specs[name].is_corrected, f"the module now reports {name} correctly"
@@ -125,7 +125,7 @@ def test_refusal_gives_the_reason(table, command, reason):
     assert spec.disposition is Disposition.REFUSED and reason in spec.refusal
 
 
-@pytest.mark.skipif(not native.AVAILABLE, reason="the native path is not built")
+@pytest.mark.skipif(native.core is None, reason="the native path is not built")
 def test_c_sends_the_engine_what_python_would(table):
     core, rng, taken = native.make_core(), random.Random(1), set()
     for command in native_commands(table):
