@@ -10,7 +10,7 @@ import click
 from rich.table import Table
 from rich.text import Text
 
-from azimuth.cli.options import GivenPath, json_option
+from azimuth.cli.options import GivenPath, json_option, module_option
 from azimuth.cli.output import make_console, print_json
 from azimuth.cli.testing.run_options import NumberRange, spinner
 from azimuth.cli.testing.scenario_run import make_report_directory
@@ -42,6 +42,7 @@ PAGE_NAME = "bench.html"
     metavar="DIR",
     help="Also measure 1 to 200 connections, and write bench.html (one self-contained page) there.",
 )
+@module_option
 @json_option
 def bench(
     only: str | None,
@@ -50,6 +51,7 @@ def bench(
     kills: int,
     data_mb: int,
     report: Path | None,
+    modules: tuple[str, ...],
     as_json: bool,
 ) -> None:
     """Measure Azimuth and its alternatives on this machine, in turns; figures are medians.
@@ -86,11 +88,16 @@ def bench(
     tls            P12  SET with and without TLS
     following           writes of a stock Valkey that `azimuth replication` keeps up with
     \b
+    json-set            JSON.SET on 50 connections; needs --module
+    knn                 latency and recall of a vector search on 3 shards, beside one engine; needs --module
+    modules             both; the default with --module
+    \b
     Examples:
         azimuth bench
         azimuth bench --only workloads --seconds 1
         azimuth bench --only script,queue --rounds 7 --json
         azimuth bench --only set,get,mixed --report out/
+        azimuth bench --module rejson.so --module redisearch.so
     """
     from azimuth.cluster.live.bench.catalog import run_bench
     from azimuth.cluster.live.bench.errors import BenchError
@@ -100,7 +107,7 @@ def bench(
 
     wanted = None if only is None else [name.strip() for name in only.split(",")]
     make_report_directory(report)
-    settings = BenchSettings(rounds, seconds, kills, data_mb, curves=report is not None)
+    settings = BenchSettings(rounds, seconds, kills, data_mb, curves=report is not None, modules=modules)
     machine = describe()
     try:
         with spinner("measuring") as status:

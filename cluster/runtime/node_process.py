@@ -149,9 +149,7 @@ class NodeProcess:
         self._next_sync_marker_us = 0
         self._identity = caller(config, config_path.parent, node_id)
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
-        self.modules = identify_modules(
-            self._binary, find_modules(config.modules, config_path.parent), encrypted=bool(config.encryption)
-        )
+        self.modules = identify_modules(self._binary, find_modules(config.modules, config_path.parent))
         self._listener: Listener | None = None
         self._config_path = config_path.absolute()
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self.loop, self.log)

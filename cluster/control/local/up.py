@@ -276,7 +276,7 @@ def plan(options: UpOptions) -> ClusterConfig:
     if options.election_timeout_ms is None and durability == "journal":
         config = with_scaled_timeouts(config, given() or 1)
     check_ports_free(config)
-    try_engine(engine, modules=modules, encrypted=bool(config.encryption))
+    try_engine(engine, modules=modules)
     return config
 
 

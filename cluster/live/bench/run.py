@@ -27,6 +27,7 @@ class BenchSettings:
     kills: int = 10
     data_mb: int = 1000
     curves: bool = False  # also measure latency over throughput, for the report
+    modules: tuple[str, ...] = ()  # the values of `--module`, for the benchmarks of modules
 
 
 @dataclass(slots=True)

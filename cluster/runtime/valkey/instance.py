@@ -34,6 +34,7 @@ from azimuth.cluster.runtime.valkey.module_digest import combined, digest_comman
 from azimuth.cluster.runtime.valkey.module_loading import sync_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS
+from azimuth.cluster.runtime.valkey.pipe_load import load_through_pipe
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
 from azimuth.cluster.runtime.valkey.state import EngineState
@@ -68,6 +69,7 @@ class EngineInstance:
         self._own_id: str | None = None  # the replication id the engine gave itself when last promoted
         self._answer_pending = False  # the engine is not yet known to have accepted the last PSYNC answer
         self._loading: str | None = None  # the snapshot that was last sent, until it is known to be loaded
+        self._is_piping = False  # the engine has its offset, but not yet its data (pipe_load.py)
         self._loads_failed = 0  # consecutive aborted loads
         self._long_commands = 0  # unanswered commands that may take long
         self._worked_s = 0.0  # time that the engine has worked since its last reply
@@ -388,6 +390,9 @@ class EngineInstance:
         if self.state is not State.REPLICA:
             feed.close()
             return
+        if self._is_piping:
+            self.fail(f"lost its feed while loading snapshot {self._loading}")
+            return
         if self._feed is not None:
             self._feed.close()
         self._feed = feed
@@ -435,14 +440,20 @@ class EngineInstance:
         else:
             self._loading = snapshot.name
             self._feed.hold()
+            self._is_piping = self.engine.keys is not None and self.engine.has_modules
             self._spawn_task(self._send_snapshot(self._feed, head, snapshot))
 
     async def _send_snapshot(self, feed: Feed, head: bytes, snapshot: Path) -> None:
         crc32c_of = self.engine.crc32c_of
         try:
             crc32c = None if crc32c_of is None else crc32c_of(snapshot.name)
-            if await send_snapshot(feed, head, snapshot, crc32c, self.engine.keys):
-                self.log.info("snapshot_sent", name=snapshot.name)
+            if self._is_piping and (keys := self.engine.keys) is not None:
+                pipe = self.engine.directory / DUMP_NAME
+                await load_through_pipe(feed, head, snapshot, crc32c, keys, pipe=pipe, ask=self._ask)
+                self._is_piping = False
+            elif not await send_snapshot(feed, head, snapshot, crc32c, self.engine.keys):
+                return
+            self.log.info("snapshot_sent", name=snapshot.name)
         except (OSError, EngineError) as error:
             self.fail(f"snapshot {snapshot.name}: {error}")
 
@@ -516,7 +527,7 @@ class EngineInstance:
         match role:
             case [b"master", int(offset), *_] if self.state in (State.PRIMARY, State.DETACHED):
                 return Offset(offset)
-            case [b"slave", _, _, b"connected", int(offset)]:
+            case [b"slave", _, _, b"connected", int(offset)] if not self._is_piping:
                 return Offset(offset)
             case _:
                 return None
