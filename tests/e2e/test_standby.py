@@ -1,0 +1,156 @@
+"""A standby cluster: one Azimuth follows another with `azimuth replication`."""
+
+import json
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.restore import bulk_load
+from azimuth.cluster.control.snapshots.restore.run import import_file
+from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.support.programs import run_azimuth
+from tests.support.running_cluster import REDIS_ERRORS
+from tests.support.stock_engine import stock_engine, valkey_binary
+from tests.support.waiting import DEADLINE_S
+
+pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+
+MakeCluster = Callable[..., RunningCluster]
+PASSWORD = "a-password-of-this-test"
+KEYS = 40
+
+
+def azimuth(cluster: RunningCluster, *words: str, stdin: str = "") -> dict[str, Any]:
+    done = run_azimuth(cluster.launcher.directory, *words, "--json", stdin=stdin)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def url_of(cluster: RunningCluster, scheme: str = "redis://") -> str:
+    return "{}{}:{}".format(scheme, *cluster.address(cluster.primary()))
+
+
+def links(standby: RunningCluster) -> list[dict[str, Any]]:
+    return [
+        link for shard in azimuth(standby, "replication", "status")["shards"] for link in shard["sources"]
+    ]
+
+
+def contents(client: Any) -> dict[str, object]:
+    """Read the keys that `writing` writes."""
+    found: dict[str, object] = {}
+    for number in range(KEYS):
+        found[f"counter {number}"] = client.get(f"{{{number}}}counter")
+        found[f"list {number}"] = client.lrange(f"{{{number}}}list", 0, -1)
+        found[f"expiry {number}"] = client.pexpiretime(f"{{{number}}}session")
+    return found
+
+
+@contextmanager
+def writing(client: Any) -> Iterator[Callable[[], None]]:
+    """Write counters, lists and expiring keys in a thread. Yield a function that waits for more writes."""
+    script = (
+        "redis.call('RPUSH', KEYS[2], redis.call('INCR', KEYS[1])) redis.call('SET', KEYS[3], 1, 'EX', 9999)"
+    )
+    stop, acknowledged = threading.Event(), Counter[int]()
+
+    def write() -> None:
+        while not stop.wait(0.002):
+            number = acknowledged.total() % KEYS
+            with suppress(*REDIS_ERRORS):
+                client.eval(script, 3, *(f"{{{number}}}{name}" for name in ("counter", "list", "session")))
+                acknowledged[number] += 1
+
+    def wait_for_more() -> None:
+        wanted = acknowledged.total() + 3 * KEYS
+        wait_until(lambda: acknowledged.total() >= wanted, "more writes are acknowledged")
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        yield wait_for_more
+    finally:
+        stop.set()
+        thread.join()
+
+
+def test_standby_with_users_and_tls_survives_the_loss_of_a_zone_on_each_side(
+    make_cluster: MakeCluster,
+) -> None:
+    source, standby = make_cluster(shards=2, tls=True), make_cluster(shards=3, replicas=1)
+    authority = str(source.launcher.directory / "tls" / "ca.crt")
+    rights = "%R~* +psync +replconf +info +cluster|nodes +client|pause +client|unpause"
+    for name, access in (("app", "~* &* +@all"), ("standby", rights)):
+        azimuth(source, "user", "create", name, "--access", access, "--password-file", "-", stdin=PASSWORD)
+    login = {"username": "app", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
+    with source.client(**login) as client:
+        with writing(client) as wait_for_more:
+            wait_for_more()
+            options = ("--cacert", authority, "--password-file", "-")
+            azimuth(
+                standby, "replication", "start", url_of(source, "rediss://standby@"), *options, stdin=PASSWORD
+            )
+            wait_until(lambda: all(link["copied"] == 1 for link in links(standby)), "the copy is complete")
+            for cluster in (source, standby):
+                cluster.kill_az(cluster.az_of(cluster.primary()))
+                wait_for_more()
+        expected = contents(client)
+        wait_until(lambda: azimuth(standby, "replication", "status")["state"] == "following", "it follows")
+        assert {link["copies"] for link in links(standby)} == {1}
+        assert azimuth(standby, "replication", "promote", "--pause-source")["verified"]
+    with standby.client() as client:
+        assert contents(client) == expected
+        assert client.set("written", "after the promotion")
+
+
+def test_plain_standby_keeps_a_consistent_prefix_when_its_source_is_lost(make_cluster: MakeCluster) -> None:
+    source, standby = make_cluster(shards=1, plain=True), make_cluster(shards=1, replicas=1, plain=True)
+    primary = source.primary()
+    survivor = next(node for node in source.launcher.node_ids() if node != primary)
+    client = redis.Redis(*source.address(survivor), db=5, retry=NO_RETRY, socket_timeout=DEADLINE_S)
+    copy = redis.Redis(*standby.address(standby.primary()), db=5, socket_timeout=DEADLINE_S)
+    with client, copy:
+        with writing(client) as wait_for_more:
+            wait_for_more()
+            azimuth(standby, "replication", "start", url_of(source))
+            wait_until(lambda: all(link["copied"] == 1 for link in links(standby)), "the copy is complete")
+            source.launcher.kill([primary])  # the node in the URL
+            wait_for_more()
+            seen = client.llen("{0}list")
+            wait_until(lambda: copy.llen("{0}list") >= seen, "the standby follows another node")
+            with pytest.raises(redis.ReadOnlyError):
+                copy.set("key", "value")
+            source.launcher.kill(source.launcher.node_ids())
+        assert not azimuth(standby, "replication", "promote", "--force")["verified"]
+        for number in range(KEYS):
+            count = int(copy.get(f"{{{number}}}counter"))
+            assert copy.lrange(f"{{{number}}}list", 0, -1) == [b"%d" % (one + 1) for one in range(count)]
+        assert copy.set("key", "value")
+
+
+def test_standby_copies_a_restore_and_stops_with_all_keys_when_slots_move(
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, standby = make_cluster(shards=2, replicas=1), make_cluster(shards=1, replicas=1)
+    with stock_engine(valkey_binary(), "--dir", str(tmp_path)) as engine, engine.connect() as valkey:
+        valkey.call(b"MSET", *(b"%d" % (number // 2) for number in range(2_000)))
+        valkey.call(b"SAVE")
+    azimuth(standby, "replication", "start", url_of(source), "--wait")
+    monkeypatch.setattr(bulk_load, "LOAD_BYTES_MIN", 0)
+    import_file(tmp_path / "dump.rdb", source.launcher, None, no_report)
+    with standby.node_client(standby.primary()) as copy:
+        wait_until(lambda: copy.dbsize() == 1_000, "the restored keys arrive")
+        azimuth(standby, "replication", "status", "--wait")
+
+        azimuth(source, "slots", "move", "0-2000", "--to", "0002")
+        wait_until(lambda: azimuth(standby, "replication", "status")["state"] == "stopped", "it stops")
+        assert "slot" in run_azimuth(standby.launcher.directory, "replication", "status").stdout
+        azimuth(standby, "replication", "promote", "--force")
+        assert copy.dbsize() == 1_000
