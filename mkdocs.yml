@@ -46,6 +46,7 @@ nav:
       - operate/sizing.md
       - operate/memory.md
       - operate/recovery.md
+      - operate/followers.md
       - operate/migrate.md
       - operate/snapshots.md
       - operate/consistency.md

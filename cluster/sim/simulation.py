@@ -22,6 +22,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
+from azimuth.cluster.sim.follower import SimFollower, start_followers
 from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
@@ -61,6 +62,7 @@ class Simulation(SimCluster):
         super().__init__(config, subject or AzimuthSubject(), sink)
         self._work_began = self._work_ended = 0
         self.drivers: list[Driver] = []
+        self.followers: list[SimFollower] = []
         self._make_clients()
 
     def _make_clients(self) -> None:
@@ -136,6 +138,7 @@ class Simulation(SimCluster):
         if self.is_azimuth:
             for number in range(self.config.replica_readers):
                 ReplicaReader(self, number).start()
+            self.followers = start_followers(self)
 
     def _safety_phase(self) -> None:
         self.trace.phase("safety")
@@ -313,6 +316,10 @@ class Simulation(SimCluster):
         ):
             self._fail_liveness(", ".join(self.owners.left_behind(self.machines_in_order)))
         self._read_everything()
+        for follower in self.followers:
+            if not self.go(CONVERGE_US, follower.has_caught_up):
+                self._fail_liveness(f"a follower of {follower.shard} did not catch up")
+            follower.finish()
         self.go(self.config.silence_us)
         self._compare_digests()
         if self.safety is not None and (text := self.safety.needless_transfers(self.machines_in_order)):

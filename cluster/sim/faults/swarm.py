@@ -73,6 +73,7 @@ def _draw_mix(seed: int) -> SimConfig:
         op_timeout_us=rng.choice((300_000, 1_500_000, 3_000_000)),
         restless=random.Random(f"restless {seed}").choice((0.0, 0.1, 0.5)),
         replica_readers=random.Random(f"replica readers {seed}").choice((0, 0, 0, 1)),
+        followers=2 if random.Random(f"followers {seed}").random() < 0.15 else 0,
         silence_us=random.Random(f"silence {seed}").choice((0, 0, 0, 2_000_000)),
         sync_min_us=60,
         sync_max_us=rng.choice((200, 400, 2_000, 20_000)),
