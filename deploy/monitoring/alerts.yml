@@ -97,6 +97,14 @@ groups:
           summary: The engine of {{ $labels.node }} keeps crashing ({{ $labels.instance }})
           description: "`azimuth status` and `azimuth logs {{ $labels.node }}` say why."
 
+      - alert: AzimuthNotFollowing
+        expr: azimuth_following_stopped == 1 or azimuth_following_links_down > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Shard {{ $labels.shard }} does not follow its source ({{ $labels.instance }})
+          description: "`azimuth replication status` says why."
+
       - alert: AzimuthCertificateEnds
         expr: azimuth_certificate_left_seconds < 14 * 86400
         labels: {severity: critical}

@@ -30,6 +30,8 @@ from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.e2e.sabotage import crash_engine, write_on_replica_only
 from tests.support.programs import AZIMUTH, free_port, run_azimuth
+from tests.support.source_servers import source_server
+from tests.support.stock_engine import valkey_binary
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PROGRAMS = ("prometheus", "promtool", "prometheus-alertmanager")
@@ -274,6 +276,11 @@ def test_each_alarm_fires_on_its_fault(
         alarms = {f"Azimuth{name}" for name in names}
         expected.difference_update(alarms)
         wait_until(lambda: alarms <= watched.firing(), f"{', '.join(names)} fire")
+
+    with source_server(valkey_binary()) as source:
+        azimuth(cluster, "replication", "start", source.url)
+    fires("NotFollowing")
+    azimuth(cluster, "replication", "cancel")
 
     use(cluster)
     for query in dashboard_queries():

@@ -118,13 +118,14 @@ def lose_zones_in_copy_and_stream(migration, servers, client):
     """Migrate under load. Kill the first primary's zone during the copy, and again during the stream."""
     fill(client)
     for server in servers:
-        server.client.config_set("rdb-key-save-delay", 50_000)
+        server.client.config_set("rdb-key-save-delay", 100_000)
         server.client.config_set("rdbcompression", "no")
     with WriteLoad(client) as load:
         migration.succeed("start", servers[0].url)
-        wait_until(lambda: any(it["phase"] in ("waiting", "copying") for it in migration.sources()), "a copy")
+        if servers[0].client.config_get("repl-diskless-sync")["repl-diskless-sync"] == "yes":
+            wait_until(lambda: migration.primary_client().dbsize() > 0, "some keys are copied")
+        assert migration.report()["state"] == "copying"
         zone = migration.kill_primary_zone()
-        assert not migration.report()["caught_up"]
         for server in servers:
             restart_copies_at_full_speed(server)
         migration.succeed("status", "--wait")

@@ -15,6 +15,8 @@ from azimuth.cli.supervised import SUPPORT, Support
 from tests.e2e.loopback_hosts import LoopbackHosts
 from tests.support.checked_load import CheckedLoad
 from tests.support.running_cluster import NO_RETRY
+from tests.support.source_servers import source_server
+from tests.support.stock_engine import valkey_binary
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -222,6 +224,15 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         with redis.RedisCluster(*hosts.addresses()[0]) as client:
             client.flushall()
         run(name, f"{source} --store {hosts.directory / 'snapshots'}" if "restore" in name else source)
+
+    with redis.RedisCluster(*hosts.addresses()[0]) as client, source_server(valkey_binary()) as server:
+        client.flushall()
+        server.client.set("migrated", 1)
+        run("replication start", server.url)
+        assert "caught up" in run("replication status", "--wait")
+        run("replication promote")
+        assert client.incr("migrated") == 2
+        assert "no migration is running" in run("replication cancel")
 
     run("user create", "app --iam")
     run("user update", "app --access +@read")

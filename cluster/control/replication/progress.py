@@ -1,6 +1,7 @@
 """Reads the progress of a migration from the nodes, and waits until it has caught up."""
 
 import time
+from typing import Final
 
 from azimuth.cluster.control.progress import Part, Progress
 from azimuth.cluster.control.replication.report import (
@@ -17,6 +18,8 @@ from azimuth.cluster.control.replication.report import (
 from azimuth.cluster.control.replication.target import POLL_S, Target
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
+
+COPIES_MAX: Final = 5  # of one source shard, while one command waits
 
 
 def read_report(target: Target) -> Report:
@@ -39,6 +42,7 @@ class Watchdog:
         self._progress_at = time.monotonic()
         self._least_lag: int | None = None
         self._copied_bytes = 0
+        self._first_copies: dict[tuple[str, str], int] = {}  # by shard and source
 
     def check(self, report: Report) -> None:
         """Show the progress in `report`. Raises AzimuthError if the migration has stopped or ended, or has
@@ -47,6 +51,7 @@ class Watchdog:
             raise AzimuthError(summary(report))
         text = summary(report)
         self._on_progress(Part(text, report["copied"], 1) if report["state"] == "copying" else text)
+        self._check_copies(report)
         sources = [source for shard in report["shards"] for source in shard["sources"]]
         copied_bytes = sum(source["copied_bytes"] for source in sources)
         lags = [source["lag_bytes"] for source in sources]
@@ -60,6 +65,17 @@ class Watchdog:
         self._copied_bytes = copied_bytes
         if time.monotonic() - self._progress_at > self._timeout_s * slowness():
             raise AzimuthError(f"no progress for {self._timeout_s:g} s; {text}")
+
+    def _check_copies(self, report: Report) -> None:
+        """Raise AzimuthError if a copy starts again and again, which looks like progress."""
+        for shard in report["shards"]:
+            for source in shard["sources"]:
+                first = self._first_copies.setdefault((shard["id"], source["name"]), source["copies"])
+                if source["copies"] - first >= COPIES_MAX:
+                    raise AzimuthError(
+                        f"the copy keeps starting again: {source['copy_reason']}. Raise the source's "
+                        "`client-output-buffer-limit replica` and `repl-backlog-size`; the nodes keep trying"
+                    )
 
 
 def wait_until_caught_up(target: Target, watchdog: Watchdog, lag_ms_max: int = 0) -> Report:

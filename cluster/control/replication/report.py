@@ -107,7 +107,9 @@ def _describe_source(source: admin_pb2.SourceProgress, goals: Goals | None) -> R
     source_offset = source.source_offset if source.HasField("source_offset") else None
     if goals is not None:
         goal = goals.get(source.slots)
-        source_offset = goal.offset if goal is not None and is_continued_by(source, goal) else None
+        source_offset = (
+            goal.offset if goal is not None and goal.continues(source.replication_id, source.offset) else None
+        )
     is_copying = source.phase in ("waiting", "copying") or not source.has_copy
     lag_bytes = None if is_copying or source_offset is None else max(0, source_offset - source.offset)
     lag_ms = source.lag_ms if source.HasField("lag_ms") else None
@@ -130,15 +132,6 @@ def _describe_source(source: admin_pb2.SourceProgress, goals: Goals | None) -> R
         "problem": source.problem or None,
         "omissions": list(source.omissions),
     }
-
-
-def is_continued_by(source: admin_pb2.SourceProgress, server: ServerInfo) -> bool:
-    """Return whether the stream of `server` contains everything that the shard has applied, so that their
-    offsets can be compared. After a failover of the source that holds only up to the point of the
-    failover."""
-    if source.replication_id == server.replication_id:
-        return True
-    return source.replication_id in server.history and source.offset < server.number("second_repl_offset")
 
 
 def _overall_state(shards: Sequence[Report], sources: Sequence[Report], problem: str) -> tuple[str, str]:
@@ -220,7 +213,9 @@ def duration_text(seconds: float) -> str:
 
 def are_comparable(sources: Iterable[admin_pb2.SourceProgress], goals: Goals) -> bool:
     """Return whether the offset of each of `sources` can be compared with one in `goals`."""
-    return all(source.slots in goals and is_continued_by(source, goals[source.slots]) for source in sources)
+    return all(
+        it.slots in goals and goals[it.slots].continues(it.replication_id, it.offset) for it in sources
+    )
 
 
 def has_reached(sources: Sequence[admin_pb2.SourceProgress], goals: Goals) -> bool:

@@ -92,6 +92,13 @@ class ServerInfo:
         failover."""
         return {each for each in (self.replication_id, self.field("master_replid2")) if each.strip("0")}
 
+    def continues(self, replication_id: str, offset: int) -> bool:
+        """Return whether the server's stream is the stream `replication_id`, or branched off it at or after
+        `offset`."""
+        if replication_id == self.replication_id:
+            return True
+        return replication_id in self.history and offset < self.number("second_repl_offset")
+
 
 @dataclass(frozen=True, slots=True)
 class ClusterNode:
@@ -271,7 +278,30 @@ class Discovery:
         self.addresses.sort(key=lambda each: each == address)
 
     async def _open_any(self) -> Server:
-        """Connect to the first address that works. Raises the error of the URL's address if none does."""
+        """Connect to some server of the source. Raises the error of the URL's address if none works.
+
+        A replica that has become a primary may have taken over, or may have been split off for another
+        purpose. So the URL's server is preferred to it, as long as that answers.
+        """
+        server = await self._open_first()
+        info = server.info
+        if (
+            info.is_cluster
+            or info.address == self.config.address
+            or info.replication_id in self.config.known_ids
+        ):
+            return server
+        try:
+            preferred = await self.open(self.config.address)
+        except SourceError:
+            return server
+        except BaseException:
+            server.close()
+            raise
+        server.close()
+        return preferred
+
+    async def _open_first(self) -> Server:
         errors: dict[Address, SourceError] = {}
         for address in list(self.addresses):
             try:

@@ -35,6 +35,7 @@ from azimuth.cluster.runtime.source.discovery import (
     Discovery,
     NotPrimary,
     Server,
+    ServerInfo,
     Slots,
     check_owner,
     slots_text,
@@ -159,6 +160,7 @@ class SourceLink:
         connection, position = server.connection, self._position
         self._state.address = str(connection.address)
         try:
+            self._check_may_replace_data(server.info)
             await connection.call("REPLCONF", "capa", "eof", "capa", "psync2")
             if server.info.is_cluster:
                 # An Azimuth source then ends the link before it deletes moved keys. Redis answers with an
@@ -173,6 +175,19 @@ class SourceLink:
         except BaseException:
             server.close()
             raise
+
+    def _check_may_replace_data(self, info: ServerInfo) -> None:
+        """Raise SourceError if a server that the user has not named would replace our data with a copy of
+        another stream. Only in cluster mode is it certain that such a server has taken over from the
+        source."""
+        config, position = self._discovery.config, self._position
+        if info.is_cluster or info.address == config.address or not position.replication_id:
+            return
+        if not info.continues(position.replication_id, position.offset):
+            raise SourceError(
+                f"{config.address} cannot be used, and {info.address} lacks some of its writes. If that server "
+                "has taken over, run `azimuth replication start` with its address"
+            )
 
     # -- receiving -------------------------------------------------------------------------------------------
 

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.control.replication import promote as promote_module
-from azimuth.cluster.control.replication.progress import read_report
+from azimuth.cluster.control.replication.progress import COPIES_MAX, Watchdog, read_report
 from azimuth.cluster.control.replication.promote import promote, promote_by_force
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -145,3 +145,13 @@ def test_force_does_not_promote_a_partial_copy(target):
     with pytest.raises(AzimuthError, match="copy is incomplete"):
         promote_by_force(target, lambda text: None)
     assert set(target.states.values()) == {"following"}
+
+
+def test_waiting_ends_if_the_copy_keeps_starting_again(target):
+    watchdog, report = Watchdog(3600, lambda text: None), read_report(target)
+    source = report["shards"][1]["sources"][0]
+    for source["copies"] in range(COPIES_MAX):
+        watchdog.check(report)
+    source["copies"] += 1
+    with pytest.raises(AzimuthError, match="client-output-buffer-limit"):
+        watchdog.check(report)

@@ -97,9 +97,12 @@ class Events:
 
 
 @asynccontextmanager
-async def linked(source, position=Position(), own_ids=()):  # noqa: B008  # a tuple
+async def linked(source, position=Position(), own_ids=(), others=()):  # noqa: B008  # a tuple
     async with source.listening() as address:
-        events, discovery = Events(), Discovery(SourceConfig(address), own_ids)
+        events, discovery = (
+            Events(),
+            Discovery(SourceConfig(address, other_addresses=others, known_ids=(ID,)), own_ids),
+        )
         link = SourceLink(
             discovery, ALL_SLOTS, position, events, LinkState(), lambda: CopyDecoder(events.wants, ())
         )
@@ -223,6 +226,28 @@ async def test_other_address_is_used_only_if_the_server_there_has_the_source_s_h
         else:
             with pytest.raises(SourceError, match=f"{given} is not ready"):
                 await discovery.layout()
+
+
+def forked_at(offset):
+    """Return a former replica of the source that has become a primary at `offset`."""
+    info = f"role:master\nmaster_replid:{'b' * 40}\nmaster_replid2:{ID}\nsecond_repl_offset:{offset + 1}\n"
+    return ScriptedSource([b"+CONTINUE\r\n"], INFO=encode_bulk(info.encode()))
+
+
+@pytest.mark.parametrize("offset", [499, 500])
+async def test_promoted_replica_is_followed_only_if_it_has_all_applied_writes(offset):
+    given, replica = ScriptedSource(INFO=b"-LOADING\r\n"), forked_at(offset)
+    async with replica.listening() as other, linked(given, Position(ID, 500), others=(other,)) as (_, events):
+        await until(lambda: events.reason or events.names)
+        assert ("lacks some of its writes" in events.reason) is (offset < 500)
+        assert (["PSYNC", ID, "501"] in replica.commands) is (offset == 500)
+
+
+async def test_given_server_is_preferred_to_a_promoted_replica():
+    async with ScriptedSource().listening() as given, forked_at(500).listening() as other:
+        discovery = Discovery(SourceConfig(given, other_addresses=(other,), known_ids=(ID,)), ())
+        discovery.try_last(given)
+        assert await discovery.layout() == {ALL_SLOTS: given}
 
 
 async def test_error_that_repeats_the_password_is_not_quoted():
