@@ -24,6 +24,7 @@ from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.failover import p6_failover
 from azimuth.cluster.live.bench.following import measure_following
 from azimuth.cluster.live.bench.jobs import LIBRARIES
+from azimuth.cluster.live.bench.modules import check_modules, measure_json_set, measure_knn
 from azimuth.cluster.live.bench.recovery import p10_recovery
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result
 from azimuth.cluster.live.bench.run import CURVE_CONNECTIONS, BenchSettings, Estimate, Run, Say
@@ -96,6 +97,8 @@ MEASURES: dict[str, Measure] = {
     "recovery": Measure(
         p10_recovery, lambda settings: 30 + settings.data_mb * (0.05 + 0.04 * settings.rounds)
     ),
+    "json-set": Measure(measure_json_set, _rounds(2)),
+    "knn": Measure(measure_knn, lambda settings: 30 + 2 * settings.rounds * settings.seconds),
     "encryption": Measure(p11_encrypted_set, _rounds(2)),
     "tls": Measure(p12_set_with_tls, _rounds(2)),
     "following": Measure(measure_following, _rounds(2)),
@@ -103,7 +106,10 @@ MEASURES: dict[str, Measure] = {
     **{name: Measure(partial(measure_jobs, name), _rounds(2)) for name in JOB_LIBRARIES},
 }
 DEFAULT_MEASURES = ("set", "get", "failover", "startup")
-GROUPS = {"workloads": ("set", "get", "pipelined-set", "mixed", *APPLICATIONS, *JOB_LIBRARIES)}
+GROUPS = {
+    "workloads": ("set", "get", "pipelined-set", "mixed", *APPLICATIONS, *JOB_LIBRARIES),
+    "modules": ("json-set", "knn"),
+}
 
 
 def select_measures(only: Sequence[str]) -> list[str]:
@@ -132,7 +138,9 @@ def run_bench(
     `say` is called with progress messages. Raises ConfigError as `select_measures` does, before anything is
     measured, and BenchError if a benchmark fails.
     """
-    names = select_measures(DEFAULT_MEASURES if only is None else only)
+    default = GROUPS["modules"] if settings.modules else DEFAULT_MEASURES
+    names = select_measures(default if only is None else only)
+    check_modules(names, settings.modules)
     estimate = Estimate([MEASURES[name].seconds(settings) for name in names], say)
     run = Run(settings, estimate.say)
     results = []
