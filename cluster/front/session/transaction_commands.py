@@ -26,6 +26,7 @@ from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import Effect
+from azimuth.cluster.front.session.search_commands import check_queued
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import STATE_COMMANDS, StateChange
 from azimuth.cluster.front.session.subscriber import Subscriber
@@ -170,6 +171,7 @@ class TransactionCommands:
             raise Err(spec.refusal)
         if name == "client|tracking" and redirect_at(command.args):
             raise Err("REDIRECT is not supported inside a transaction")
+        check_queued(self._client, host, transaction, command, spec)
         # The engine checks the other permissions, those for subscriptions on their own connection.
         bypasses_engine = spec.disposition is Disposition.LOCAL or name in ASYNCHRONOUS - PUBSUB
         if bypasses_engine and not self._node_commands.authorize(command, spec):
@@ -364,6 +366,8 @@ class TransactionCommands:
     ) -> None:
         if spec.full_name in CHANGING:  # also if the client has disconnected, to complete its transaction
             self._host.change_functions(self._client, command.args, on_done)
+        elif spec.is_about_index and (search := self._host.server_state.search) is not None:
+            search.execute(self._client, spec, command.args, on_done)
         elif self._client.closed or self._pipeline.pending_request is not transaction.request:
             on_done(b"")  # nobody will receive the reply
         elif spec.disposition is Disposition.PUBSUB:
