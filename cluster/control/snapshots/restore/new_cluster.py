@@ -254,7 +254,7 @@ class Seeding:
 
     def _dump(self, source: Source, file: DataFile, number: int, report: Report) -> str:
         """Split a source file into one temporary file per shard by loading it into an engine and dumping
-        every key. Return the source's DEBUG DIGEST."""
+        every key. Return the digest that these files must have together."""
 
         def dumped(scratch: Scratch) -> Iterator[Records]:
             done, total = 0, sum(scratch.keys_of_databases().values())
@@ -265,6 +265,7 @@ class Seeding:
 
         with self._loaded(file, source.label, _part(report, 5, 30)) as scratch:
             digest = source.manifest.digest if source.manifest else scratch.digest()
+            digest = scratch.digest_of_dumps(digest)
             with self._lock:
                 self._inspect(scratch, source.label, self.functions)
             if scratch.has_expiring_fields():
