@@ -1,0 +1,70 @@
+"""Live migrations in the simulator: under every fault profile, and the checker on wrong histories."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.node.following.record import Position, Record, Source
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.following.checker import check_effects
+from azimuth.cluster.sim.following.source import SimSource
+from azimuth.cluster.sim.model.parser import pack
+from azimuth.cluster.sim.simulation import Simulation
+from tests.support.seeds import seeds
+
+RUNS = 12
+
+
+def migration_config(seed):
+    """Return a seed's random run with a migration at its start. A loaded file would make the cluster
+    non-empty."""
+    config = swarm.draw_config(seed)
+    faults = tuple(fault for fault in config.faults if fault.kind != "load")
+    return replace(config, sources=config.sources or 1 + seed % 3, faults=faults)
+
+
+@pytest.mark.parametrize("seed", seeds(1, RUNS))
+def test_cluster_equals_its_sources_at_every_position(seed):
+    outcome = Simulation(migration_config(seed)).run()
+    assert outcome.violations == []
+    assert outcome.marks["following_ended"] >= 1
+
+
+def test_some_random_runs_begin_with_a_migration():
+    assert 4 <= sum(swarm.draw_config(seed).sources > 0 for seed in range(200)) <= 20
+
+
+@pytest.fixture
+def source():
+    source = SimSource(Source("source"), [0], lambda: 0, random.Random(1))
+    for _ in range(20):
+        source.write()
+    return source
+
+
+def verdict(source, effects, offset, *, has_caught_up=False):
+    marker = pack(Record().marker(0, Position(source.replication_id, offset)))
+    found = check_effects(bytes(effects) + marker, [source], lambda key: True, has_caught_up=has_caught_up)
+    return found and found.text
+
+
+def test_checker_accepts_the_stream_itself(source):
+    assert verdict(source, source.stream, len(source.stream), has_caught_up=True) is None
+
+
+def test_checker_finds_repeated_and_skipped_commands(source):
+    anchor = pack([b"INCR", source._anchor()[1]])
+    assert "and the source" in verdict(source, source.stream + anchor, len(source.stream))
+    assert "no such key" in verdict(source, source.stream.replace(anchor, b""), len(source.stream))
+
+
+def test_checker_finds_a_position_inside_a_transaction(source):
+    offset = source.stream.index(b"MULTI\r\n") + 7
+    assert "no command or transaction ends" in verdict(source, source.stream[:offset], offset)
+
+
+def test_checker_finds_a_promotion_before_the_end_of_the_stream(source):
+    effects = bytes(source.stream)
+    source.write_unsupported()
+    assert "at the promotion" in verdict(source, effects, len(effects), has_caught_up=True)
