@@ -22,6 +22,7 @@ those.
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
 | `client`, `replica_reader`, `workloads` | clients, their operations and the history format |
 | `faults` | faults, operator actions, and how a seed chooses them |
+| `following` | live migrations: modelled sources, their links, the operator and the checker |
 | `scenario`, `scenario_run` | runs described by a file |
 | `invariants` | checks during a run, liveness deadlines, availability measurement |
 | `checkers` | checks of the whole history |

@@ -9,6 +9,7 @@ from azimuth.cluster.node.following.record import Position, Record, Source
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.following.checker import check_effects
 from azimuth.cluster.sim.following.source import SimSource
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
@@ -29,6 +30,23 @@ def test_cluster_equals_its_sources_at_every_position(seed):
     outcome = Simulation(migration_config(seed)).run()
     assert outcome.violations == []
     assert outcome.marks["following_ended"] >= 1
+
+
+def test_position_survives_compaction_and_power_cuts():
+    cuts = tuple(PlannedFault(at_us, "power_cut_all", 0, 50_000) for at_us in (700_000, 1_600_000))
+    config = SimConfig(
+        seed=1,
+        shards=1,
+        sources=1,
+        duration_us=3_000_000,
+        faults=cuts,
+        snapshot_bytes=400,
+        segment_bytes=4 << 10,
+    )
+    outcome = Simulation(config).run()
+    assert outcome.violations == []
+    assert outcome.marks["snapshot_made"] >= 6
+    assert outcome.marks["following_copy_started"] == 1  # each restart has resumed the stream
 
 
 def test_some_random_runs_begin_with_a_migration():

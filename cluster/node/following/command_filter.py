@@ -22,12 +22,15 @@ import hiredis
 from azimuth.cluster.errors import Err, ReplyError
 from azimuth.cluster.front.commands.determinism import as_script
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.resp import Command
+from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.node.following.errors import CannotFollow, describe
 from azimuth.cluster.node.following.libraries import Libraries
 from azimuth.cluster.node.following.link import Links
 from azimuth.cluster.node.following.record import CHANNEL_PREFIX
 from azimuth.cluster.node.following.rewrites import REWRITES, Words
 from azimuth.cluster.node.following.scope import OTHER_SOURCE, OURS, Scope
+from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 from azimuth.cluster.shard.routing.slots import key_slot
 
 VALUE_BYTES_MAX: Final = 64 << 20  # the engine closes a connection that sends a longer argument
@@ -42,15 +45,25 @@ _SLOTS_MOVED: Final = "Slots of the source have moved. Cancel the migration, and
 def pack(words: Sequence[bytes]) -> bytes:
     """Encode a command for the engine. Raises CannotFollow if an argument is too long."""
     raw: bytes = hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
-    return raw if len(raw) <= VALUE_BYTES_MAX else _checked(words, raw)
+    if len(raw) > VALUE_BYTES_MAX:
+        _check_value_size(words)
+    return raw
 
 
-def _checked(words: Sequence[bytes], raw: bytes) -> bytes:
+def _check_limits(words: Words, raw: bytes, keys: Sequence[bytes]) -> None:
+    """Raise CannotFollow if the node would refuse the command from a client because of its size."""
+    _check_value_size(words)
+    try:
+        limit_effects(Command(words, raw))
+    except Err as error:
+        raise CannotFollow(f"{describe(words[0], keys)} exceeds a limit: {error}") from None
+
+
+def _check_value_size(words: Sequence[bytes]) -> None:
     if max(map(len, words)) > VALUE_BYTES_MAX:
         raise CannotFollow(
             f"{describe(words[0], words[1:2])} has a value of more than {VALUE_BYTES_MAX >> 20} MB"
         )
-    return raw
 
 
 class CommandFilter:
@@ -97,9 +110,11 @@ class CommandFilter:
                 return [pack(self._split(spec, words, keys))]
         if database:
             self._check_database(name, keys, database)
+        if len(raw) > EXPIRING_FIELD_BYTES_MAX:  # no shorter command can exceed a limit
+            _check_limits(words, raw, keys)
         if spec.name in _ADAPTED:
             return self._adapt(spec, words, raw)
-        return (raw if len(raw) <= VALUE_BYTES_MAX else _checked(words, raw),)
+        return (raw,)
 
     def _select_special(self, name: bytes, words: Words) -> list[Words]:
         if name == b"function":

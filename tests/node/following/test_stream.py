@@ -92,6 +92,7 @@ def test_shard_keeps_its_part_of_a_command(table, command, expected):
         (["SWAPDB 0 1"], "SWAPDB concerns all keys"),
         (["EVAL return 1 b"], "EVAL 'b' is a script"),
         (["RESTORE b 0 unreadable"], "RESTORE 'b' cannot be converted: it has an unknown type"),
+        (["HPEXPIREAT b 9 FIELDS 1 " + "f" * 70_000], "HPEXPIREAT 'b' exceeds a limit"),
         (["DEBUG RELOAD"], "DEBUG has no keys"),
         (["SELECT x"], "invalid command at offset 0"),
     ],
