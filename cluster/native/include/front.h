@@ -45,6 +45,12 @@ typedef struct {
     Buffer keys;          /* as RESP bulk strings, until Python takes them */
 } StrayKeys;
 
+/* FLUSHALL and FLUSHDB in the effects, and the scripts that may have called them (cluster/node/flush_log.py). */
+typedef struct {
+    uint64_t first, last; /* the end offsets of the first and the last of those that were uncommitted together */
+    Buffer callers;       /* for each script: its begin and end offsets, its lane's greeting size, and that greeting */
+} Flushes;
+
 typedef struct {
     CommandTable table;
     ScriptTable scripts;
@@ -76,6 +82,7 @@ typedef struct {
     /* The gate */
     Uncommitted uncommitted;
     StrayKeys strays;
+    Flushes flushes;
     uint64_t boundary; /* the highest offset that ROLE reported */
     bool role_refused; /* ROLE failed, and Python must retry it shortly */
     int64_t lease_until_us;

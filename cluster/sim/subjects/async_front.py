@@ -183,7 +183,7 @@ class AsyncFront:
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
     def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None: ...
-    def script_receiver(self, receiver: Receiver) -> Receiver:
+    def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
         return receiver
 
     def replication(self) -> Replication:
