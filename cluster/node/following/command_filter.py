@@ -112,7 +112,7 @@ class CommandFilter:
             self._check_database(name, keys, database)
         if len(raw) > EXPIRING_FIELD_BYTES_MAX:  # no shorter command can exceed a limit
             _check_limits(words, raw, keys)
-        if spec.name in _ADAPTED:
+        if spec.name in _ADAPTED or spec.family:
             return self._adapt(spec, words, raw)
         return (raw,)
 
@@ -172,7 +172,7 @@ class CommandFilter:
                 )
 
     def _adapt(self, spec: CommandSpec, words: Words, raw: bytes) -> Sequence[bytes]:
-        """Return the encoded commands for a command of `_ADAPTED`, all of whose keys are ours."""
+        """Return the encoded commands for a module's command or one of `_ADAPTED`, whose keys are ours."""
         name = describe(words[0], spec.keys(words))
         if spec.name == "restore":
             try:
@@ -188,7 +188,7 @@ class CommandFilter:
                 spec.slot(words)
             except ReplyError:
                 raise CannotFollow(f"{name} has a pattern for keys that may be in other shards") from None
-        script = as_script(words, spec, self._table) if spec.name in _NONDETERMINISTIC else None
+        script = as_script(words, spec, self._table) if spec.name != "copy" else None
         return (script or raw,)
 
 
