@@ -8,7 +8,7 @@ from azimuth import __version__
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.working import Worker, said
-from tests.support.programs import AZIMUTH
+from tests.support.programs import AZIMUTH, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
 
@@ -50,7 +50,7 @@ def test_a_cluster_of_the_last_release_upgrades_under_load(tmp_path):
                 worker.go_on()
             run(AZIMUTH, "check")
             run(AZIMUTH, "snapshot", "verify", "before")
-            run(AZIMUTH, "down")
+            assert run_azimuth(launcher.directory, "down").returncode == 0
             run(AZIMUTH, "up")
             with cluster.client(**login) as client:
                 worker.check(client)
