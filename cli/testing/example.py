@@ -4,7 +4,7 @@ import click
 from rich.table import Table
 
 from azimuth.cli.main import EXIT_FAILED
-from azimuth.cli.options import json_option
+from azimuth.cli.options import json_option, module_option
 from azimuth.cli.output import make_console, print_json, progress
 
 
@@ -50,9 +50,10 @@ def list_examples(as_json: bool) -> None:
     help="Kill a zone during the run, and start it again.  [if none is named: the one that affects the "
     "application most]",
 )
+@module_option
 @json_option
 @click.pass_context
-def run(context: click.Context, name: str, zone: str | None, as_json: bool) -> None:
+def run(context: click.Context, name: str, zone: str | None, modules: tuple[str, ...], as_json: bool) -> None:
     """Start a cluster and an example application, simulate its users, and report what they saw.
 
     At the end the command checks the application's guarantee, such as "no payment is doubled" or "no job is
@@ -64,11 +65,12 @@ def run(context: click.Context, name: str, zone: str | None, as_json: bool) -> N
         azimuth example run payments
         azimuth example run payments --kill-az
         azimuth example run jobs --kill-az az-b --json
+        azimuth example run memory --kill-az --module rejson.so --module redisearch.so
     """
     from azimuth.cluster.live.example import run_example
 
     with progress(name) as on_progress:
-        result = run_example(name, zone, on_progress)
+        result = run_example(name, zone, on_progress, modules)
     if as_json:
         print_json(result.as_json())
     else:

@@ -8,6 +8,7 @@ README. `users.py` defines
     PLAIN = True         # if the program needs a single Redis instead of a cluster
     PAUSE_S = 0.5        # optional: a user's pause between two requests
     PROGRAMS = "node"    # optional: programs that must be on the PATH
+    MODULES = "JSON"     # optional: the engine modules that it needs, in words
 
     class Users:
         def visit(self, user: int, turn: int) -> None: ...    # one request; raises if it was not served
@@ -116,18 +117,26 @@ def check_packages(name: str) -> None:
 def opened(name: str) -> Iterator[Users]:
     """Import the example application `name`, and yield its `Users` object, which simulates user requests. The
     application connects to the address in REDIS_URL. The object is closed on exit."""
-    users: Users = importlib.import_module(f"azimuth.examples.{name}.users").Users()
+    try:
+        users: Users = importlib.import_module(f"azimuth.examples.{name}.users").Users()
+    except Exception as error:  # from the application's libraries, for example because a module is missing
+        needed = constants(name).get("MODULES")
+        if needed is None:
+            raise
+        raise ConfigError(f"{name} does not start ({error}): it needs the {needed} modules") from None
     try:
         yield users
     finally:
         getattr(users, "close", lambda: None)()
 
 
-def run_example(name: str, kill: str | None, on_progress: Callable[[str], None]) -> ExampleResult:
+def run_example(
+    name: str, kill: str | None, on_progress: Callable[[str], None], modules: Sequence[str] = ()
+) -> ExampleResult:
     """Test the example application `name` on a temporary cluster while an AZ is killed and restarted.
 
-    The application's invariants are checked at the end. `on_progress` receives progress messages. Raises
-    AzimuthError if the example cannot run.
+    The application's invariants are checked at the end. `on_progress` receives progress messages.
+    `modules` are the values of `--module`. Raises AzimuthError if the example cannot run.
 
     `kill` selects the AZ to kill:
 
@@ -141,9 +150,11 @@ def run_example(name: str, kill: str | None, on_progress: Callable[[str], None])
         raise ConfigError(f"no availability zone {kill!r}; the cluster will have {', '.join(DEFAULT_AZS)}")
     check_packages(name)
     known = constants(name)
+    if "MODULES" in known and not modules:
+        raise ConfigError(f"{name} needs the {known['MODULES']} modules: name each file with --module PATH")
     plain = bool(known.get("PLAIN"))
     on_progress("starting a cluster")
-    cluster = AzimuthCluster.start(shards=1 if plain else 3, plain=plain)
+    cluster = AzimuthCluster.start(shards=1 if plain else 3, plain=plain, modules=modules)
     try:
         zone = None if kill is None else kill or cluster.az_of(known.get("KEY", ""))
         stays = next(az for az in cluster.azs if az != zone)  # the program may know only one node

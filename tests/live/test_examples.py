@@ -24,7 +24,11 @@ ROOT = Path(__file__).parents[2] / "examples"
 # Server options, keyed by whether the example needs a plain Redis.
 STOCK = {False: ["--cluster-enabled", "yes", "--cluster-announce-ip", "127.0.0.1"], True: []}
 DOWNLOADS = [pytest.mark.e2e, pytest.mark.skipif(not shutil.which("npm"), reason="needs node and npm")]
-EXAMPLES = [pytest.param(name, marks=DOWNLOADS if "PROGRAMS" in constants(name) else []) for name in names()]
+EXAMPLES = [
+    pytest.param(name, marks=DOWNLOADS if "PROGRAMS" in constants(name) else [])
+    for name in names()
+    if "MODULES" not in constants(name)  # test_memory_example.py has that one
+]
 
 
 @pytest.fixture(scope="module")
@@ -113,6 +117,7 @@ def test_missing_dependency_or_bad_argument_is_reported_before_starting(
     for name, zone, why in (
         ("mails", None, "the program node"),
         ("sessions", None, r"azimuth-db\[examples\]"),
+        ("memory", None, "JSON and search modules: name each file with --module"),
         ("jobs", "az-x", "az-a"),
         ("x", None, "jobs"),
     ):
