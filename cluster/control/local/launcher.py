@@ -23,6 +23,7 @@ from pathlib import Path
 import psutil
 
 from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.control.load_progress import LoadDeadline
 from azimuth.cluster.control.local.bootstrap import why_not_formed
 from azimuth.cluster.control.local.cluster_directory import (
     CONFIG_NAME,
@@ -286,14 +287,14 @@ class Launcher(ClusterDirectory):
         """Wait until `nodes` answer and every shard with a running majority has a serving primary.
 
         `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if the timeout expires, one
-        of `nodes` exits, or a shard's engines keep crashing.
+        of `nodes` exits, or a shard's engines keep crashing. The timeout restarts while engines load data.
 
         With `spare_the_rest`, an exited node is not an error as long as every shard keeps a majority. Returns
         a dict that maps each such node to its last line of output.
         """
         wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
         timeout_s *= slowness()
-        deadline = time.monotonic() + timeout_s
+        deadline = LoadDeadline(timeout_s)
         with self.admin() as admin:
             while True:
                 ended = self._ended(wanted)
@@ -313,7 +314,8 @@ class Launcher(ClusterDirectory):
                 ]:
                     raise ShardLost(losses[0])
                 missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
-                if time.monotonic() > deadline:
+                deadline.observe(answer for answer in answers.values() if answer.shard in waiting)
+                if deadline.has_passed:
                     raise LaunchError(f"after {timeout_s:.0f} s still waiting for {', '.join(missing)}")
                 if on_progress is not None:
                     shards = len(self.topology.shards)

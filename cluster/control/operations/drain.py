@@ -186,6 +186,7 @@ def await_caught_up(
             )
         # The primary's offsets do not count, because they advance whenever clients write.
         now = sum((node["applied_offset"] or 0) + (node["commit_offset"] or 0) for node in awaited)
+        now += sum(node.get("loaded_bytes") or 0 for node in awaited)
         if now != applied:
             applied, deadline = now, time.monotonic() + CATCH_UP_S
         late = [node["id"] for node in asked if node["role"] not in SERVING_ROLES or node["lag"]]

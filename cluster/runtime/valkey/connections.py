@@ -198,6 +198,7 @@ class Feed(asyncio.Protocol):
         self._deadline: asyncio.TimerHandle | None = None
         self._paused = False  # more than FEED_HIGH_BYTES are unsent
         self.taken_slowly = False  # sending a snapshot is currently blocked by the engine
+        self.snapshot_bytes = 0  # how much of a snapshot the engine has taken
         self._behind: list[bytes] | None = None  # writes buffered behind a snapshot; None: no snapshot
         self.reported = False  # the node has been notified of this connection
         self.offered: Offset | None = None  # the offset that the engine reported in PSYNC

@@ -126,6 +126,10 @@ class ValkeyEngine(EngineState):
             timer.cancel()
             pause.end()
 
+    @property
+    def loaded_bytes(self) -> int:
+        return 0 if self._incarnation is None else self._incarnation.loaded_bytes
+
     def feed_full_up(self) -> bool:
         return self._incarnation is not None and self._incarnation.feed_full_up()
 

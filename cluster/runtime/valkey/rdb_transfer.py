@@ -122,6 +122,7 @@ def write_to_socket(file: DataFile, size: int, connection: int, feed: Feed, crc3
         if sent == 0:
             raise EngineError(f"ends {size - position} bytes too early")
         position += sent
+        feed.snapshot_bytes = position
     return feed.is_open
 
 

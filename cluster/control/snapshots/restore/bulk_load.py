@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.load_progress import LoadDeadline
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.operations.move_slots import known_owners
@@ -168,14 +169,15 @@ class Loading:
         are ignored.
         """
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
-        deadline = time.monotonic() + 2 * load_timeout_us(size) / 1e6 * slowness()
+        deadline = LoadDeadline(2 * load_timeout_us(size) / 1e6 * slowness())
         while self._awaited:
             answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
             self.taken |= {
                 shard: self._files[shard] for shard in self._awaited if self._is_loaded(shard, answers)
             }
             report("the nodes load the data", sum(map(self._is_ready, answers)), len(nodes))
-            is_late = time.monotonic() > deadline
+            deadline.observe(answers)
+            is_late = deadline.has_passed
             for shard in list(self._awaited):
                 members = [one for one in answers if one.shard == shard]
                 is_done = shard not in self.taken or is_late or all(map(self._is_ready, members))
