@@ -23,6 +23,7 @@ from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
 from azimuth.cluster.sim.follower import SimFollower, start_followers
+from azimuth.cluster.sim.following.migration import Migration
 from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
@@ -81,12 +82,18 @@ class Simulation(SimCluster):
     def run(self) -> Outcome:
         try:
             self._boot()
+            migration = Migration(self) if self.config.sources and self.is_azimuth else None
             self._begin_work()
             self._safety_phase()
-            self._liveness_phase()
+            if migration is None or migration.is_over:  # until then the cluster refuses the probe's writes
+                self._liveness_phase()
             self.accepting = False
             self._heal_everything()
+            if migration is not None and not self.go(CONVERGE_US, lambda: migration.is_over):
+                self._fail_liveness("the migration did not end although everything is healed")
             self._converge()
+            if migration is not None:
+                migration.check()
         except Broken:
             pass
         self.accepting = False

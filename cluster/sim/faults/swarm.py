@@ -15,6 +15,7 @@ from azimuth.cluster.sim.faults import profiles, resharding, restore, triggered
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
 from azimuth.cluster.sim.faults.replace_node import replace_one
+from azimuth.cluster.sim.following.migration import draw_migration
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.types import Az
@@ -28,7 +29,7 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
-    return draw_first_start(profiles.apply_profile(_draw_mix(seed)))
+    return draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed))))
 
 
 def _draw_mix(seed: int) -> SimConfig:
