@@ -29,6 +29,7 @@ nav:
       - use/commands.md
       - use/differences.md
       - use/determinism.md
+      - use/modules.md
       - use/limits.md
       - use/testing-your-app.md
       - use/service.md

@@ -128,6 +128,12 @@ class Engine(OpensLanes, Protocol):
         `on_died`."""
         ...
 
+    @property
+    def loaded_bytes(self) -> int:
+        """How much of the snapshot of `feed_full` the engine has read. This shows the progress of a slow
+        load, such as one that builds a search index."""
+        ...
+
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         """Answer the engine's PSYNC request with a full sync, which replaces all of the engine's data.
 

@@ -646,6 +646,7 @@ class NodeProcess:
             **self.snapshots.counters(),
             **self.archive.counters(),
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
+            **({} if self.engine is None else {"engine_loaded_bytes": self.engine.loaded_bytes}),
             **({} if self.checker is None else self.checker.counters()),
             **self.node.bootstrap.counters(),
             **self.replication.counters(),

@@ -18,6 +18,7 @@ The result has the form of `azimuth status --json`:
 * `lag`: the bytes that the primary has committed and this engine has not applied.
 * `serving_after_ms`: the time from the node's start until it first served.
 * `installing`: the fraction of a snapshot received from a peer, or null if there is no download.
+* `loaded_bytes`: how much of its snapshot the engine has read.
 * `recovering`: whether the node lost its disk and may not vote yet.
 * `path`: how simple commands are executed, "native" (in C) or "python". The replies are the same.
 * `problems`: faults that an answering node reports, such as failing snapshots.
@@ -321,6 +322,7 @@ def describe_node(
         "snapshot_offset": None,
         "log_bytes": None,
         "installing": None,
+        "loaded_bytes": None,
         "problems": [],
         "blocked": False,
     }
@@ -340,6 +342,7 @@ def describe_node(
             "path": {1: "native", 0: "python"}.get(answer.counters.get("native", -1)),
             "problems": list(answer.problems),
             "blocked": answer.blocked,
+            "loaded_bytes": answer.counters.get("engine_loaded_bytes"),
             **describe_storage(answer.counters),
         }
     if node.journal_only:

@@ -493,6 +493,10 @@ class EngineInstance:
         if self._feed is not None and self._feed.answered:
             self._feed.write(data)
 
+    @property
+    def loaded_bytes(self) -> int:
+        return 0 if self._feed is None else self._feed.snapshot_bytes
+
     def feed_full_up(self) -> bool:
         return self._feed is not None and self._feed.full_up
 
