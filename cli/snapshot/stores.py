@@ -1,6 +1,6 @@
 """Shared by the commands of `azimuth snapshot`: the choice of the store, and the progress display."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -11,9 +11,10 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TimeRemaining
 from azimuth.cli.output import stderr_console, text_column
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.control.snapshots.catalog import MANIFEST, Report, check_any_name
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import SnapshotSettings
 
 MB = 1e6
@@ -41,6 +42,39 @@ def open_store(store: str | None, directory: Path) -> SnapshotRepository:
         settings = effective_config(launcher).snapshots if launcher.exists() else SnapshotSettings()
         store = settings.store_in(directory)
     return open_repository(store)
+
+
+def store_with(name: str | None, store: str | None, directories: Sequence[Path]) -> SnapshotRepository:
+    """Open the store at the location `store`. If that is None, open the first store of the clusters in
+    `directories` that has the snapshot `name`, or a log archive if `name` is None.
+
+    Raises ConfigError if none has the snapshot. Returns the last store if none has an archive.
+    """
+    from azimuth.cluster.control.archive.store import RepositoryStore
+    from azimuth.cluster.shard.archive.catalog import list_cluster_ids
+
+    if store is not None:
+        return open_repository(store)
+    tried = []
+    for directory in directories:
+        repository = open_store(None, directory)
+        if (
+            _has_snapshot(repository, name)
+            if name is not None
+            else list_cluster_ids(RepositoryStore(repository))
+        ):
+            return repository
+        tried.append(repository.location)
+    if name is None:
+        return repository
+    raise ConfigError(
+        f"no snapshot {name} in {' or '.join(dict.fromkeys(tried))}; --store names another store"
+    )
+
+
+def _has_snapshot(repository: SnapshotRepository, name: str) -> bool:
+    manifest = f"{check_any_name(name)}/{MANIFEST}"
+    return any(each.key == manifest for each in repository.list(f"{name}/"))
 
 
 def vars_of(value: Any) -> dict[str, Any]:

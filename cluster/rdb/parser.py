@@ -14,7 +14,6 @@ from azimuth.cluster.rdb.encoding import (
     VALKEY_VERSION,
     RdbError,
     encode_length,
-    encode_string,
     encode_time,
     is_known_version,
     quoted,
@@ -49,7 +48,7 @@ _SLOT_IMPORT: Final = 0xF3  # only in Valkey
 _FIRST_OPCODE: Final = 0xF0
 _CHECKSUM_VERSION: Final = 5  # earlier versions have no checksum
 _HEADER: Final = re.compile(rb"REDIS(00[0-7]\d)|VALKEY(0[89]\d|[1-9]\d\d)|REDIS(\d{4})")
-_BATCH_BYTES: Final = 256 << 10
+_BATCH_BYTES: Final = 1 << 20
 
 
 class Aux(NamedTuple):
@@ -243,12 +242,13 @@ class Parser:
 
     def _key(self, number: int, expiry: bytes) -> Iterator[Event | None]:
         """Read a key and its value of type `number`. `expiry` is the encoded start of its record."""
-        key = yield from self._buffer.read(read_string)
+        name = yield from self._buffer.raw(skip_string)
+        key, _ = read_string(name, 0)
         database, values = self._batch.database, self._values
         held, size, is_first = list[Section](), 0, True
         try:
             converted, sections = values.read(number)
-            head = expiry + bytes([converted]) + encode_string(key)
+            head = expiry + bytes([converted]) + name
             for section in sections:
                 if section is None:
                     yield None

@@ -11,6 +11,7 @@
     verify.py          verifies a snapshot without a cluster
     rdb_records.py     splits an RDB file into records; functions.py rewrites its libraries
     restore/           loads snapshots and RDB files into a cluster
+    imports/           checks and converts the RDB files of other servers before that
 
 Rules:
 1. A snapshot exists once its `manifest.json` does. That file is written last and removed first, so an

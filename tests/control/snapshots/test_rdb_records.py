@@ -20,6 +20,8 @@ from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.restore.run import file_source
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
+from azimuth.cluster.rdb import values
+from azimuth.cluster.rdb.parser import Parser
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from tests.control.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, write_piece
@@ -122,7 +124,7 @@ def test_shard_files_are_built_from_records_or_from_dumps_if_parsing_fails(
     if knows_streams:
         monkeypatch.delattr("azimuth.cluster.control.snapshots.scratch_engine.Scratch.everything")
     else:
-        monkeypatch.delitem(rdb_records._VALUES, 21)
+        monkeypatch.delitem(values._VALKEY_TYPES, 21)
     files = seed(Launcher(tmp_path / "new"), options(3), *sources_of(store, pieces, "Valkey 9.0.0"))
     assert NO_DIGEST not in {file.manifest.digest for file in files}
     assert [sum(file.counts[0][0] for file in files)] == counts
@@ -155,14 +157,14 @@ def seed_letters(store: DirectoryRepository, valkey: Callable[..., Valkey], tmp_
 
 
 def test_lost_record_is_detected_without_a_digest(seed_letters: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    keys = rdb_records._keys
+    take_batch = Parser._take_batch
 
-    def all_but_one(data: bytes, begin: int, found: rdb_records.Records) -> int:
-        end = keys(data, begin, found)
+    def all_but_one(parser: Parser) -> rdb_records.Records:
+        found = take_batch(parser)
         del found.keys[-1:], found.records[-1:]
-        return end
+        return found
 
-    monkeypatch.setattr(rdb_records, "_keys", all_but_one)
+    monkeypatch.setattr(Parser, "_take_batch", all_but_one)
     with pytest.raises(RestoreFailed, match="another number of keys than their source"):
         seed_letters()
 

@@ -128,8 +128,12 @@ def test_digest_mismatch_with_another_engine_version_creates_no_cluster(
 def test_value_corrupted_during_the_build_creates_no_cluster(
     rdb: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    record = new_cluster._record
-    monkeypatch.setattr(new_cluster, "_record", lambda *parts: record(*parts).replace(b"value", b"Value"))
+    read = new_cluster.Reader.read_in_parts
+    monkeypatch.setattr(
+        new_cluster.Reader,
+        "read_in_parts",
+        lambda reader, pieces: read(reader, [b"".join(pieces)[:-8].replace(b"value", b"Value") + bytes(8)]),
+    )
     with pytest.raises(RestoreFailed, match="another digest than their source"):
         import_file(rdb, Launcher(tmp_path / "new"), options(2), no_report)
     assert not (tmp_path / "new").exists()

@@ -1,0 +1,166 @@
+"""Runs an import: checks the target and the files, converts the files where needed, and restores them."""
+
+import os
+import shutil
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+
+from azimuth.cluster.control.local import up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.ports import once_released
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.imports.convert import convert
+from azimuth.cluster.control.snapshots.imports.duplicates import check_no_duplicates
+from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
+from azimuth.cluster.control.snapshots.imports.inputs import input_files
+from azimuth.cluster.control.snapshots.imports.survey import Survey, scaled
+from azimuth.cluster.control.snapshots.needed_modules import check_target_has
+from azimuth.cluster.control.snapshots.restore import bulk_load
+from azimuth.cluster.control.snapshots.restore.key_writer import Target
+from azimuth.cluster.control.snapshots.restore.new_cluster import Source
+from azimuth.cluster.control.snapshots.restore.run import Restored, check_up, check_vacant, restore_sources
+from azimuth.cluster.control.snapshots.restore.shard_link import Login
+from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.config import ClusterConfig
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.modules import find_modules
+from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+
+
+@dataclass(frozen=True, slots=True)
+class Imported:
+    """The result of an import or of its dry run."""
+
+    files: list[str]  # their labels
+    size: int  # bytes of all files
+    keys: int  # in the files, including expired ones
+    warnings: list[str]
+    restored: Restored | None  # None after a dry run
+
+
+def import_files(
+    places: Sequence[str],
+    launcher: Launcher,
+    options: UpOptions | None,
+    report: Report,
+    login: Login | None = None,
+    *,
+    may_pause: bool = True,
+    dry_run: bool = False,
+) -> Imported:
+    """Import RDB files into the launcher's empty cluster, or into a new cluster if `options` is given.
+
+    Each of `places` is a file or a directory, on this machine or in S3. Raises AzimuthError on failure. A
+    failed import removes its keys, or the cluster that it created; if it cannot, the error says so.
+    """
+    begin = time.monotonic()
+    with ExitStack() as stack:
+        files = stack.enter_context(input_files(places, report))
+        size = sum(file.size for file in files)
+        # Check the target first, because reading the files may take minutes.
+        if options is None:
+            config, target = launcher.config, stack.enter_context(_empty_target(launcher, login, size))
+            uses_commands = not (may_pause and bulk_load.plan(launcher, size))
+        else:
+            config, target, uses_commands = _planned_cluster(launcher, options, size), None, False
+        engine = TargetEngine(
+            find_engine(config.engine_path), find_modules(config.modules, launcher.directory)
+        )
+        limit = config.limits.command_bytes_max if uses_commands else None
+        survey = Survey(engine, plain=config.plain, command_bytes_max=limit)
+        survey.read(files, report)
+        if target is not None:
+            target.check_libraries(survey.functions)
+        check_no_duplicates(survey.files, engine, report)
+        sources = stack.enter_context(_converted(survey, engine, report, encrypts=bool(config.encryption)))
+        # A restore loads every file into an engine before it writes, except that with commands it writes one
+        # file before it loads the next.
+        if dry_run or (uses_commands and len(sources) > 1):
+            _load_each(sources, engine, target, report)
+        restored = None
+        if not dry_run:
+            restored = restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
+    keys = sum(file.keys.total() for file in survey.files)
+    return Imported([file.label for file in files], size, keys, survey.warnings, restored)
+
+
+@contextmanager
+def _empty_target(launcher: Launcher, login: Login | None, size: int) -> Iterator[Target]:
+    """Yield connections to the launcher's cluster. Raises AzimuthError unless it runs, is empty, and has disk
+    space for `size` bytes."""
+    check_up(launcher)
+    check_target_has("the import", {}, launcher, None)
+    with Target(launcher, login) as target:
+        target.learn_owners(launcher)
+        target.check_empty()
+        target.disk_space.check(size)
+        yield target
+
+
+def _planned_cluster(launcher: Launcher, options: UpOptions, size: int) -> ClusterConfig:
+    """Return the configuration that a new cluster would get. Raises AzimuthError if it cannot be created, or
+    if its nodes' copies of `size` bytes do not fit on the disk."""
+    check_vacant(launcher)
+    config = once_released(lambda: up.plan(options), None)
+    existing = next(it for it in (launcher.directory, *launcher.directory.absolute().parents) if it.exists())
+    need, free = (
+        size * len(config.topology.nodes) // len(config.topology.shards),
+        shutil.disk_usage(existing).free,
+    )
+    if need > free:
+        raise ConfigError(
+            f"{launcher.directory}: the disk is too full: {need // 1_000_000:,} MB are needed at least, and "
+            f"{free // 1_000_000:,} MB are free"
+        )
+    return config
+
+
+@contextmanager
+def _converted(
+    survey: Survey, engine: TargetEngine, report: Report, *, encrypts: bool
+) -> Iterator[list[Source]]:
+    """Yield the files in a format that the engine reads. Converted copies are temporary. With `encrypts`,
+    they are encrypted with a key that is never stored."""
+    keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if encrypts else None
+    total, before = sum(it.file.size for it in survey.files if it.needs_conversion), 0
+    sources = []
+    with tempfile.TemporaryDirectory(prefix="azimuth-import-") as directory:
+        for number, found in enumerate(survey.files):
+            file = DataFile(found.file.path)
+            if found.needs_conversion:
+                file = DataFile(Path(directory, f"{number}.rdb"), keys)
+                convert(found, engine, file, scaled(report, before, total))
+                before += found.file.size
+            sources.append(_source(found.file.label, file))
+        yield sources
+
+
+def _source(label: str, file: DataFile) -> Source:
+    return Source(label, file.size(), lambda report: nullcontext(file))
+
+
+def _load_each(
+    sources: Sequence[Source], engine: TargetEngine, target: Target | None, report: Report
+) -> None:
+    """Load each file into a temporary engine, which validates every value. Raises AzimuthError if one is
+    refused, or if the data exceed the `maxmemory` of a running `target`."""
+    memory = 0
+    for source in sources:
+        with (
+            source.open(report) as file,
+            loaded(engine.binary, file, source.label, report, modules=engine.modules) as scratch,
+        ):
+            memory += int(scratch.client.info("memory")["used_memory_dataset"])
+    shards = [] if target is None else sorted(set(target.shard_of))
+    if target is not None and not any(target.has_memory(shard, memory // len(shards)) for shard in shards):
+        raise ConfigError(
+            f"the data need {memory // 1_000_000:,} MB of memory, more than the cluster's `maxmemory` "
+            "allows; raise it with `azimuth parameters`, or add shards"
+        )

@@ -1,0 +1,175 @@
+"""What an import refuses before it writes, and that a dry run gives the same verdict. No node is started."""
+
+import gzip
+import io
+import tarfile
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.control.local import up
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.imports import duplicates
+from azimuth.cluster.control.snapshots.imports.convert import convert
+from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
+from azimuth.cluster.control.snapshots.imports.inputs import InputFile
+from azimuth.cluster.control.snapshots.imports.run import import_files
+from azimuth.cluster.control.snapshots.imports.survey import Survey
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.rdb.encoding import encode_time
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from tests.control.snapshots.conftest import LIBRARY, Valkey
+from tests.rdb import samples
+from tests.rdb.samples import AT_MS, MODULE_ITEMS, lengths, module_id, rdb_file, record, strings
+from tests.support.modules import JSON, needs_modules
+
+OPTIONS = UpOptions(shards=1)
+
+
+def keys(*names, version=11):
+    return rdb_file(version, *(record(0, name, strings(b"v")) for name in names))
+
+
+def library(code):
+    return rdb_file(11, b"\xf5" + strings(code.encode()))
+
+
+def tar_archive():
+    data = io.BytesIO()
+    with tarfile.open(fileobj=data, mode="w") as archive:
+        archive.addfile(tarfile.TarInfo("dump.rdb"))
+    return data.getvalue()
+
+
+def document(key, module_type="ReJSON-RL"):
+    return record(7, key, module_id(module_type), MODULE_ITEMS)
+
+
+LONG_FIELD = record(22, b"h", lengths(1), samples.compressed_run(65_737), strings(b"v"), encode_time(AT_MS))
+REFUSED = {
+    "gzip": (gzip.compress(keys(b"a")), "a.rdb: not an RDB file: it is compressed with gzip"),
+    "tar": (tar_archive(), "tar archive"),
+    "empty": (b"", "it is empty"),
+    "commands": (b"*2\r\n$6\r\nSELECT\r\n", "append-only file"),
+    "preamble": (keys(b"a") + b"*1\r\n$5\r\nMULTI\r\n", "commands at its end"),
+    "concatenated": (keys(b"a") + keys(b"b"), "several RDB files"),
+    "truncated": (keys(b"a")[:-10], "a.rdb: truncated"),
+    "flipped": (keys(b"a").replace(b"v", b"w"), "checksum is wrong"),
+    "future": (keys(b"a", version=40), "RDB version 40"),
+    "database": (rdb_file(14, b"\xfe\2", record(0, b"a", strings(b"v"))), "has keys in db2"),
+    "modules": (
+        rdb_file(12, *(document(b"doc%d" % n) for n in range(12)), document(b"\xff\n", "vectorset")),
+        r"13 keys .* 'doc0', .* 'doc9' and 2 more: .* ReJSON-RL.*xff\\n': .* vectorset",
+    ),
+    "long field": (rdb_file(80, LONG_FIELD), "'h': the name of a hash field that expires exceeds"),
+    "invalid value": (rdb_file(14, record(16, b"a", strings(b"no listpack"))), "the engine does not load it"),
+}
+
+
+@pytest.fixture(autouse=True)
+def no_ports_or_trial_engine(monkeypatch):
+    monkeypatch.setattr(up, "check_ports_free", lambda config: None)
+    monkeypatch.setattr(up, "try_engine", lambda *args, **options: None)
+
+
+@pytest.fixture
+def backup(tmp_path):
+    (tmp_path / "backup").mkdir()
+    return tmp_path / "backup"
+
+
+def run(backup, files, *places, dry_run=True, options=OPTIONS):
+    for name, data in files.items():
+        (backup / name).write_bytes(data)
+    paths = [str(backup / place) for place in places or [""]]
+    return import_files(paths, Launcher(backup.parent / "new"), options, no_report, dry_run=dry_run)
+
+
+@pytest.mark.parametrize("dry_run", [True, False])
+@pytest.mark.parametrize("case", REFUSED)
+def test_file_is_refused_with_the_cause(backup, case, dry_run):
+    data, message = REFUSED[case]
+    with pytest.raises(AzimuthError, match=message) as refusal:
+        run(backup, {"a.rdb": data}, "a.rdb", dry_run=dry_run)
+    assert "\n" not in str(refusal.value) and not (backup.parent / "new").exists()
+
+
+@pytest.mark.parametrize(
+    ("files", "places", "message"),
+    [
+        ({"notes.txt": b""}, [], "no file whose name ends with .rdb"),
+        ({"a.rdb": keys(b"a"), "b.rdb.gz": b""}, [], "b.rdb.gz is compressed"),
+        ({"a.1.base.rdb": keys(b"a"), "a.1.incr.aof": b""}, [], "append-only file"),
+        ({"a.rdb": keys(b"a")}, ["a.rdb", "."], "named twice"),
+        ({"a.rdb": keys(b"a")}, ["a.rdb", "b.rdb"], "b.rdb: no such file"),
+        ({"a.rdb": library(LIBRARY), "b.rdb": library(LIBRARY + " ")}, [], "'mylib' differs"),
+    ],
+)
+def test_set_of_files_is_refused_with_the_cause(backup, files, places, message):
+    with pytest.raises(AzimuthError, match=message):
+        run(backup, files, *places)
+
+
+def test_keys_in_two_files_are_named(backup, monkeypatch):
+    monkeypatch.setattr(duplicates, "PARTITION_KEYS", 10)
+    monkeypatch.setattr(duplicates, "CANDIDATES_MAX", 15)
+    names = [b"{same slot}%d" % n for n in range(60)]
+    files = {"a.rdb": keys(*names[:50]), "b.rdb": keys(b"other"), "c.rdb": keys(*names[20:], version=14)}
+    with pytest.raises(AzimuthError, match=r"slot}[234]\d' \(a.rdb and c.rdb\) and 20 more"):
+        run(backup, files)
+
+
+def test_dry_run_counts_the_keys_of_a_directory_and_writes_nothing(backup):
+    in_database_1 = rdb_file(9, b"\xfe\1", record(0, b"{a}1", strings(b"v")))
+    aux = rdb_file(12, b"\xf7" + module_id("ft_index0") + b"\2\2" + MODULE_ITEMS)
+    files = {"a.rdb": keys(b"{a}1"), "B.RDB": keys(b"{a}2"), "c.rdb": in_database_1, "d.rdb": aux}
+    done = run(backup, {**files, "._a.rdb": b"?", "README": b"?"}, options=replace(OPTIONS, plain=True))
+    assert (sorted(done.files), done.keys, done.restored) == (sorted(files), 3, None)
+    assert len(done.warnings) == 1 and "ft_index0" in done.warnings[0]
+    assert not (backup.parent / "new").exists()
+
+
+@needs_modules
+def test_only_values_of_the_clusters_modules_pass(backup):
+    json = record(7, b"doc", module_id("ReJSON-RL"), b"\5", strings(b"{}"), b"\0")
+    options = replace(OPTIONS, modules=(JSON,))
+    assert run(backup, {"a.rdb": rdb_file(14, json)}, options=options).keys == 1
+    with pytest.raises(AzimuthError, match=r"1 key cannot .* 'filter': .* MBbloom--"):
+        run(backup, {"a.rdb": rdb_file(14, json, document(b"filter", "MBbloom--"))}, options=options)
+
+
+def surveyed(path, data, **options):
+    path.write_bytes(data)
+    engine = TargetEngine(find_engine(None), ())
+    survey = Survey(engine, plain=True, **options)
+    survey.read([InputFile("it", path, len(data))], no_report)
+    return engine, survey.files[0]
+
+
+def test_element_that_no_command_can_carry_is_refused_only_if_commands_are_used(tmp_path):
+    data = rdb_file(11, record(1, b"list", lengths(2), strings(b"a", bytes(3 << 20))))
+    surveyed(tmp_path / "it", data, command_bytes_max=None)
+    with pytest.raises(AzimuthError, match=r"1 key .* 'list': it is too large"):
+        surveyed(tmp_path / "it", data, command_bytes_max=2 << 20)
+
+
+@pytest.mark.parametrize("kind", ["redis7", "redis8"])
+def test_converted_file_loads_with_the_same_contents(kind, tmp_path):
+    with samples.server_of(kind, tmp_path) as source:
+        samples.fill(source.client, kind)
+        source.client.rpush("large", *(b"%d" % n * 3 for n in range(100_000, 170_000)))
+        samples.in_database(source, 5).set("elsewhere", 5)
+        engine, found = surveyed(tmp_path / "it", samples.saved(source), command_bytes_max=None)
+        expected = samples.contents(source.client)
+    assert found.needs_conversion
+    (tmp_path / "to").mkdir()
+    convert(found, engine, DataFile(tmp_path / "to" / "dump.rdb"), no_report)
+    target = Valkey(tmp_path / "to")
+    try:
+        assert samples.contents(target.client) == expected
+        assert samples.in_database(target, 5).get("elsewhere") == b"5" and target.client.function_list()
+    finally:
+        target.close()
