@@ -13,7 +13,6 @@ from azimuth import __version__
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
-from azimuth.cluster.control.modules import configured_modules
 from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.control.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.control.settings import effective_config
@@ -236,7 +235,6 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
         config = launcher.config
         provider = asked_provider(asked, config)
         check_other(config, provider)
-        configured_modules(launcher, encrypted=True)
         check_provider(provider)
         with launcher.admin() as admin:
             answers = ask(launcher.topology, admin, launcher.node_ids())
