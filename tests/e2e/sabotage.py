@@ -10,11 +10,16 @@ from azimuth.cluster.runtime.valkey.process import SOCKET_NAME
 from tests.support.waiting import wait_until
 
 
-def write_on_replica_only(cluster, node, *command, database=0):
-    """Run a write directly on a replica's engine, so that its data differ from the log."""
+def engine_client(cluster, node, database=0):
+    """Return a client of a node's engine that bypasses the node."""
     directory = cluster.launcher.node_directory(node) / "engine"
     path = (directory / LINK).resolve() if (directory / LINK).is_symlink() else directory
-    with redis.Redis(unix_socket_path=str(path / SOCKET_NAME), db=database) as engine:
+    return redis.Redis(unix_socket_path=str(path / SOCKET_NAME), db=database)
+
+
+def write_on_replica_only(cluster, node, *command, database=0):
+    """Run a write directly on a replica's engine, so that its data differ from the log."""
+    with engine_client(cluster, node, database) as engine:
         engine.config_set("replica-read-only", "no")
         engine.execute_command(*command)
         engine.config_set("replica-read-only", "yes")
