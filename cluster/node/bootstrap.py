@@ -5,6 +5,8 @@ node's `HistoryStore`, and the nodes of other shards, which remember each shard'
 prevent the shard from forming. So the timeout for other shards never allows a vote that Raft would not allow.
 """
 
+from collections.abc import Callable
+
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.host import HistoryStore
@@ -22,6 +24,7 @@ class ShardBootstrap:
     def __init__(self, context: NodeContext, gossip: Gossiping, store: HistoryStore | None) -> None:
         self._context = context
         self._gossip = gossip
+        self.on_loss_accepted: Callable[[], None] = lambda: None
         self._store = store
         self.history: ShardHistory | None = None if store is None else store.history
         self._unanswered = _witnesses(context)
@@ -84,6 +87,8 @@ class ShardBootstrap:
         """Allow this shard to bootstrap again without its data, after all its logs were lost. The permission
         lasts until this process ends. Does nothing if this node has a log."""
         if self.history is not None and self.phase is not BootstrapPhase.NONE:
+            if not self.history.loss_accepted:
+                self.on_loss_accepted()
             self.history.loss_accepted = True
             self._context.log.warning("data_loss_accepted")
 

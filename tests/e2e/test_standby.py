@@ -1,6 +1,7 @@
 """A standby cluster: one Azimuth follows another with `azimuth replication`."""
 
 import json
+import shutil
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -154,3 +155,28 @@ def test_standby_copies_a_restore_and_stops_with_all_keys_when_slots_move(
         assert "slot" in run_azimuth(standby.launcher.directory, "replication", "status").stdout
         azimuth(standby, "replication", "promote", "--force")
         assert copy.dbsize() == 1_000
+
+
+def test_standby_keeps_its_data_when_the_source_gives_up_a_shard(make_cluster: MakeCluster) -> None:
+    source, standby = make_cluster(shards=1, replicas=1), make_cluster(shards=1, replicas=1)
+
+    def replication_ids() -> set[str]:
+        nodes = [node.id for node in source.launcher.topology.nodes if not node.journal_only]
+        with source.node_client(nodes[0]) as first, source.node_client(nodes[1]) as second:
+            return {client.info("replication")["master_replid"] for client in (first, second)}
+
+    with source.client() as client:
+        client.set("key", "the only copy")
+    azimuth(standby, "replication", "start", url_of(source), "--wait")
+    (old_id,) = replication_ids()
+    source.launcher.kill(source.launcher.node_ids())
+    for node in source.launcher.node_ids():
+        shutil.rmtree(source.launcher.node_directory(node))
+    assert "lost all its disks" in run_azimuth(source.launcher.directory, "up").stderr
+    azimuth(source, "shard", "accept-loss", "0001")
+
+    wait_until(lambda: azimuth(standby, "replication", "status")["state"] == "stopped", "it stops")
+    (new_id,) = replication_ids()
+    assert new_id != old_id
+    with standby.client() as client:
+        assert client.get("key") == "the only copy"

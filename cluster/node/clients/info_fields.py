@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from azimuth.cluster.az.topology import SlotRange, redis_shard_id
+from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.front.commands.client_pause import Pause
 from azimuth.cluster.front.commands.cluster import ClusterView
 from azimuth.cluster.front.commands.info import Answered, Counters, Rates
@@ -142,10 +142,6 @@ class Facts:
             "total_connections_received": totals.sessions_opened,
             "acl_access_denied_auth": context.users.logins_refused,
             "master_last_io_seconds_ago": -1 if context.raft.leader is None else 0,  # heartbeats, not pings
-            "master_replid": redis_shard_id(
-                context.topology.cluster_id, spec.shard
-            ),  # a shard has one history
-            "master_replid2": "0" * 40,
             "second_repl_offset": -1,
             "client_recent_max_input_buffer": max((one.input.buffered for one in sessions), default=0),
             "client_recent_max_output_buffer": max((one.output.unread_bytes for one in sessions), default=0),

@@ -11,6 +11,7 @@ followers, with the same replication id and offsets.
 | `follower.py` | one follower's state, from its request to the stream of effects |
 | `full_sync.py` | taking a snapshot and reading its file |
 | `probes.py` | asking the primary for its commit index and for keep-alives |
+| `replication_id.py` | the id of the shard's history |
 | `options.py` | REPLCONF |
 | `permissions.py` | which users may follow, and what they may see |
 | `stream_edits.py`, `compatibility.py` | masking messages, and relabeling data for older servers |

@@ -11,6 +11,7 @@
 4. No data is read for a follower while its socket is full.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum
@@ -92,7 +93,7 @@ class Services(NamedTuple):
     lanes: Lanes
     probes: Probes
     statistics: Statistics
-    replication_id: bytes
+    replication_id: Callable[[], bytes]
     databases: int
 
 
@@ -123,6 +124,7 @@ class Follower:
         self._session = session
         self._options = options
         self._request = request
+        self._replication_id = services.replication_id()
         self._needed_index: Index | None = None  # the primary's commit index after the request
         self._functions_offset: Offset | None = None  # the engine must reach it before FUNCTION DUMP
         self._download: SnapshotDownload | None = None
@@ -185,6 +187,8 @@ class Follower:
         is_allowed = self._context.users.may(user, spec)
         if is_allowed is False:
             raise NoPermission(f"User {user} has no permissions to run the '{spec.name}' command")
+        if self._services.replication_id() != self._replication_id:
+            raise NoMasterLink("the shard's replication id has changed")
         self._check_slots()
         if self._reader is not None:
             self._reader.check()
@@ -256,7 +260,7 @@ class Follower:
     def _maybe_continue(self) -> bool:
         """Begin a partial sync if the log continues the follower's position. Returns whether it does."""
         services, request = self._services, self._request
-        if request.replication_id == services.replication_id:
+        if request.replication_id == self._replication_id:
             with suppress(LogPositionGone):
                 self._reader = self._context.committed_log.read_from(request.offset)
         if self._reader is None:
@@ -264,9 +268,7 @@ class Follower:
             return False
         services.statistics.partial_syncs += 1
         self._log_start("partial", request.offset)
-        self._write(
-            b"+CONTINUE%b\r\n" % (b" " + services.replication_id if self._options.has_psync2 else b"")
-        )
+        self._write(b"+CONTINUE%b\r\n" % (b" " + self._replication_id if self._options.has_psync2 else b""))
         self._enter(State.STREAMING)
         return True
 
@@ -304,7 +306,7 @@ class Follower:
         self._services.statistics.full_syncs += 1
         self._log_start("full", offset)
         if self._request.spec.name == "psync":
-            self._write(b"+FULLRESYNC %b %d\r\n" % (self._services.replication_id, offset))
+            self._write(b"+FULLRESYNC %b %d\r\n" % (self._replication_id, offset))
         self._write(b"$%d\r\n" % size)
         self._enter(State.SENDING)
 

@@ -5,6 +5,7 @@ that they cannot delay clients or heartbeats. The shard does nothing else for th
 and its log stays on the native path.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from azimuth.cluster.az.topology import redis_shard_id
@@ -25,6 +26,8 @@ from azimuth.cluster.node.psync.follower import (
 )
 from azimuth.cluster.node.psync.options import Options
 from azimuth.cluster.node.psync.probes import Probes
+from azimuth.cluster.node.psync.replication_id import replication_id
+from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import Offset
 
 FOLLOWERS_MAX: Final = 100
@@ -43,15 +46,21 @@ class Followers:
     def __init__(self, context: NodeContext, lanes: Lanes, databases: int) -> None:
         """Create the server for a cluster in which clients may use `databases` databases."""
         self.probes = Probes(context, lanes)
+        self.settings: Callable[[], Values] = dict  # returns the cluster-wide settings
         self._context = context
         self._statistics = Statistics()
-        replication_id = redis_shard_id(context.topology.cluster_id, context.spec.shard).encode()
-        self._services = Services(context, lanes, self.probes, self._statistics, replication_id, databases)
+        self._services = Services(
+            context, lanes, self.probes, self._statistics, self._replication_id, databases
+        )
         self._options: dict[Session, Options] = {}
         self._followers: dict[Session, Follower] = {}
         self._is_polling = False
         self._offset = Offset(0)  # the committed offset, and when it last advanced
         self._offset_us = 0
+
+    def _replication_id(self) -> bytes:
+        context = self._context
+        return replication_id(context.topology.cluster_id, context.spec.shard, self.settings()).encode()
 
     # -- commands --------------------------------------------------------------------------------------------
 
@@ -146,7 +155,13 @@ class Followers:
         first_index, end = context.raft.first_index, context.replica.stream.offset
         offsets = (snapshot.offset for snapshot in kept if snapshot.index >= first_index - 1)
         start = 0 if first_index == 1 and not kept else min(offsets, default=end)
+        first_id, own_id = (
+            redis_shard_id(context.topology.cluster_id, context.spec.shard),
+            self._replication_id().decode(),
+        )
         return {
+            "master_replid": own_id,
+            "master_replid2": "0" * 40 if own_id == first_id else first_id,
             "sync_full": statistics.full_syncs,
             "sync_partial_ok": statistics.partial_syncs,
             "sync_partial_err": statistics.partial_syncs_refused,
