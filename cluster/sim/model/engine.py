@@ -186,6 +186,10 @@ class ModelEngine:
 
         self.later(request)
 
+    @property
+    def loaded_bytes(self) -> int:
+        return 0  # it loads a snapshot in one step
+
     def feed_full(self, offset: Offset, snapshot: str | None) -> None:
         name = None if snapshot is None else self._checked(snapshot)
         self._resync_pending = True
