@@ -23,7 +23,8 @@ from azimuth.cli.options import (
 )
 from azimuth.cli.output import make_console, print_json
 from azimuth.cli.snapshot.archive import archive_json, maybe_delete_archive, print_archives
-from azimuth.cli.snapshot.restore import import_command, restore
+from azimuth.cli.snapshot.import_files import import_command
+from azimuth.cli.snapshot.restore import restore
 from azimuth.cli.snapshot.schedule import schedule
 from azimuth.cli.snapshot.stores import bar, key_provider, open_store, size_text, store_option, vars_of
 from azimuth.cluster.control.local.launcher import Launcher

@@ -1,4 +1,4 @@
-"""`azimuth snapshot restore` and `import`: load a snapshot or an RDB file into a cluster."""
+"""`azimuth snapshot restore`, and the options and output that it shares with `import`."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,7 +11,6 @@ from azimuth.cli.options import (
     DEFAULT_DIRECTORY,
     GivenFile,
     GivenPath,
-    dir_option,
     encrypt_option,
     json_option,
     module_option,
@@ -20,7 +19,7 @@ from azimuth.cli.options import (
 )
 from azimuth.cli.output import print_json
 from azimuth.cli.password_file import read_first_password
-from azimuth.cli.snapshot.stores import bar, open_store, size_text, vars_of
+from azimuth.cli.snapshot.stores import bar, size_text, store_with, vars_of
 from azimuth.cli.snapshot.to_time import check_source, prepare, time_options
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions, counted
@@ -96,7 +95,7 @@ def running_cluster_options(command: Command) -> Command:
 @click.option(
     "--store",
     envvar="AZIMUTH_STORE",
-    help="Where the snapshot is.  [default: snapshots in AZIMUTH_DIR or .azimuth]",
+    help="Where the snapshot is.  [default: the store of --dir, then that of AZIMUTH_DIR or .azimuth]",
 )
 @running_cluster_options
 @new_cluster_options
@@ -139,7 +138,7 @@ def restore(
 
     check_source(name, to_time, cluster, shift_expiry)
     current = Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY))
-    source = open_store(store, current)
+    source = store_with(name, store, [directory, current])
     launcher = Launcher(directory)
     wanted = wanted_cluster(launcher, options)
     if name is None:
@@ -194,48 +193,6 @@ def read_login(user: str | None, password_file: Any) -> "Login | None":
     if (user is None) != (password_file is None):
         raise click.UsageError("--user and --password-file go together")
     return None if user is None else Login(user, read_first_password(password_file))
-
-
-@click.command("import")
-@click.argument("rdb", metavar="FILE.rdb")
-@dir_option
-@running_cluster_options
-@new_cluster_options
-@dry_run_option
-@json_option
-def import_command(
-    rdb: str,
-    directory: Path,
-    user: str | None,
-    password_file: Any,
-    no_pause: bool,
-    dry_run: bool,
-    as_json: bool,
-    **options: Any,
-) -> None:
-    """Load an RDB file of Redis or Valkey into an empty or a new cluster.
-
-    The file is on this machine or in a bucket. If there is no cluster in --dir, one is made with the options
-    of `azimuth up`.
-
-    \b
-    Examples:
-        azimuth snapshot import dump.rdb
-        azimuth snapshot import s3://bucket/dump.rdb
-        azimuth snapshot import dump.rdb --dir seeded --shards 1 --port 8001
-    """
-    from azimuth.cluster.control.snapshots.locations import file_from
-    from azimuth.cluster.control.snapshots.restore.run import check_file, import_file
-
-    launcher, login = Launcher(directory), read_login(user, password_file)
-    wanted = wanted_cluster(launcher, options)
-    with bar() as report, file_from(rdb, report) as path:
-        if dry_run:
-            check_file(path)
-            print_dry_run(path.name, path.stat().st_size, launcher, wanted, as_json)
-            return
-        done = import_file(path, launcher, wanted, report, login, may_pause=not no_pause)
-    print_restored(f"imported {path.name}", launcher, done, as_json)
 
 
 def print_dry_run(
