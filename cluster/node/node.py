@@ -38,6 +38,7 @@ from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
 from azimuth.cluster.node.modules import ClusterModules
+from azimuth.cluster.node.psync.replication_id import loss_setting
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_host import ShardHost
 from azimuth.cluster.node.users import Admission
@@ -135,6 +136,10 @@ class Node(NodeContext):
         self._gossip.on_probe = probes.on_message
         self.bootstrap = ShardBootstrap(
             self, self._gossip, None if snapshot_setup is None else snapshot_setup.history_store
+        )
+        self.clients.followers.settings = lambda: self.cluster_settings.values
+        self.bootstrap.on_loss_accepted = lambda: self.cluster_settings.set(
+            {loss_setting(self.shard.id): str(self.clients.wall_ms())}
         )
         self.grace = Grace(host.now_us, self._gossip.ask_for_grace)
         self.clients.turns.expect = self.grace.expect
