@@ -185,8 +185,8 @@ class SourceLink:
             return
         if not info.continues(position.replication_id, position.offset):
             raise SourceError(
-                f"{config.address} cannot be used, and {info.address} lacks some of its writes. If that server "
-                "has taken over, run `azimuth replication start` with its address"
+                f"{config.address} cannot be used, and {info.address} lacks some of its writes. If that "
+                "server has taken over, run `azimuth replication start` with its address"
             )
 
     # -- receiving -------------------------------------------------------------------------------------------
