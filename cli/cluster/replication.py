@@ -99,7 +99,8 @@ def start(
 
     URL is redis://[USER@]HOST[:PORT], or rediss:// for TLS. For a source in cluster mode, give any of its
     nodes. This cluster's nodes connect to the source, so they must be able to reach it. The user there needs
-    `+psync +replconf +info +cluster|nodes`. A password in the URL works too, but shows in the process list.
+    `+psync +replconf +info +cluster|nodes`, and `~*` if the source is an Azimuth cluster. A password in the
+    URL works too, but shows in the process list.
 
     The command returns once the source has accepted the links, and the nodes carry on. Run it again to change
     the address or the password, or to resume a migration that has stopped.

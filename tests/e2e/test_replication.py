@@ -1,6 +1,7 @@
 """Live migration from real servers, through `azimuth replication`: under load, with faults on both sides."""
 
 import json
+import random
 import signal
 from contextlib import ExitStack, contextmanager
 
@@ -14,6 +15,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.conftest import DEADLINE_S, NO_RETRY, RunningCluster, wait_until
 from tests.support.programs import free_port, run_azimuth
 from tests.support.source_servers import (
+    HOUR_MS,
     WriteLoad,
     assert_equal_data,
     cluster_server,
@@ -186,6 +188,33 @@ def test_plain_cluster_takes_databases_and_functions_and_resumes_after_a_restart
     assert migration.primary_client().fcall("one", 0) == 1
     assert migration.primary_client().set("mine", 1)
     assert migration.succeed("promote")["changed"] is False
+
+
+def test_large_values_and_payloads_of_redis_8_arrive_in_the_copy_and_in_the_stream(sharded):
+    library = "#!lua name=restored\nredis.register_function('two', function() return 2 end)"
+    with source_server(binary_of("redis-8")) as server:
+        client = server.client
+        client.set("large string", random.Random(1).randbytes(12 << 20))
+        for first in range(0, 60_000, 10_000):
+            client.rpush("large list", *(b"%100d" % number for number in range(first, first + 10_000)))
+        client.hset("fields", mapping={"stays": 1, "expires": 2})
+        server.call("HPEXPIRE", "fields", HOUR_MS, "FIELDS", 1, "expires")
+        client.xadd("stream", {"a": 1})
+        client.function_load(library)
+        libraries = client.function_dump()
+        client.function_flush()
+        sharded.succeed("start", server.url, "--wait")
+        for key in ("fields", "stream", "large list"):
+            client.restore(f"restored {key}", HOUR_MS, client.dump(key))
+        client.set("large string in the stream", client.get("large string"))
+        client.function_restore(libraries)
+        assert client.wait(2, round(1000 * DEADLINE_S)) == 2, "both shards acknowledge"
+        sharded.promote_and_compare(server)
+        with sharded.cluster.client() as target:
+            for key in ("fields", "restored fields"):
+                words = ("HPEXPIRETIME", key, "FIELDS", 2, "stays", "expires")
+                assert target.execute_command(*words) == server.call(*words)
+            assert [target.fcall("two", 1, key) for key in ("a", "b")] == [2, 2]
 
 
 def test_lost_backlog_is_reported_and_copied_again_with_a_new_password(sharded):

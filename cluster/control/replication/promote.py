@@ -106,7 +106,7 @@ def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
 def _check_promotable(report: Report, *, force: bool) -> None:
     states = {shard["state"] for shard in report["shards"]}
     if report["state"] == "none" or states & {"none", "cancelled"}:
-        raise ConfigError(f"there is nothing to promote; {summary(report)}")
+        raise ConfigError(f"nothing to promote ({summary(report)})")
     sources = [source for shard in report["shards"] for source in shard["sources"]]
     has_copy = all(source["offset"] is not None for source in sources)
     if report["state"] == "stopped" and not (force and has_copy):

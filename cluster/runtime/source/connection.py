@@ -117,11 +117,9 @@ class SourceConnection:
             return SourceRefused(f"{self.address} requires a password: pass --password-file")
         if code == "NOPERM":
             needed = "+client|pause +client|unpause" if command.startswith("CLIENT") else PERMISSIONS
-            if command == "PSYNC":
-                needed += " ~*"
+            also = ", and `~*` if the source is an Azimuth cluster" if command == "PSYNC" else ""
             return SourceRefused(
-                f"the user may not run {command} on {self.address}: grant it there with "
-                f"`ACL SETUSER NAME {needed}`"
+                f"the user may not run {command} on {self.address}: grant it `{needed}`{also}"
             )
         if code == "SLOTSMOVED":  # from an Azimuth cluster
             return CannotFollow(

@@ -46,7 +46,8 @@ class ServerInfo:
     @property
     def version(self) -> str:
         valkey = self.field("valkey_version")
-        return clipped(one_line(f"Valkey {valkey}" if valkey else f"Redis {self.field('redis_version')}"))
+        engine = clipped(one_line(f"Valkey {valkey}" if valkey else f"Redis {self.field('redis_version')}"))
+        return f"Azimuth ({engine})" if self.is_azimuth else engine
 
     @property
     def is_azimuth(self) -> bool:
