@@ -25,12 +25,12 @@ LOAD_S: Final = 60.0
 POLL_S: Final = 0.05
 
 
-def configured_modules(launcher: Launcher, *, encrypted: bool = False) -> tuple[InstalledModule, ...]:
+def configured_modules(launcher: Launcher) -> tuple[InstalledModule, ...]:
     """Return the modules that the cluster's cluster.toml names. Raises EngineError if one of them does not
-    load on this machine, or does not suit encryption at rest if `encrypted` is set."""
+    load on this machine."""
     config = launcher.config
     files = find_modules(config.modules, launcher.directory)
-    return identify_modules(find_engine(config.engine_path), files, encrypted=encrypted) if files else ()
+    return identify_modules(find_engine(config.engine_path), files) if files else ()
 
 
 def with_added_modules(launcher: Launcher, engine: Path, added: Sequence[str]) -> tuple[str, ...]:

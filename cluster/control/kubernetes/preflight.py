@@ -56,9 +56,8 @@ def check_no_downgrade(launcher: Launcher, state: ReleaseState | None = None) ->
 def check_modules(release: Release, launcher: Launcher | None) -> None:
     """Refuse a module that this image lacks or cannot load, and the removal of one that the cluster of
     `launcher` needs. `launcher` is None before the installation."""
-    encrypted = bool(release.value("config.encryption"))
     try:
-        installed = identify_modules(find_engine(None), find_modules(release.modules), encrypted=encrypted)
+        installed = identify_modules(find_engine(None), find_modules(release.modules))
     except EngineError as error:
         raise ConfigError(f"modules: {error}") from None
     if launcher is not None:

@@ -104,8 +104,7 @@ def upgrade(
             if restart and not all(it.path.exists() for it in locate_modules(texts, launcher.directory)):
                 try_engine(path)
             else:
-                files = find_modules(texts, launcher.directory)
-                installed = try_engine(path, modules=files, encrypted=bool(launcher.config.encryption))
+                installed = try_engine(path, modules=find_modules(texts, launcher.directory))
                 check_none_removed(reported_requirements(answers.values()), installed)
                 done.modules = versions_of(installed)
             left = [node for node, it in answers.items() if now_ms - it.uptime_ms <= begun.get(node, 0)]

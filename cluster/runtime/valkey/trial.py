@@ -39,11 +39,9 @@ def try_engine(
     timeout_s: float = TRIAL_TIMEOUT_S,
     *,
     modules: Sequence[ModuleFile] = (),
-    encrypted: bool = False,
 ) -> tuple[InstalledModule, ...]:
     """Check that the Valkey executable `path` works with `modules`, by starting it, sending PING and stopping
-    it. Returns the modules with the names and versions that they report. With `encrypted`, they must also
-    suit encryption at rest.
+    it. Returns the modules with the names and versions that they report.
 
     This takes about 0.1 s. Raises EngineError, with Valkey's reason, if Valkey does not answer. Without
     modules, the check is skipped if the temporary directory's path is too long for a Unix socket.
@@ -70,34 +68,12 @@ def try_engine(
                 raise EngineError(f"the engine cannot load a module: {reason}")
             with_modules = f" with {', '.join(str(module.path) for module in modules)}" if modules else ""
             raise EngineError(f"engine {str(path)!r}{with_modules}: {failure}")
-        installed = listed_modules(_ask(socket_path, b"MODULE LIST"), modules) if modules else ()
-        if encrypted and installed:
-            _check_loads_from_socket(socket_path, installed)
-        return installed
+        return listed_modules(_ask(socket_path, b"MODULE LIST"), modules) if modules else ()
 
 
-def identify_modules(
-    engine: Path, modules: Sequence[ModuleFile], *, encrypted: bool = False
-) -> tuple[InstalledModule, ...]:
+def identify_modules(engine: Path, modules: Sequence[ModuleFile]) -> tuple[InstalledModule, ...]:
     """Return `modules` with their names and versions. Calls `try_engine` unless there are no modules."""
-    return try_engine(engine, modules=modules, encrypted=encrypted) if modules else ()
-
-
-def _check_loads_from_socket(socket_path: Path, installed: Sequence[InstalledModule]) -> None:
-    """Raise EngineError if one of the modules would make the engine write a snapshot to its disk before it
-    loads it. That copy would not be encrypted."""
-    options = ["handle-io-errors"]
-    if _ask(socket_path, b"CONFIG SET repl-diskless-load flush-before-load") != b"OK":
-        options.append("handle-repl-async-load")  # such an engine loads in the mode swapdb
-    info = _ask(socket_path, b"INFO modules")
-    lines = info.decode(errors="replace").splitlines() if isinstance(info, bytes) else []
-    for module in installed:
-        line = next((line for line in lines if line.startswith(f"module:name={module.name},")), "")
-        if lacking := [option for option in options if option not in line]:
-            raise EngineError(
-                f"module {str(module.file.path)!r}: cannot be used with encryption at rest, because it lacks "
-                f"the option {lacking[0]}, and the engine would write unencrypted data to disk"
-            )
+    return try_engine(engine, modules=modules) if modules else ()
 
 
 def _ask(socket_path: Path, command: bytes) -> object:

@@ -44,7 +44,7 @@ SLICE_PAUSE_US = 1_000
 OFFSET_POLL_US = 5_000
 REBOOT_PAUSE_US = 50_000
 FREE_SPACE_POLL_US = 50_000  # even a fast disk cannot use up the log's reserve in this interval
-# Loading, digesting and dumping a large data set take minutes and report no progress
+# Digesting and dumping a large data set take minutes and report no progress
 STALL_US = 1_800_000_000
 
 
@@ -145,17 +145,20 @@ class SnapshotJob(EngineEvents):
 
     def _watch(self) -> None:
         """Fail the job if it makes no progress for `STALL_US`."""
-        before = (self.phase, self.done_bytes, self._offset)
+        before = self._progress()
 
         def check() -> None:
             if self.over:
                 return
-            if (self.phase, self.done_bytes, self._offset) == before:
+            if self._progress() == before:
                 self._fail("it made no progress for 30 minutes")
             else:
                 self._watch()
 
         self._call_later(STALL_US, check)
+
+    def _progress(self) -> tuple[object, ...]:
+        return self.phase, self.done_bytes, self._offset, self._engine.loaded_bytes
 
     def _watch_free_space(self) -> None:
         """Poll the free disk space, and fail the job if less is free than is reserved for the Raft log."""
