@@ -1,0 +1,233 @@
+"""Tests that index definitions are recorded in a real engine, read back, and copied to another one."""
+
+import time
+from random import Random
+
+import hiredis
+import pytest
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.definition_store import command_to_change, command_to_read, read_definitions
+from azimuth.cluster.front.search.definitions import (
+    Definitions,
+    change_of,
+    check_name,
+    decode_definitions,
+    deletes_documents,
+    prefixes_to_create,
+)
+from azimuth.cluster.front.search.index_state import (
+    DELETED_AT_ONCE,
+    command_to_check,
+    command_to_delete_documents,
+    read_state,
+)
+from azimuth.cluster.front.search.replies import as_map
+from tests.search.engines import Shards, as_words
+from tests.search.random_queries import assert_error
+from tests.support.modules import needs_modules
+from tests.support.seeds import seeds
+from tests.support.waiting import wait_until
+
+pytestmark = needs_modules
+SCHEMAS = [
+    "SCHEMA a TEXT",
+    "SCHEMA a TEXT SORTABLE",
+    "ON HASH PREFIX 2 p: q: FILTER @n>1 LANGUAGE german LANGUAGE_FIELD l SCORE 0.5 SCORE_FIELD s PAYLOAD_FIELD y "
+    "MAXTEXTFIELDS NOHL NOFREQS STOPWORDS 2 x y SCHEMA a AS b TEXT WEIGHT 2.5 NOSTEM WITHSUFFIXTRIE INDEXEMPTY "
+    "SORTABLE UNF n NUMERIC INDEXMISSING SORTABLE t TAG SEPARATOR ; CASESENSITIVE g GEO NOINDEX h GEOSHAPE FLAT",
+    "ON JSON NOOFFSETS NOFIELDS STOPWORDS 0 SCHEMA $.t[*] AS t TAG SORTABLE $.v AS v VECTOR HNSW 10 TYPE FLOAT64 "
+    "DIM 4 DISTANCE_METRIC IP M 7 EF_CONSTRUCTION 33 $.w VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC COSINE "
+    "INDEXMISSING",
+]
+
+
+def change(engine, *args, stamp=b"1"):
+    return engine.call(*command_to_change(change_of(as_words(args), stamp)))
+
+
+def read(engine, *other_names) -> Definitions:
+    return read_definitions(engine.must(*command_to_read(other_names)))
+
+
+def copy(source, target) -> None:
+    wanted = decode_definitions(read(source).encode())
+    for one in read(target).changes_to(wanted):
+        target.must(*command_to_change(one))
+
+
+def observed(engine):
+    """Return what a client can see of the definitions that the tests create, without the records."""
+    shown = (b"index_name", b"index_options", b"index_definition", b"attributes")
+    found = {}
+    for name in ("i", "j", "k", "alias", "other"):
+        if not isinstance(info := engine.call("FT.INFO", name), hiredis.ReplyError):
+            info = as_map(info)
+            synonyms = {term: sorted(groups) for term, groups in as_map(engine.must("FT.SYNDUMP", name)).items()}
+            found[name] = [info[part] for part in shown], sorted(info.get(b"stopwords_list", [b"-"])), synonyms
+    terms = engine.call("FT.DICTDUMP words")
+    return found, terms if isinstance(terms, list) else []
+
+
+def random_command(rng):
+    index, alias, word = rng.choice("ijk"), rng.choice(["alias", "other"]), rng.choice(["Ab", "cd", "éf"])
+    return rng.choice(
+        [
+            f"FT.CREATE {index} {rng.choice(SCHEMAS)}",
+            f"FT.CREATE {index} SCHEMA a TEXT PHONETIC dm:en",
+            f"FT.CREATE {index} SCHEMA a NONSENSE",
+            f"FT.ALTER {rng.choice([index, alias])} SCHEMA ADD f{rng.randrange(4)} TAG",
+            f"FT.DROPINDEX {rng.choice([index, alias])}",
+            f"FT.DROP {index} KEEPDOCS",
+            f"FT.ALIASADD {alias} {index}",
+            f"ft.aliasupdate {alias} {index}",
+            f"FT.ALIASDEL {alias}",
+            f"FT.SYNUPDATE {rng.choice([index, alias])} g{rng.randrange(2)} {word} same",
+            f"FT.DICTADD words {word} more",
+            f"FT.DICTDEL words {word} more",
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", seeds(2, 12))
+def test_shard_that_missed_any_changes_gets_the_same_definitions(engines, seed):
+    rng, (first, lagging, stock, _) = Random(seed), engines
+    lagging.must("HSET p:1 a kept")
+    for number in range(120):
+        command = random_command(rng)
+        assert str(change(first, command, stamp=b"%d" % number)) == str(stock.call(command)), command
+        if rng.random() < 0.2:
+            copy(first, lagging)
+            assert observed(lagging) == observed(first) == observed(stock), command
+            assert read(lagging) == read(first)
+            assert not list(read(lagging).changes_to(read(first)))
+    before = read(first)
+    first.must("DEBUG RELOAD")
+    assert read(first) == before
+    assert lagging.must("DBSIZE") == 1
+
+
+def test_options_that_ft_info_omits_reach_another_shard(engines):
+    first, new, *_ = engines
+    change(first, "FT.CREATE i SCHEMA a TEXT PHONETIC dm:en")
+    change(first, "FT.ALTER i SCHEMA ADD b TEXT PHONETIC dm:en")
+    copy(first, new)
+    new.must("HSET doc a Jon b Smith")
+    assert new.must("FT.SEARCH", "i", "@a:John @b:Smyth", "NOCONTENT") == [1, b"doc"]
+
+
+@pytest.mark.parametrize("schema", SCHEMAS)
+def test_index_created_elsewhere_is_reconstructed(engines, schema):
+    first, new, *_ = engines
+    change(first, "FT.CREATE i SCHEMA outdated TAG")  # its records outlive it
+    for command in ("FT.DROPINDEX i", f"FT.CREATE i {schema}", "FT.SYNUPDATE i g a b"):
+        first.must(command)
+    for _ in range(2):
+        copy(first, new)
+        assert observed(new) == observed(first)
+        assert read(new) == read(first)
+        change(first, "FT.ALTER i SCHEMA ADD added TAG", stamp=b"2")
+
+
+def test_aliases_and_dictionaries_created_elsewhere_are_found_by_name(engines):
+    for command in ("FT.CREATE i SCHEMA a TAG", "FT.ALIASADD alias i", "FT.DICTADD words a"):
+        engines[0].must(command)
+    found = read(engines[0], b"i", b"alias", b"words", b"a")
+    assert (found.aliases, found.dictionaries) == ({b"alias": b"i"}, {b"words": {b"a"}})
+
+
+def test_dictionary_may_have_more_terms_than_lua_can_pass(engines):
+    assert change(engines[0], "FT.DICTADD", "words", *range(9000)) == 9000
+    assert len(read(engines[0]).dictionaries[b"words"]) == 9000
+
+
+def test_definitions_of_an_unknown_format_are_an_error():
+    with pytest.raises(ValueError, match="format 2, and this version reads 1"):
+        decode_definitions(b"\x94\x02\x80\x80\x80")
+
+
+def test_commands_are_classified():
+    assert prefixes_to_create(as_words(["FT.CREATE i FILTER PREFIX PREFIX 2 a TEMPORARY SCHEMA PREFIX TAG"])) == [
+        b"a",
+        b"TEMPORARY",
+    ]
+    assert prefixes_to_create(as_words(["FT.CREATE i SCHEMA a TAG"])) == [b""]
+    with pytest.raises(Err, match="TEMPORARY is refused"):
+        prefixes_to_create(as_words(["FT.CREATE i temporary 5 SCHEMA a TAG"]))
+    with pytest.raises(Err, match="hold the index definitions"):
+        check_name(b"azimuth:1:aliases", "dictionary")
+
+
+@pytest.mark.parametrize("command", ["FT.DROPINDEX", "ft.drop"])
+@pytest.mark.parametrize("options", ["", "dd", "DD x", "KEEPDOCS", "_FORCEKEEPDOCS", "other", "DD\0"])
+def test_every_drop_that_would_delete_documents_is_recognized(engines, command, options):
+    engine, words = engines[0], as_words([f"{command} i {options}"])
+    engine.must("FT.CREATE i SCHEMA a TAG")
+    engine.must("HSET doc a b")
+    engine.call(*words)
+    assert deletes_documents(words) == (engine.must("DBSIZE") == 0)
+
+
+# -- the check before a query --------------------------------------------------------------------------------
+
+
+def state_of(engine, index, expiry_check=()):
+    return read_state(engine.must(*command_to_check(index, expiry_check)))
+
+
+def test_check_reports_the_index_behind_an_alias(engines):
+    change(engines[0], "FT.CREATE i PREFIX 2 a b SCHEMA a TAG", stamp=b"7")
+    change(engines[0], "FT.ALIASADD alias i")
+    assert state_of(engines[0], b"alias") == (b"i", b"7", (b"a", b"b"), False, 100)
+    assert state_of(engines[0], b"missing") is None
+
+
+def test_check_reports_an_index_that_is_being_filled(engines):
+    engine = engines[0]
+    engine.must("HSET doc a b")
+    for command in (["MULTI"], ["FT.CREATE i SCHEMA a TAG"], command_to_check(b"i", ())):
+        engine.must(*command)
+    assert read_state(engine.must("EXEC")[1]).is_filling
+    wait_until(lambda: not state_of(engine, b"i").is_filling, "the index is filled")
+
+
+def test_timeout_is_an_error_after_the_check(engines):
+    engine = engines[0]
+    engine.must("FT.CONFIG SET ON_TIMEOUT RETURN")
+    engine.must("FT.CREATE i SCHEMA n NUMERIC")
+    engine.must("EVAL", "for n = 1, 5000 do redis.call('HSET', n, 'n', n) end", 0)
+    state_of(engine, b"i")
+    slow = ["APPLY", "timefmt(@n)", "AS", "t"] * 20
+    assert_error(engine.call("FT.AGGREGATE", "i", "*", "TIMEOUT", 1, "LOAD", 1, "@n", *slow), "Timeout")
+
+
+@pytest.mark.parametrize(
+    ("query", "reply"),
+    [
+        ("FT.SEARCH i * NOCONTENT SORTBY n LIMIT 0 1", [1, b"live"]),
+        ("FT.SEARCH i * LIMIT 0 0", [1]),
+        ("FT.AGGREGATE i * GROUPBY 0 REDUCE COUNT 0 AS n", [1, [b"n", b"1"]]),
+    ],
+)
+def test_expired_documents_are_neither_returned_nor_counted(engines, query, reply):
+    engine = engines[0]
+    engine.must("DEBUG SET-ACTIVE-EXPIRE 0")
+    engine.must("FT.CREATE i SCHEMA n NUMERIC SORTABLE")
+    engine.must("EVAL", "for n = 1, 1500 do redis.call('HSET', n, 'n', n) redis.call('PEXPIRE', n, 1) end", 0)
+    engine.must("HSET live n 9999")
+    expired_s = time.time() + 0.002
+    wait_until(lambda: time.time() > expired_s, "the documents have expired")
+    assert engine.must("FT.SEARCH i * LIMIT 0 0") == [1501]
+    state_of(engine, b"i", Shards([engine])._plan(as_words([query]), 2).expiry_check)
+    assert engine.must(query) == reply
+
+
+def test_documents_are_deleted_in_batches_and_only_from_the_same_index(engines):
+    engine = engines[0]
+    change(engine, "FT.CREATE i PREFIX 1 doc: SCHEMA n NUMERIC", stamp=b"new")
+    engine.must("EVAL", f"for n = 0, {DELETED_AT_ONCE} do redis.call('HSET', 'doc:' .. n, 'n', n) end", 0)
+    engine.must("HSET other n 1")
+    assert_error(engine.call(*command_to_delete_documents(b"i", b"old")), "was changed")
+    assert engine.must(*command_to_delete_documents(b"i", b"new")) != b""
+    assert engine.must(*command_to_delete_documents(b"i", b"new")) == b""
+    assert engine.must("KEYS *") == [b"other"]

@@ -1,0 +1,230 @@
+"""Tests that a query's answers are complete or an error, with modelled shards and virtual time."""
+
+from functools import partial
+
+import msgpack
+import pytest
+
+from azimuth.cluster.errors import ClusterDown, NoPermission
+from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk
+from azimuth.cluster.node.search import messages, shard_queries
+from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
+from azimuth.cluster.node.search.messages import DefinitionsDiffer, ShardAnswer, ShardDelay, ShardQuery
+from azimuth.cluster.node.search.shard_queries import ShardQueries
+
+TIMEOUT_US = 4_000_000
+SEARCH = ShardQuery(0, b"idx", (b"FT.SEARCH", b"idx", b"*"))
+
+
+class Shard:
+    """A primary whose engine replies with `documents`."""
+
+    def __init__(self, world, name, slots):
+        self.world, self.name, self.slots = world, name, slots
+        self.documents = name.encode()
+        self.stamp, self.is_filling = b"1", False
+        self.serves, self.foreign, self.copies, self.is_busy = True, False, False, False
+        self.executed = 0
+        self.queries = ShardQueries(self)
+        self.now_us = world.now_us
+
+    def send(self, to, message):
+        self.world.send(to, message)
+
+    def is_serving(self):
+        return self.serves
+
+    def own_slots(self):
+        return self.slots
+
+    def has_foreign_keys(self):
+        return self.foreign
+
+    def is_copying_slots(self):
+        return self.copies
+
+    def transact(self, commands, protocol, on_reply):
+        def execute():
+            self.executed += 1
+            state = self.stamp and msgpack.packb([b"idx", self.stamp, [b"doc:"], self.is_filling, 40])
+            reply = encode_array([encode_bulk(state), encode_bulk(self.documents)])
+            on_reply(b"-EXECABORT\r\n" if self.is_busy else reply)
+
+        self.world.call_later(500, execute)
+
+
+class World:
+    """The node that asks, and three shards whose primaries are named like them."""
+
+    def __init__(self):
+        self.now, self.timers, self.resends = 0, [], 0
+        self.owners = {"a": ((0, 99),), "b": ((100, 199),), "c": ((200, 16383),)}  # as the asking node knows them
+        self.shards = {name: Shard(self, name, slots) for name, slots in self.owners.items()}
+        self.loses = lambda message: False
+        self.fan_out = FanOut(self)
+        self.unavailable = ClusterDown
+
+    def now_us(self):
+        return self.now
+
+    def call_later(self, delay_us, callback):
+        self.timers.append((self.now + delay_us, callback))
+
+    def primary_of(self, shard):
+        return shard
+
+    def slot_owners(self):
+        return self.owners
+
+    def send(self, to, message):
+        if not self.loses(message):
+            self.call_later(100, partial(self._receive, to, messages.decode(messages.encode(message))))
+
+    def _receive(self, to, message):
+        if isinstance(message, ShardQuery):
+            self.shards[to].queries.on_query("asker", message)
+        elif isinstance(message, DefinitionsDiffer):
+            self.resends += 1
+        else:
+            (self.fan_out.on_delay if isinstance(message, ShardDelay) else self.fan_out.on_answer)(message)
+
+    def after(self, delay_us, shard, **changes):
+        def change():
+            vars(self.shards[shard]).update(changes)
+            self.shards[shard].queries.run_held()
+
+        self.call_later(delay_us, change)
+
+    def ask(self, query=SEARCH, authorize=lambda index: None):
+        """Run a query to its end. Returns the shards' documents, or the error as text."""
+        results = []
+        self.fan_out.start(Request(query, TIMEOUT_US, authorize, results.append, results.append))
+        while self.timers:
+            self.timers.sort(key=lambda timer: timer[0])
+            self.now, callback = self.timers.pop(0)
+            callback()
+        (result,) = results
+        if isinstance(result, Gathered):
+            return [reply.strip().split(b"\r\n")[-1].decode() for reply in result.replies]
+        return result.resp().decode()
+
+
+@pytest.fixture
+def world():
+    return World()
+
+
+def test_every_shard_executes_a_query_once(world):
+    assert world.ask() == ["a", "b", "c"]
+    assert [shard.executed for shard in world.shards.values()] == [1, 1, 1]
+
+
+def test_query_about_definitions_goes_to_the_first_shard_only(world):
+    world.shards["b"].serves, world.shards["a"].foreign = False, True
+    assert world.ask(SEARCH._replace(reads_documents=False)) == ["a"]
+
+
+def test_missing_shard_is_an_error_that_names_it(world):
+    world.shards["b"].serves = False
+    assert world.ask().startswith("-CLUSTERDOWN Shard b does not answer")
+
+
+def test_query_outlasts_a_failover_and_lost_messages(world):
+    world.shards["b"].serves = False
+    world.after(1_500_000, "b", serves=True)
+    world.loses = lambda message: isinstance(message, ShardAnswer) and world.now < 600_000
+    assert world.ask() == ["a", "b", "c"]
+
+
+def test_index_that_stays_unfilled_is_an_error(world):
+    world.shards["c"].is_filling = True
+    assert world.ask().startswith("-TRYAGAIN The index 'idx' is still being filled (40%)")
+
+
+def test_query_waits_until_the_index_is_filled(world):
+    vars(world.shards["c"]).update(is_filling=True, documents=b"some")
+    world.after(900_000, "c", is_filling=False, documents=b"all")
+    assert world.ask() == ["a", "b", "all"]
+
+
+@pytest.mark.parametrize("stamp", [b"", b"0"])
+def test_shard_with_another_definition_is_an_error_and_gets_repaired(world, stamp):
+    world.shards["b"].stamp = stamp
+    assert world.ask().startswith("-TRYAGAIN Not all shards have the same index 'idx'")
+    assert world.resends
+
+
+@pytest.mark.parametrize(("a", "b"), [((0, 99), (50, 199)), ((0, 49), (100, 199))], ids=["duplicate", "gap"])
+def test_answers_from_before_and_after_a_move_are_not_combined(world, a, b):
+    vars(world.shards["a"]).update(slots=(a,), documents=b"a before" if a == (0, 99) else b"a after")
+    vars(world.shards["b"]).update(slots=(b,), documents=b"b before" if b == (100, 199) else b"b after")
+    world.after(5_000, "a", slots=((0, 49),), documents=b"a after")
+    world.after(5_000, "b", slots=((50, 199),), documents=b"b after")
+    world.call_later(8_000, lambda: world.owners.update(a=((0, 49),), b=((50, 199),)))
+    assert world.ask() == ["a after", "b after", "c"]
+
+
+def test_query_waits_while_a_shard_has_keys_of_another(world):
+    vars(world.shards["b"]).update(foreign=True, documents=b"b and a")
+    world.after(700_000, "b", foreign=False, documents=b"b")
+    assert world.ask() == ["a", "b", "c"]
+
+
+def test_query_is_repeated_if_slots_are_given_away_while_it_runs(world):
+    world.after(300, "a", slots=((0, 49),), documents=b"a after")
+    world.after(700, "b", slots=((50, 199),), documents=b"b after")
+    world.call_later(700, lambda: world.owners.update(a=((0, 49),), b=((50, 199),)))
+    assert world.ask() == ["a after", "b after", "c"]
+
+
+def test_shard_that_the_node_did_not_know_is_asked_too(world):
+    world.shards["a"].slots = ((0, 49),)
+    world.shards["d"] = Shard(world, "d", ((50, 99),))
+    world.call_later(50_000, lambda: world.owners.update(a=((0, 49),), d=((50, 99),)))
+    assert world.ask() == ["a", "b", "c", "d"]
+
+
+def test_removed_shard_is_not_awaited(world):
+    world.shards["b"].serves = False
+    world.after(50_000, "a", slots=((0, 199),), documents=b"a and b")
+    world.call_later(50_000, lambda: (world.owners.pop("b"), world.owners.update(a=((0, 199),))))
+    assert world.ask() == ["a and b", "c"]
+
+
+@pytest.mark.parametrize(("state", "why"), [("foreign", "is moving slots"), ("is_busy", "is busy with a script")])
+def test_error_says_why_a_shard_does_not_answer(world, state, why):
+    setattr(world.shards["c"], state, True)
+    assert world.ask().startswith(f"-TRYAGAIN Shard c {why}")
+
+
+def test_documents_are_not_deleted_while_their_slot_is_copied(world):
+    world.shards["a"].copies = True
+    assert world.ask(ShardQuery(0, b"idx", (), deletes_with_stamp=b"1")).startswith("-TRYAGAIN Shard a")
+    assert world.shards["a"].executed == 0
+
+
+def test_permission_is_checked_before_anything_about_the_index_is_shown(world):
+    def refuse(index):
+        raise NoPermission(index.prefixes[0].decode())
+
+    world.shards["a"].is_filling = True
+    assert world.ask(authorize=refuse) == "-NOPERM doc:\r\n"
+
+
+def test_shard_executes_only_search_commands(world):
+    assert world.ask(ShardQuery(0, None, (b"FLUSHALL",), reads_documents=False)) == ["-ERR Not a search command"]
+    assert world.shards["a"].executed == 0
+
+
+def test_shard_does_not_send_an_oversized_reply(world, monkeypatch):
+    monkeypatch.setattr(shard_queries, "REPLY_BYTES_MAX", 100)
+    world.shards["a"].documents = b"x" * 100
+    sent = []
+    world.loses = lambda message: sent.append(message)
+    world.ask()
+    assert any(isinstance(one, ShardAnswer) and b"ask for fewer documents" in one.reply for one in sent)
+
+
+def test_message_of_an_unknown_format_is_an_error():
+    with pytest.raises(ValueError, match="format 2, and this version reads 1"):
+        messages.decode(msgpack.packb([2, 0]))

@@ -1,0 +1,143 @@
+"""Tests that the merged replies of three real engines equal the reply of one that holds all documents."""
+
+from random import Random
+
+import pytest
+
+from azimuth.cluster.front.search import plan
+from azimuth.cluster.front.search.replies import as_map
+from tests.search.engines import Shards
+from tests.search.random_queries import (
+    assert_error,
+    check_aggregate,
+    check_search,
+    commands_to_fill,
+    pack,
+    rows_of,
+)
+from tests.support.modules import needs_modules
+from tests.support.seeds import seeds
+
+pytestmark = needs_modules
+DOCUMENTS = 60
+KNN = ("*=>[KNN 5 @vector $blob AS far]", "PARAMS", 2, "blob", pack([0.5] * 3), "DIALECT", 2)
+
+
+def filled(engines, seed=0, *, as_json=False):
+    """Return three shards and one engine with the same documents."""
+    shards, single = Shards(engines[:3]), engines[3]
+    for command in commands_to_fill(Random(seed), DOCUMENTS, as_json=as_json):
+        shards.write(*command)
+        single.must(*command)
+    return shards, single
+
+
+@pytest.mark.parametrize("seed", seeds(2, 16))
+def test_search_equals_that_of_one_engine_up_to_ties(engines, seed):
+    (shards, single), rng = filled(engines, seed, as_json=seed % 2), Random(seed)
+    for _ in range(150):
+        check_search(rng, shards.call, single.call, DOCUMENTS)
+
+
+@pytest.mark.parametrize("seed", seeds(2, 16))
+def test_aggregate_equals_that_of_one_engine(engines, seed):
+    (shards, single), rng = filled(engines, seed, as_json=seed % 2), Random(seed)
+    for _ in range(100):
+        check_aggregate(rng, shards.call, single.call)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize(
+    "options",
+    [
+        "SORTBY rank LIMIT 3 4 DIALECT 4",
+        "SORTBY rank DESC LIMIT 0 1000 WITHOUTCOUNT",
+        "SORTBY rank DIALECT 4 WITHCOUNT",
+        "SORTBY rank HIGHLIGHT FIELDS 1 body TAGS [ ] SUMMARIZE FIELDS 1 body LEN 2 FRAGS 1 RETURN 1 body",
+        "SORTBY rank WITHSCORES EXPLAINSCORE SCORER DISMAX",
+        "SORTBY rank INFIELDS 1 body SLOP 1 INORDER VERBATIM LANGUAGE english TIMEOUT 9000",
+        "SORTBY rank RETURN 2 LIMIT SORTBY",
+        "SORTBY rank LIMIT 5 1000000",
+    ],
+)
+def test_less_common_options_give_the_reply_of_one_engine(engines, options, protocol):
+    shards, single = filled(engines)
+    command = f"FT.SEARCH idx apple {options}"
+    assert shards.call(command, protocol=protocol) == single.call(command, protocol=protocol)
+
+
+def test_expanded_json_values_keep_their_types(engines):
+    shards, single = filled(engines, as_json=True)
+    for command in ("FT.SEARCH idx * FORMAT EXPAND DIALECT 3 SORTBY rank", "FT.SEARCH idx * SORTBY fine DIALECT 3"):
+        assert shards.call(command, protocol=3) == single.call(command, protocol=3)
+
+
+def test_pages_of_tied_documents_neither_repeat_nor_skip_any(engines):
+    shards, _ = filled(engines)
+    for sort in ("", "SORTBY size"):
+        pages = [shards.call(f"FT.SEARCH idx * NOCONTENT {sort} LIMIT {at} 7")[1:] for at in range(0, 63, 7)]
+        assert sorted(key for page in pages for key in page) == sorted(b"doc:%d" % n for n in range(DOCUMENTS))
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        (("FT.AGGREGATE idx * GROUPBY 0 REDUCE QUANTILE 2 @rank 0.5",), "The reducer 'QUANTILE' cannot be merged"),
+        (("FT.AGGREGATE idx * GROUPBY 1 @size GROUPBY 0",), "A second GROUPBY"),
+        (("FT.AGGREGATE idx * LIMIT 0 5 GROUPBY 1 @size",), "GROUPBY after KNN, SORTBY or LIMIT"),
+        (("FT.AGGREGATE", "idx", *KNN, "GROUPBY", 1, "@size"), "or use a cluster of one shard"),
+        (("FT.AGGREGATE idx * GROUPBY 1 @size APPLY timefmt(@size) AS t",), "apply it before GROUPBY"),
+        (("FT.AGGREGATE idx * GROUPBY 0 REDUCE COUNT_DISTINCT 1 @fine",), "COUNT_DISTINCT of lists or long"),
+        (("FT.AGGREGATE idx * SORTBY 1 @rank APPLY 0-@rank AS rank",), "replaces a sort field"),
+        (("FT.AGGREGATE idx * GROUPBY 1 @size FILTER @rank>1",), "not loaded nor in pipeline"),
+        (("FT.AGGREGATE idx * GROUPBY 1 @size FILTER " + "(" * 500,), "nested more than"),
+        (("FT.AGGREGATE idx * GROUPBY 1 @size FILTER @size>",), "Syntax error"),
+        (("FT.AGGREGATE idx * REDUCE",), "Bad arguments for REDUCE"),
+        (("FT.SEARCH idx * WITHRAWIDS",), "Unknown argument 'WITHRAWIDS'"),
+        (("FT.SEARCH idx * LIMIT 0",), "Bad arguments for LIMIT"),
+        (("FT.SEARCH idx * LIMIT -1 5",), "not a non-negative integer"),
+        (("FT.SEARCH idx * SORTBY nothing",), "not loaded nor in schema"),
+        (("FT.SEARCH", "idx", "(*=>[KNN 3 @vector $blob])", *KNN[1:]), "This KNN clause"),
+    ],
+)
+def test_query_that_cannot_be_merged_exactly_is_an_error(engines, command, error):
+    shards, _ = filled(engines)
+    assert_error(shards.call(*command), error)
+
+
+def test_one_shard_runs_every_aggregate(engines):
+    _, single = filled(engines)
+    steps = "GROUPBY 1 @size REDUCE QUANTILE 2 @rank 0.5 AS q GROUPBY 0 REDUCE STDDEV 1 @q"
+    command = ("FT.AGGREGATE", "idx", *KNN, *steps.split())
+    assert rows_of(Shards([single]).call(*command)) == rows_of(single.call(*command)) != []
+
+
+def test_too_many_results_are_an_error_and_not_cut_off(engines, monkeypatch):
+    shards, _ = filled(engines)
+    monkeypatch.setattr(plan.check_row_count, "__defaults__", (DOCUMENTS - 1,))
+    assert_error(shards.call("FT.SEARCH idx * LIMIT 0 1000"), "use a smaller LIMIT")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_summaries_describe_all_shards(engines, protocol):
+    shards, single = filled(engines)
+    for target in (shards.write, single.must):
+        target("HSET doc:bad rank not-a-number")
+    got, wanted = (as_map(one.call("FT.INFO idx", protocol=protocol)) for one in (shards, single))
+    assert list(got) == list(wanted)
+    for name in b"index_definition attributes num_docs hash_indexing_failures indexing percent_indexed".split():
+        assert got[name] == wanted[name], name
+    assert (got[b"Index Errors"], got[b"field statistics"]) == (wanted[b"Index Errors"], wanted[b"field statistics"])
+    got, wanted = (one.call("FT.TAGVALS idx colour", protocol=protocol) for one in (shards, single))
+    assert sorted(got) == sorted(wanted)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_word_is_misspelled_only_if_no_shard_has_it(engines, protocol):
+    shards, single = Shards(engines[:3]), engines[3]
+    for target in (shards.write, single.must):
+        target("FT.CREATE idx SCHEMA body TEXT NOSTEM")
+        for number, word in enumerate(["hello"] * 6 + ["help", "rare"]):
+            target("HSET", number, "body", word)
+    command = ("FT.SPELLCHECK", "idx", "helo rare unheard")
+    assert shards.call(*command, protocol=protocol) == single.call(*command, protocol=protocol)
