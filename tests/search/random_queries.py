@@ -101,12 +101,12 @@ def check_search(rng: Random, merged, single, documents: int) -> None:
     if not field or rng.random() < 0.2:
         output += ["SCORER", "DISMAX", *rng.choice([[], ["WITHSCORES"]])]  # it does not depend on other documents
     if rng.random() < 0.15:
-        output += ["INKEYS", 12, *(f"doc:{number}" for number in rng.choices(range(documents + 5), k=12))]
+        output += ["INKEYS", 12, *(f"doc:{number}" for number in rng.sample(range(documents + 5), 12))]
     if rng.random() < 0.1 and "KNN" not in query[0].upper():
         output += ["FILTER", "size", 2, 3]
     limit = rng.choice([[], ["LIMIT", 0, 0], ["LIMIT", 0, 1000], ["LIMIT", rng.randrange(30), rng.randrange(1, 9)]])
     command = ["FT.SEARCH", "idx", *query, *output, *sort]
-    got, wanted = (call(*command, *limit, protocol=protocol) for call in (merged, single))
+    got, wanted = (unordered_fields(call(*command, *limit, protocol=protocol)) for call in (merged, single))
     assert not isinstance(wanted, hiredis.ReplyError), (command, wanted)
     if field not in ("price", "colour", ""):
         assert got == wanted, (command, limit)
@@ -114,11 +114,18 @@ def check_search(rng: Random, merged, single, documents: int) -> None:
     assert not isinstance(got, hiredis.ReplyError), (command, got)
     (got_total, got_hits), (total, hits) = _hits(got, output), _hits(wanted, output)
     assert got_total == total, (command, limit)
-    _, matches = _hits(single(*command, "LIMIT", 0, 1000, protocol=protocol), output)
+    _, matches = _hits(unordered_fields(single(*command, "LIMIT", 0, 1000, protocol=protocol)), output)
     assert all(hit in matches for hit in got_hits), (command, limit)
     assert len({hit[b"id"] for hit in got_hits}) == len(hits), (command, limit)
     order = b"sortkey" if field else b"score"
     assert [hit.get(order) for hit in got_hits] == [hit.get(order) for hit in hits], (command, limit)
+
+
+def unordered_fields(reply):
+    """Turn each document's fields in a RESP2 reply into a dict. Their order depends on the other hits."""
+    if not isinstance(reply, list):
+        return reply
+    return [as_map(part) if isinstance(part, list) else part for part in reply]
 
 
 def _hits(reply, output) -> tuple[int, list[dict]]:

@@ -14,6 +14,7 @@ from tests.search.random_queries import (
     commands_to_fill,
     pack,
     rows_of,
+    unordered_fields,
 )
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
@@ -63,7 +64,8 @@ def test_aggregate_equals_that_of_one_engine(engines, seed):
 def test_less_common_options_give_the_reply_of_one_engine(engines, options, protocol):
     shards, single = filled(engines)
     command = f"FT.SEARCH idx apple {options}"
-    assert shards.call(command, protocol=protocol) == single.call(command, protocol=protocol)
+    got, wanted = (unordered_fields(one.call(command, protocol=protocol)) for one in (shards, single))
+    assert got == wanted
 
 
 def test_expanded_json_values_keep_their_types(engines):
