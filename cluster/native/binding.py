@@ -56,6 +56,7 @@ __all__ = ["HAS_OPENSSL", "HAS_TLS", "Front", "create_tls", "ffi", "inject_fault
 
 EVENTS_MAX = 64  # clients per `take_events` call, so the event loop is not starved
 PLACE_BITS = 32  # the low bits of a client id are its index in the client table
+_CALLER = struct.Struct("QQQ")
 _SLOW = struct.Struct("=QQ")  # a client id, and the size of the command that follows
 _NO_STATE = ClientStatus()
 HANDOFF_REASONS = {
@@ -111,7 +112,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._end_handoff()
         begin_encryption(self._disk.encryptor, b"")
         free(self._thread.noted, self._front.with_events, self._uncommitted.unread, self._disk.batch)
-        free(self._front.strays.keys)
+        free(self._front.strays.keys, self._front.flushes.callers)
         for descriptor in self._descriptors:
             lib.close(descriptor)
 
@@ -136,6 +137,8 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         free(known.unread, strays.keys)
         clear(known)
         clear(strays)
+        free(self._front.flushes.callers)
+        clear(ffi.addressof(self._front, "flushes"))
         known.tapped = known.committed = known.all_until = offset
         self._front.boundary = self._thread.boundary_reported = self._front.published_until = offset
 
@@ -194,6 +197,23 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def take_strays(self) -> list[bytes]:
         """Remove and return the keys of other shards that were written while a script was in flight."""
         return parse_all(take(self._front.strays.keys))
+
+    def flushed_until(self) -> int:
+        """Return the offset after the last FLUSHALL or FLUSHDB in the effects, or 0. This frequent call takes
+        no lock, because a flush is recorded before it can commit."""
+        return int(self._front.flushes.last)
+
+    @locked
+    def take_flush_callers(self) -> list[tuple[int, int, str | None]]:
+        """Remove and return the scripts that may have flushed: the offsets between which each ran, and the
+        engine user that its lane had logged in as, if any."""
+        noted, at, callers = take(self._front.flushes.callers), 0, []
+        while at + _CALLER.size <= len(noted):
+            begin, end, size = _CALLER.unpack_from(noted, at)
+            at += _CALLER.size + size
+            logins = [words[3].decode() for words in parse_all(noted[at - size : at]) if words[0] == b"HELLO"]
+            callers.append((begin, end, logins[0] if logins else None))
+        return callers
 
     def waiting_bytes(self) -> int:
         """Return how many bytes of engine replies the C extension has buffered. The value may be slightly

@@ -8,6 +8,7 @@ from functools import partial
 from azimuth.cluster.errors import NoPermission
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Receiver, ScriptReply
+from azimuth.cluster.front.engine.users import DEFAULT
 from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
@@ -19,13 +20,15 @@ from azimuth.cluster.shard.publications import publications_in
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.uncommitted import KeysOf
-from azimuth.cluster.types import Slot
+from azimuth.cluster.types import Offset, Slot
 
 
 class CrossShardEffects:
     def __init__(
         self, context: NodeContext, lanes: Lanes, sessions: Mapping[int, Session], keys_of: KeysOf
     ) -> None:
+        # Gets the user, the address and the offsets of each executed script, for the log of flushes
+        self.on_executed: Callable[[str, str, Offset, Offset], None] = lambda user, address, begin, end: None
         self._context = context
         self._sessions = sessions
         self._lanes = lanes
@@ -106,12 +109,20 @@ class CrossShardEffects:
 
     # -- scripts ---------------------------------------------------------------------------------------
 
-    def script_receiver(self, receiver: Receiver) -> Receiver:
+    def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
         """Wrap the `receiver` of a Lua script's reply, to track which writes the script made. Tracking is
-        needed because a script may write another shard's keys, or more data than a log entry can hold."""
-        if len(self._context.topology.shards) == 1:
-            return ScriptReply(receiver, lambda script, begin, end: None, apart=False)
-        return ScriptReply(receiver, self._strays.on_executed, apart=self._strays.found)
+        needed because a script may write another shard's keys, or more data than a log entry can hold, or
+        flush. `client` has sent the script."""
+        has_other_shards = len(self._context.topology.shards) > 1
+        caller = None if client is None else (client.user or DEFAULT, client.address)
+
+        def on_executed(script: ScriptReply, begin: Offset, end: Offset) -> None:
+            if caller is not None:
+                self.on_executed(*caller, begin, end)
+            if has_other_shards:
+                self._strays.on_executed(script, begin, end)
+
+        return ScriptReply(receiver, on_executed, apart=has_other_shards and self._strays.found)
 
     @property
     def has_found_strays(self) -> bool:

@@ -37,10 +37,9 @@ def archive_message(line: Mapping[str, Any]) -> str:
 
 def _flush_message(line: Mapping[str, Any]) -> str:
     what = "all keys" if line["command"] == "FLUSHALL" else "the keys of a database"
-    who = f"user {one_line(line['user'])}" if line["user"] else "an unknown user"
+    who = f"user {one_line(line['user'])}" if line["user"] else "no known client"
     who += f" at {line['address']}" if line["address"] else ""
-    how = " in a script" if line["in_script"] else ""
-    message = f"{line['command']}{how} by {who} deleted {what} of shard {line['shard']}"
+    message = f"{line['command']} by {who} deleted {what} of shard {line['shard']}"
     if not line["before_ms"]:
         return message
     return f"{message}; the last restore point before it is {time_text(line['before_ms'])}"

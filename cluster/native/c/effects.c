@@ -17,14 +17,26 @@ static void check_owner(Front *front, Slice key, uint64_t end) {
         append_bulk(&strays->keys, key);
 }
 
+/* Record the effect that ends at offset `end` if it is FLUSHALL or FLUSHDB. */
+static void check_flush(Front *front, Slice name, uint64_t end) {
+    Flushes *flushes = &front->flushes;
+    if (!slice_is(name, "flushall") && !slice_is(name, "flushdb"))
+        return;
+    if (flushes->last <= front->uncommitted.committed)
+        flushes->first = end;
+    flushes->last = end;
+}
+
 /* Record the keys that an effect changes: those that it names, or all keys if that is unknown. */
 static void on_effect(Front *front, const Slice *args, int count, uint64_t end) {
     Uncommitted *uncommitted = &front->uncommitted;
     KeyRange ranges[KEY_RANGES_MAX];
     const CommandSpec *spec = table_find(&front->table, args, count);
     int found = spec == NULL ? -1 : find_keys(spec, args, count < ARGS_MAX ? count : ARGS_MAX, ranges);
-    if (found < 0 || count > ARGS_MAX || (found == 0 && spec->flags & COMMAND_CHANGES_KEYS))
+    if (found < 0 || count > ARGS_MAX || (found == 0 && spec->flags & COMMAND_CHANGES_KEYS)) {
         uncommitted->all_until = uncommitted->tapped;
+        check_flush(front, args[0], end);
+    }
     if (front->policy.has_other_shards && slice_is(args[0], "publish"))
         front->published_until = end;
     /* Scripts are held during a slot migration, which restores keys before this shard owns them. */

@@ -2,9 +2,22 @@
 
 #include "front.h"
 
+enum { CALLERS_BYTES_MAX = 256 << 10 }; /* of scripts that may have flushed, until Python takes them */
+
 /* Return whether the data that the reply shows are committed, and leadership is proven by the lease or by ReadIndex. */
 static bool may_release(const Front *front, const Reply *reply, bool leased) {
     return reply->offset <= front->uncommitted.committed && (leased || reply->stamp <= front->proven);
+}
+
+/* Record a script for Python if a flush lies within the offsets between which it ran. */
+static void note_flush_caller(Flushes *flushes, const Lane *lane, const Reply *reply) {
+    if (reply->begin >= flushes->last || reply->offset < flushes->first)
+        return;
+    if (buffer_size(&flushes->callers) >= CALLERS_BYTES_MAX) /* Python takes them only after a flush, so these are old */
+        buffer_take(&flushes->callers, buffer_size(&flushes->callers));
+    uint64_t head[] = {reply->begin, reply->offset, buffer_size(&lane->greeting)};
+    buffer_append(&flushes->callers, head, sizeof head);
+    append_slice(&flushes->callers, buffer_slice(&lane->greeting));
 }
 
 static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_us) {
@@ -24,6 +37,8 @@ static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_
             }
             is_removed = reply_deliver(front, lane, reply);
         }
+        if (reply->runs_script)
+            note_flush_caller(&front->flushes, lane, reply);
         lane->received_before += reply->size;
         buffer_take(&lane->received, is_removed ? 0 : reply->size);
         reply_forget(front, reply);

@@ -69,7 +69,6 @@ class _BaseUpload:
     header: BaseHeader
     snapshot: Snapshot | None  # None for a shard without data
     parts_done: int = 0
-    sha256: "hashlib._Hash" = field(default_factory=hashlib.sha256)  # of the parts that were read
 
 
 class Session:
@@ -293,30 +292,42 @@ class Session:
 
     def _continue_upload(self, upload: _BaseUpload) -> None:
         position = upload.parts_done * self._policy.part_bytes
-        if upload.snapshot is not None and position < upload.header.size:
-            assert self._node.files is not None, "it has snapshots"
-            self._is_busy = True
-            read = partial(self._read_part, upload, upload.snapshot.name + DATA_SUFFIX, position)
-            self._node.files.run(read, partial(self._on_done, partial(self._on_part_read, upload)))
-        elif upload.sha256.hexdigest() != upload.header.sha256:
-            assert upload.snapshot is not None and self._snapshots is not None, "an empty file cannot differ"
-            self._snapshots.reverify(upload.snapshot)
-            self._on_failed(f"this node's {upload.snapshot.name} is damaged")
-        else:
-            self._end_upload()
-            self._context.log.info(
-                "archive_base_stored", offset=upload.header.offset, bytes=upload.header.size
+        if upload.snapshot is None or position >= upload.header.size:
+            self._run(
+                partial(ShardWriter.finish_base, header=upload.header), partial(self._on_base_done, upload)
             )
-            self._run(partial(ShardWriter.finish_base, header=upload.header), self._on_progress)
+            return
+        assert self._node.files is not None, "it has snapshots"
+        self._is_busy = True
+        size = min(self._policy.part_bytes, upload.header.size - position)
+        read = partial(_read_part, upload.snapshot.name + DATA_SUFFIX, position, size)
+        self._node.files.run(read, partial(self._on_part_read, upload))
 
-    def _read_part(self, upload: _BaseUpload, name: str, position: int, directory: Directory) -> bytes:
-        """Read a part of a snapshot's file and add it to the hash. This may run in another thread."""
-        with closing(directory.open(name)) as file:
-            data = file.read(position, min(self._policy.part_bytes, upload.header.size - position))
-        upload.sha256.update(data)
-        return data
-
-    def _on_part_read(self, upload: _BaseUpload, data: bytes) -> None:
+    def _on_part_read(self, upload: _BaseUpload, data: bytes | Exception) -> None:
+        if self._is_closed:
+            return
+        if isinstance(data, Exception):
+            self._on_snapshot_unreadable(upload, str(data))
+            return
         add = partial(ShardWriter.add_part, header=upload.header, number=upload.parts_done, data=data)
         upload.parts_done += 1
         self._run(add, self._on_progress)
+
+    def _on_base_done(self, upload: _BaseUpload, progress: Progress | None) -> None:
+        if progress is None:
+            self._on_snapshot_unreadable(upload, "it does not have its SHA-256")
+            return
+        self._end_upload()
+        self._context.log.info("archive_base_stored", offset=upload.header.offset, bytes=upload.header.size)
+        self._on_progress(progress)
+
+    def _on_snapshot_unreadable(self, upload: _BaseUpload, reason: str) -> None:
+        """End the session, and have the snapshot quarantined if it is damaged."""
+        assert upload.snapshot is not None and self._snapshots is not None, "an empty base has no file"
+        self._snapshots.reverify(upload.snapshot)
+        self._on_failed(f"this node's {upload.snapshot.name} cannot be read: {reason}")
+
+
+def _read_part(name: str, position: int, size: int, directory: Directory) -> bytes:
+    with closing(directory.open(name)) as file:
+        return file.read(position, size)

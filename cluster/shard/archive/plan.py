@@ -88,7 +88,7 @@ def plan_restore(catalog: Catalog, time_ms: int) -> RestorePlan:
         if (base := cuts[shard].generation.base_for(offset)) is None:
             raise NotRestorable(f"slots of shard {shard} were moving, and its log begins after the move")
         replays.append(Replay(shard, base, offset, tuple(ranges)))
-    points = [cuts[replay.shard].point for replay in replays]
+    points = [cut.point for cut in cuts.values()]
     complete_ms = min(time_ms if point.ends_term else point.time_ms for point in points)
     return RestorePlan(time_ms, replays, complete_ms, highest(*(cut.modules for cut in cuts.values())))
 

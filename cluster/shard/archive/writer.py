@@ -7,6 +7,7 @@ A small segment is not closed when it is stored. The next flush stores it again 
 deletes the shorter version, so a quiet shard makes few objects.
 """
 
+import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -84,6 +85,7 @@ class ShardWriter:
         self._marks = MarkFormat(cluster.cluster_id)
         self._keys: FileKeys | None = None
         self._next_generation = 1
+        self._sha256 = hashlib.sha256()  # of the parts of the base snapshot that is being added
         self._expired: list[str] = []
 
     # -- starting --
@@ -213,11 +215,16 @@ class ShardWriter:
     def add_part(self, header: BaseHeader, number: int, data: bytes) -> Progress:
         """Store part `number` of a base snapshot. All parts but the last have `part_bytes` bytes."""
         name = self._name_of(header).part_name(number)
+        self._sha256 = self._sha256 if number else hashlib.sha256()
+        self._sha256.update(data)
         self._store.write(name, encode_object(name, {}, data, self._keys))
         return self.progress()
 
-    def finish_base(self, header: BaseHeader) -> Progress:
-        """Complete a base snapshot whose parts are stored. The archive must already reach its offset."""
+    def finish_base(self, header: BaseHeader) -> Progress | None:
+        """Complete a base snapshot whose parts are stored. The archive must already reach its offset. Returns
+        None, and completes nothing, if the parts do not have the header's SHA-256."""
+        if header.size and self._sha256.hexdigest() != header.sha256:
+            return None
         base = self._name_of(header)
         self._store.write(base.name, encode_object(base.name, header._asdict()))
         self._base, self._base_size, self._base_ms = base, header.size, self._archived.time_ms

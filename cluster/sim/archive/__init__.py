@@ -1,0 +1,7 @@
+"""The log archive (shard/archive/, node/archive/) in a simulated run.
+
+store.py    an object store in memory that fails, and the worker through which a node writes to it
+history.py  the true history of each shard, recorded outside the nodes
+checker.py  restores times with the product's planner and reader, and compares them with that history
+run.py      turns archiving on, injects the store's faults, and runs the checks
+"""

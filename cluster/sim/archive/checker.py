@@ -1,0 +1,136 @@
+"""Restores a time from a simulated archive, and compares the result with the committed history.
+
+1. **One owner**: every slot is restored exactly once, from a position at which that shard owned it.
+2. **Same data**: the restored keys are those that the committed log gives at that position.
+3. **Right time**: the result has every write that was executed before the time, and none that was executed
+   after it. The tolerance is how far the engines' clocks were from the true time.
+4. **No silent gap**: without one of its objects, the archive gives an error or still satisfies 1 to 3.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, cast
+
+from azimuth.cluster.az.topology import SlotRange
+from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid
+from azimuth.cluster.shard.archive.catalog import Catalog
+from azimuth.cluster.shard.archive.plan import Replay, RestorePlan, plan_restore
+from azimuth.cluster.shard.archive.replay import ReplayReader
+from azimuth.cluster.shard.routing.slots import check_coverage
+from azimuth.cluster.sim.archive.history import ShardHistory
+from azimuth.cluster.sim.archive.store import MemoryStore
+from azimuth.cluster.sim.model import snapshot as model_snapshot
+from azimuth.cluster.sim.model.engine import NEWER_VERSION, ModelEngine
+from azimuth.cluster.sim.model.keyspace import Keyspace
+from azimuth.cluster.types import Offset, ShardId, Slot
+from azimuth.cluster.wal.encryption import FileKeys
+
+SKEW_MS_MAX = 1_000  # with clocks that were further off, times are ambiguous and rule 3 is not checked
+
+
+class RestoreChecker:
+    """The checker of restores from one archive. Its methods yield a text for each violation."""
+
+    def __init__(
+        self, histories: Mapping[ShardId, ShardHistory], keys: FileKeys | None, skew_ms: int
+    ) -> None:
+        """Create the checker. `skew_ms` is the furthest that a primary's clock was from the true time."""
+        self._histories = histories
+        self._keys = keys
+        self._skew_ms = skew_ms
+
+    def check(self, catalog: Catalog, plan: RestorePlan) -> Iterator[str]:
+        """Check rules 1 to 3. Raises SnapshotInvalid if the archive cannot be read."""
+        try:
+            check_coverage([slots for replay in plan.replays for slots in replay.slots])
+        except ConfigError as error:
+            yield str(error)
+            return
+        for replay in plan.replays:
+            yield from self._check_replay(catalog, replay)
+        if self._skew_ms <= SKEW_MS_MAX:
+            yield from self._check_time(plan)
+
+    def check_without(self, catalog: Catalog, plan: RestorePlan, name: str) -> Iterator[str]:
+        """Check rule 4 for the object `name`."""
+        objects = cast(MemoryStore, catalog.store).objects
+        damaged = Catalog(MemoryStore({it: objects[it] for it in objects if it != name}), catalog.cluster_id)
+        with suppress(SnapshotInvalid):
+            for text in list(self.check(damaged, plan_restore(damaged, plan.time_ms))):
+                yield f"without {name}: {text}"
+
+    def _check_replay(self, catalog: Catalog, replay: Replay) -> Iterator[str]:
+        history, where = self._histories[replay.shard], f"shard {replay.shard} at offset {replay.offset}"
+        for slot in (slot for slots in replay.slots for slot in slots):
+            if history.epoch_at(replay.offset, slot) is None:
+                yield f"slot {slot} is restored from {where}, which did not own it"
+        reader = ReplayReader(catalog, replay, self._keys, NEWER_VERSION)
+        restored = replayed(b"".join(reader.base_file()), b"".join(reader.effects()))
+        if restored != replayed(*history.data_until(replay.offset)):
+            yield f"the restored data of {where} differ from the committed data"
+
+    def _check_time(self, plan: RestorePlan) -> Iterator[str]:
+        sources: dict[Slot, tuple[int, int]] = {}
+        for history in self._histories.values():
+            for write in history.writes:
+                slot, execution = write.slot, write.execution
+                if slot not in sources:
+                    replay = next(it for it in plan.replays if _contains(it.slots, slot))
+                    sources[slot] = (
+                        self._histories[replay.shard].epoch_at(replay.offset, slot) or 0,
+                        replay.offset,
+                    )
+                is_included = (write.epoch, execution.end) <= sources[slot]
+                what = f"a write to slot {slot} at {execution.true_ms}"
+                if (
+                    is_included
+                    and execution.true_ms > plan.time_ms + self._skew_ms
+                    and not write.follows_marks
+                ):
+                    yield f"it includes {what}"
+                    return
+                is_due = execution.true_ms < plan.complete_ms - self._skew_ms - 1
+                if not is_included and is_due and not write.precedes_marks:
+                    yield f"it lacks {what}"
+                    return
+
+
+def _contains(ranges: tuple[SlotRange, ...], slot: Slot) -> bool:
+    return any(first <= slot <= last for first, last in ranges)
+
+
+class _Ignored:
+    """The events, clock and snapshot file of a model engine that only replays."""
+
+    def __init__(self, file: bytes) -> None:
+        self._file = file
+
+    def __getattr__(self, name: str) -> Callable[..., int]:
+        return lambda *arguments: 0
+
+    def read(self, name: str) -> bytes:
+        return self._file
+
+
+def replayed(file: bytes, effects: bytes) -> list[list[object]]:
+    """Return the rows of the data that a model engine has after loading `file`, unless that is empty, and
+    applying `effects`."""
+    work: deque[Callable[[], None]] = deque()
+    host: Any = _Ignored(file)
+    engine = ModelEngine(
+        events=cast(EngineEvents, host), clock=host, defer=work.append, files=host, version=NEWER_VERSION
+    )
+    steps = (
+        engine.boot,
+        lambda: engine.feed_full(Offset(0), "base" if file else None),
+        lambda: engine.feed(effects),
+    )
+    for step in steps:
+        step()
+        while work:
+            work.popleft()()
+    data = Keyspace(lambda members, count: members[:count])
+    model_snapshot.load(data, engine.snapshot(), newer=True)
+    return list(model_snapshot.rows(data))
