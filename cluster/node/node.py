@@ -32,6 +32,7 @@ from azimuth.cluster.node.bootstrap import ShardBootstrap
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.flush_log import FlushLog
 from azimuth.cluster.node.following.manager import Following
 from azimuth.cluster.node.following.record import PREFIX as FOLLOWING_PREFIX
 from azimuth.cluster.node.gossip import Gossiping
@@ -156,6 +157,8 @@ class Node(NodeContext):
             NodeParts(self, files, self.clients.wall_ms, lambda: self.modules.in_use),
             self.clients.lanes.execute,
         )
+        self._flushes = FlushLog(self, lambda: self.clients.native_path, self.clients.wall_ms)
+        self.clients.cross_shard.on_executed = self._flushes.on_executed
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
             self.clients.native_path = make_native_path(self.clients)
@@ -245,6 +248,7 @@ class Node(NodeContext):
 
     def stop(self) -> None:
         self.following.close()
+        self._flushes.write_pending()
         self.archiver.stop()
         if self.snapshots is not None:
             self.snapshots.stop()
@@ -549,6 +553,8 @@ class Node(NodeContext):
                 self.cluster_settings.on_committed(entry)
         if self.snapshots is not None and self.following.record is not following:
             self.snapshots.origin = replace(self.snapshots.origin, following=self.following.encoded)
+        if self.is_primary:
+            self._flushes.on_committed(committed, self.archiver.marker.last_ms)
         self.archiver.on_committed(committed)
         self.replica.on_committed(committed)
         self.following.on_progress()
@@ -804,6 +810,7 @@ class Node(NodeContext):
         elif serving in (Serving.PRIMARY, Serving.REPLICA):  # some node serves, or is about to
             self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
         if serving is not Serving.PRIMARY:
+            self._flushes.write_pending()
             self.clients.lose_lanes()
         elif self.replica.draining_to is not None:
             self.clients.unblock_for_failover()

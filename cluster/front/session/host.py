@@ -244,10 +244,10 @@ class SessionHost(Protocol):
         """Return the shard's replication state, as INFO reports it."""
         ...
 
-    def script_receiver(self, receiver: Receiver) -> Receiver:
+    def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
         """Wrap the recipient of a Lua script's reply, so that the script's writes are tracked. The node uses
         this to detect scripts that write to other shards' keys. Also used for a transaction that contains a
-        script."""
+        script, and for FLUSHALL and FLUSHDB, which are logged with their `client`."""
         ...
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:

@@ -121,7 +121,8 @@ class Sender:
         if spec.full_name == "function|stats":
             return ShowsNoData(self._client)
         receiver = self._client if rewrite is None else Rewritten(self._client, rewrite)
-        return self._host.script_receiver(receiver) if spec.name in command_sets.SCRIPTS else receiver
+        is_tracked = spec.name in command_sets.CHANGES_ANY
+        return self._host.script_receiver(receiver, self._client) if is_tracked else receiver
 
     # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
 
