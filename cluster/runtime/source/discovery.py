@@ -24,7 +24,7 @@ ADDRESSES_MAX: Final = 32
 
 
 class NotPrimary(SourceError):
-    """A failover of the source: the server has no slots any more."""
+    """A failover of the source: the server no longer has the slots."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +120,11 @@ class Server:
     info: ServerInfo
     nodes: Sequence[ClusterNode]  # its view of the cluster; empty without cluster mode
 
+    @property
+    def owners(self) -> dict[Slots, str]:
+        """The id of each shard's primary, by the shard's slots."""
+        return {node.slots: node.id for node in self.nodes if node.slots}
+
     def close(self) -> None:
         self.connection.close()
 
@@ -149,13 +154,13 @@ async def read_server(connection: SourceConnection) -> Server:
 
 def check_owner(server: Server, slots: Slots) -> None:
     """Check that `server` holds the source shard with `slots`. Raises NotPrimary if it is in cluster mode and
-    has no slots, and CannotFollow if it has other slots or is moving some."""
+    has none of them, and CannotFollow if it has more or fewer, or is moving some."""
     address = server.info.address
     if not server.info.is_cluster:
         if slots != ALL_SLOTS:
             raise CannotFollow(f"{address} no longer runs in cluster mode: start a new migration")
         return
-    myself = next((node for node in server.nodes if node.is_myself and node.slots), None)
+    myself = next((node for node in server.nodes if node.is_myself and overlap(node.slots, slots)), None)
     if myself is None:
         raise NotPrimary(f"{address} is no longer the primary of slots {clipped(slots_text(slots))}")
     if myself.slots != slots or myself.moves_slots:
@@ -174,10 +179,8 @@ def parse_cluster_nodes(text: str, asked: Address) -> list[ClusterNode]:
         address, _, extra = endpoint.partition(",")
         ip, _, port = address.partition("@")[0].rpartition(":")
         hostname = extra.partition(",")[0]
-        # A server may not know its own address, and the one that has worked is the safest.
-        reachable = (
-            asked if "myself" in flags else Address(hostname or ip.strip("[]") or asked.host, int(port))
-        )
+        # A server that has met no other one does not know its own IP address.
+        reachable = Address(hostname or ip.strip("[]"), int(port)) if hostname or ip else asked
         slots = sorted(parse_slot_range(word) for word in slot_words if not word.startswith("["))
         moves_slots = len(slots) < len(slot_words)
         if "handshake" not in flags:
@@ -232,13 +235,10 @@ class Discovery:
             self.addresses = list(dict.fromkeys(order))[:ADDRESSES_MAX]
         return server
 
-    async def layout(self) -> dict[Slots, Address]:
-        """Return the slots of each source shard, with the address of a server that holds them. Raises
-        SourceError."""
+    async def layout(self) -> list[Slots]:
+        """Return the slots of each source shard. Raises SourceError."""
         with closing(await self._open_any()) as server:
-            if not server.info.is_cluster:
-                return {ALL_SLOTS: server.info.address}
-            return dict(sorted((node.slots, node.address) for node in server.nodes if node.slots))
+            return sorted(server.owners) if server.info.is_cluster else [ALL_SLOTS]
 
     async def open_shard(self, slots: Slots) -> Server:
         """Connect to the server that now holds the source shard with `slots`. Raises CannotFollow if the
@@ -246,18 +246,34 @@ class Discovery:
         server = await self._open_any()
         asked = server.info.address
         try:
-            owner = next((node for node in server.nodes if overlap(node.slots, slots)), None)
-            if server.nodes and owner is None:
-                raise SourceError(f"the source has no primary for slots {clipped(slots_text(slots))}")
-            if owner is not None and not owner.is_myself:
-                server.close()
-                server = await self.open(owner.address)
+            if server.info.is_cluster:
+                server = await self._open_owner(server, slots)
             check_owner(server, slots)
             return server
         except BaseException:
             server.close()
             self.try_last(asked)  # its view may be outdated
             raise
+
+    async def _open_owner(self, asked: Server, slots: Slots) -> Server:
+        """Connect to the primary of `slots` in the view of `asked`, which is closed unless it is returned.
+
+        The primary's own address is preferred even if `asked` is that primary, because the URL may name a
+        load balancer, which leads to another node next time.
+        """
+        owner = next((node for node in asked.nodes if overlap(node.slots, slots)), None)
+        if owner is None:
+            raise SourceError(f"the source has no primary for slots {clipped(slots_text(slots))}")
+        if owner.is_myself and owner.address == asked.info.address:
+            return asked
+        try:
+            server = await self.open(owner.address)
+        except SourceError:
+            if owner.is_myself:
+                return asked
+            raise
+        asked.close()
+        return server
 
     async def open_primary(self, server: Server) -> Server:
         """Return `server` if it is a primary. Otherwise close it, and connect to the primary that it

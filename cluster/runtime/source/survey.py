@@ -8,9 +8,8 @@ from typing import Final
 import hiredis
 
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.source.config import Address
 from azimuth.cluster.runtime.source.connection import SourceError, SourceRefused
-from azimuth.cluster.runtime.source.discovery import Discovery, Server, Slots, check_owner, slots_text
+from azimuth.cluster.runtime.source.discovery import Discovery, Server, Slots, slots_text
 
 PROBE_SINCE_VERSION: Final = 7  # older servers answer a PSYNC with an invalid offset with a full copy
 
@@ -20,12 +19,16 @@ async def survey(discovery: Discovery, request: admin_pb2.SourceRequest) -> admi
     layout = await discovery.layout()
     if not layout:
         raise SourceError("the source runs in cluster mode, but none of its nodes has slots")
-    calls = (_survey_shard(discovery, slots, layout, request) for slots in layout)
-    servers = []
+    calls = (_survey_shard(discovery, slots, request) for slots in layout)
+    servers, views = [], []
     for result in await asyncio.gather(*calls, return_exceptions=True):  # every shard gets an unpause
         if isinstance(result, BaseException):
             raise result
-        servers.append(result)
+        servers.append(result[0])
+        views.append(result[1])
+    # A primary that was replaced without noticing still claims its slots, but the others know better.
+    if any(view != views[0] for view in views):
+        raise SourceError("the source's nodes disagree about its shards and their primaries")
     return admin_pb2.SourceReply(
         accepted=True,
         servers=servers,
@@ -35,13 +38,10 @@ async def survey(discovery: Discovery, request: admin_pb2.SourceRequest) -> admi
 
 
 async def _survey_shard(
-    discovery: Discovery, slots: Slots, layout: dict[Slots, Address], request: admin_pb2.SourceRequest
-) -> admin_pb2.SourceServer:
-    with closing(await discovery.open(layout[slots])) as server:
-        check_owner(server, slots)
-        # A primary that was replaced without noticing still claims its slots, but the others know better.
-        if server.nodes and {node.slots for node in server.nodes if node.slots} != layout.keys():
-            raise SourceError("the source's nodes disagree about its shards")
+    discovery: Discovery, slots: Slots, request: admin_pb2.SourceRequest
+) -> tuple[admin_pb2.SourceServer, dict[Slots, str]]:
+    """Return the state of one source shard, and its server's view of all primaries."""
+    with closing(await discovery.open_shard(slots)) as server:
         found = admin_pb2.SourceServer(
             slots=slots_text(slots), address=str(server.info.address), info=server.info.text
         )
@@ -54,7 +54,7 @@ async def _survey_shard(
             if request.pause_ms or request.unpause:
                 raise
             found.primary_problem = str(error)
-            return found
+            return found, server.owners
         with closing(primary):
             info = primary.info
             if request.unpause:
@@ -63,13 +63,18 @@ async def _survey_shard(
                 await _pause_writes(primary, request.pause_ms)
                 info = (await discovery.refresh(primary.connection)).info
         found.primary_address, found.primary_info = str(info.address), info.text
-        return found
+        return found, server.owners
 
 
 async def _check_replication_is_allowed(server: Server) -> None:
     """Raise SourceRefused if the server would refuse a link. Unlike a real PSYNC, this never makes it
     fork."""
     connection = server.connection
+    if not server.info.replication_id:
+        raise SourceRefused(
+            f"{connection.address} reports no replication id, so it is a proxy or older than Redis 4: give "
+            "the address of the server itself, or use `azimuth snapshot import` with a backup"
+        )
     await connection.call("REPLCONF", "capa", "psync2")
     # The invalid offset is noticed after the permissions, and the missing arguments only after the name.
     is_recent = server.info.number("redis_version") >= PROBE_SINCE_VERSION

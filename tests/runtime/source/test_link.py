@@ -3,7 +3,7 @@
 import asyncio
 import random
 import re
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import hiredis
 import pytest
@@ -11,12 +11,14 @@ import pytest
 from azimuth.cluster.front.protocol.resp import encode_bulk
 from azimuth.cluster.node.following.record import Position
 from azimuth.cluster.rdb.encoding import crc64, encode_string
+from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.source import link as link_module
 from azimuth.cluster.runtime.source.config import Address, SourceConfig, decode_config
 from azimuth.cluster.runtime.source.connection import SourceError, connect
 from azimuth.cluster.runtime.source.copy import CopyDecoder
 from azimuth.cluster.runtime.source.discovery import ALL_SLOTS, Discovery, parse_cluster_nodes, slots_text
 from azimuth.cluster.runtime.source.link import LinkState, SourceLink
+from azimuth.cluster.runtime.source.survey import survey
 
 ID, MARK, STREAM = "a" * 40, b"0123456789" * 4, b"*1\r\n$4\r\nPING\r\n"
 FULL = b"\n\n+FULLRESYNC %b 500\r\n\n" % ID.encode()
@@ -110,6 +112,11 @@ async def linked(source, position=Position(), own_ids=(), others=()):  # noqa: B
             yield link, events
         finally:
             link.close()
+
+
+async def address_of_shard(discovery, slots=ALL_SLOTS):
+    with closing(await discovery.open_shard(slots)) as server:
+        return server.info.address
 
 
 async def until(condition):
@@ -222,7 +229,7 @@ async def test_other_address_is_used_only_if_the_server_there_has_the_source_s_h
     ):
         discovery = Discovery(SourceConfig(given, other_addresses=(other,), known_ids=(known_id,)), ())
         if known_id == ID:
-            assert await discovery.layout() == {ALL_SLOTS: other}
+            assert await address_of_shard(discovery) == other
         else:
             with pytest.raises(SourceError, match=f"{given} is not ready"):
                 await discovery.layout()
@@ -247,7 +254,35 @@ async def test_given_server_is_preferred_to_a_promoted_replica():
     async with ScriptedSource().listening() as given, forked_at(500).listening() as other:
         discovery = Discovery(SourceConfig(given, other_addresses=(other,), known_ids=(ID,)), ())
         discovery.try_last(given)
-        assert await discovery.layout() == {ALL_SLOTS: given}
+        assert await address_of_shard(discovery) == given
+
+
+def make_cluster_node(source, myself, addresses, ids="ab"):
+    """Make `source` answer as the primary with the index `myself` in a cluster of two shards."""
+    lines = [
+        f"{ids[at]} {addresses[at]}@1 {'myself,' * (at == myself)}master - 0 0 1 connected {slots}\n"
+        for at, slots in enumerate(("0-99", "100-16383"))
+    ]
+    source.replies |= {
+        "INFO": encode_bulk(b"role:master\ncluster_enabled:1\n"),
+        "CLUSTER": encode_bulk("".join(lines).encode()),
+    }
+
+
+async def test_cluster_behind_a_load_balancer_is_reached_at_its_nodes_addresses():
+    balancer, first, second = ScriptedSource(), ScriptedSource(), ScriptedSource()
+    async with balancer.listening() as given, first.listening() as one, second.listening() as other:
+        for source, myself in ((balancer, 0), (first, 0), (second, 1)):
+            make_cluster_node(source, myself, (one, other))
+        discovery = Discovery(SourceConfig(given), ())
+        assert [await address_of_shard(discovery, slots) for slots in await discovery.layout()] == [
+            one,
+            other,
+        ]
+        assert (await survey(discovery, admin_pb2.SourceRequest())).accepted
+        make_cluster_node(second, 1, (one, other), ids="cb")  # it knows of a failover of the first shard
+        with pytest.raises(SourceError, match="disagree"):
+            await survey(discovery, admin_pb2.SourceRequest())
 
 
 async def test_error_that_repeats_the_password_is_not_quoted():
