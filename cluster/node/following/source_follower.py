@@ -204,7 +204,7 @@ class SourceFollower:
             if end is None and connection.broken_because:
                 return False
             if not has_begun and (connection.copied or end is not None):
-                self._check_not_emptied(connection)
+                self._check_not_emptied(connection, offset)
                 yield from self._applier.exclusively(self._begin_copy(connection, earlier_problem))
                 has_begun = True
             elif connection.copied:
@@ -216,10 +216,11 @@ class SourceFollower:
                 return True
             yield
 
-    def _check_not_emptied(self, connection: Connection) -> None:
+    def _check_not_emptied(self, connection: Connection, offset: int) -> None:
         is_empty = connection.copy_end is not None and not connection.copy_end.has_keys
         is_other_server = self.position.replication_id not in ("", connection.replication_id)
-        if is_empty and is_other_server and self.position.has_keys:
+        went_back = offset < self.position.offset  # an Azimuth that is created again may keep its id
+        if is_empty and (is_other_server or went_back) and self.position.has_keys:
             raise CannotFollow(
                 "it has restarted without data. The data copied so far was kept: use it with `azimuth "
                 "replication promote --force`, or cancel the migration"
