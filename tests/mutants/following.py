@@ -76,7 +76,7 @@ MUTANTS = (
     Mutant(
         why="a source that has lost its data erases the copy",
         file=PACKAGE + "source_follower.py",
-        old="                self._check_not_emptied(connection)\n",
+        old="                self._check_not_emptied(connection, offset)\n",
         new="",
         test=NODE + "test_source_that_comes_back_empty_does_not_erase_the_copy",
     ),

@@ -35,7 +35,7 @@ def test_cluster_equals_its_sources_at_every_position(seed):
 def test_position_survives_compaction_and_power_cuts():
     cuts = tuple(PlannedFault(at_us, "power_cut_all", 0, 50_000) for at_us in (700_000, 1_600_000))
     config = SimConfig(
-        seed=1,
+        seed=3,  # its source keeps running, and has a large backlog
         shards=1,
         sources=1,
         duration_us=3_000_000,

@@ -4,8 +4,8 @@
 2. Before a copy changes any key, a position without a replication id is committed. A copy that is interrupted
    therefore starts again, on whichever node is primary then. Its last batch sets the source's position.
 3. Deleting a source's keys takes several batches, but it can be repeated. The position moves only afterwards.
-4. An empty copy from a server with a new replication id does not replace data. That is how a source without
-   persistence comes back after a crash, and this shard may then have the only copy.
+4. An empty copy with a new replication id or a lower offset does not replace data. That is how a source
+   without persistence comes back after a crash, and this shard may then have the only copy.
 """
 
 from collections.abc import Collection, Generator, Iterator, Sequence

@@ -253,10 +253,11 @@ def test_copy_starts_again_after_a_failover_and_leaves_no_old_key():
     assert "interrupted" in world.status().sources[0].copy_reason
 
 
-def test_source_that_comes_back_empty_does_not_erase_the_copy():
+@pytest.mark.parametrize(("replication_id", "offset"), [(OTHER_ID, 500), (ID, 0)])
+def test_source_that_comes_back_empty_does_not_erase_the_copy(replication_id, offset):
     world, link = streaming("k")
     link.events.on_broken("connection reset")
-    world.link().copy(replication_id=OTHER_ID, offset=0)
+    world.link().copy(replication_id=replication_id, offset=offset)
     assert "restarted without data" in stop_reason(world)
     assert world.ask("promote", "first", SECOND, force=True) == ""
     assert world.call("GET", "k") == b"1"
