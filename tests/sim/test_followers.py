@@ -391,8 +391,9 @@ def test_invalid_requests_are_refused_and_leave_the_connection_usable(
         assert b"not allowed inside a transaction" in answer(stage, wire)
 
         assert answer(stage, follower) == b"+CONTINUE"
-        for command in ("PING", "GET key", "NONSENSE", "SYNC", "REPLCONF ACK 0"):
+        for command in ("PING", "GET key", "NONSENSE", "SYNC", f"REPLCONF ACK {-(2**63)}"):
             follower.send(*command.split())
+        assert stage.node(primary).inner.clients.followers.counters()["follower_lag_bytes"] == 0
         stage.acked(stage.set())
         assert stage.until(lambda: follower.raw == committed(stage), "the stream has no replies in it")
 

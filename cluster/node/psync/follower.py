@@ -162,7 +162,9 @@ class Follower:
         )
 
     def on_acknowledged(self, offset: Offset) -> None:
-        self._acknowledged, self._acknowledged_us = offset, self._now_us()
+        """Record the offset in a REPLCONF ACK, unless the follower cannot have that offset."""
+        if self._reader is not None and 0 <= offset <= self._reader.offset:
+            self._acknowledged, self._acknowledged_us = offset, self._now_us()
 
     # -- steps -----------------------------------------------------------------------------------------------
 
