@@ -296,8 +296,8 @@ class TransactionCommands:
         caching = self._tracking.consume_caching("exec")
         queued = Queued()
         receiver = AfterExec(Rewritten(receiver, rewrites, queued), deferred, deferred_replies)
-        if transaction.has_script and is_local:
-            receiver = self._host.script_receiver(receiver)
+        if (transaction.has_script or transaction.changes_any) and is_local:
+            receiver = self._host.script_receiver(receiver, self._client)
         block = b"".join([caching, _MULTI, *commands, _EXEC])
         lane.submit_block(receiver, block, len(commands) + 1 + bool(caching), queued)
         self.forget()  # the engine's EXEC unwatches the keys

@@ -106,6 +106,7 @@ class _Shard:
     committed: list[int] = field(default_factory=list)  # term of entry i at i - 1
     committed_in: list[int] = field(default_factory=list)  # term in which each entry was committed
     votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term) -> candidate
+    log: list[Entry] = field(default_factory=list)  # the committed entries
     effects_bytes: int = 0  # of all committed entries
     stream: bytearray = field(default_factory=bytearray)  # by offset; a restored file counts as zeros
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
@@ -486,6 +487,7 @@ class Safety(Watcher):
             if index > len(committed):
                 entry = raft.entries(Index(index), Index(index), 1)[0]  # may detect a corrupt disk
                 committed.append(term)
+                shard.log.append(entry)
                 shard.committed_in.append(raft.term)
                 if raft.is_leader:
                     shard.quorum = raft.quorum

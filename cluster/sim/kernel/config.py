@@ -91,6 +91,7 @@ class SimConfig:
     engine_lag_us: int = 0  # delay before a replica's engine applies its feed
     engine_read_us: int = 0  # maximum delay between partial reads of feed and tap; 0: read whole at once
     snapshot_bytes: int = 0  # bytes of effects between snapshots; 0: no snapshots
+    archive: bool = False  # the nodes archive their logs (sim/archive/); needs snapshots
     chunk_bytes: int = 500  # chunk size of snapshot transfers
     restart_us: int = 200_000  # delay before the supervisor restarts a process that exited
     sources: int = 0  # the run begins with a migration from this many source shards (sim/following/)
@@ -134,6 +135,7 @@ class SimConfig:
             "encrypted": self.encrypted,
             "segment_bytes": self.segment_bytes,
             "snapshot_bytes": self.snapshot_bytes,
+            **({"archive": True} if self.archive else {}),
             "first_start": self.first_start,
             "drift_percent": self.drift_percent,
             "plot": self.plot,

@@ -99,6 +99,8 @@ class ModelEngine:
         self.busy_reply = b""  # the model runs no long scripts, but a test can set a BUSY reply
         self.parameters: dict[bytes, bytes] = {}
         self.import_mode = False
+        # Gets the effects of each command or transaction and the offset after them, for checkers
+        self.on_executed: Callable[[Offset, bytes], None] = lambda end, effects: None
         self._version = version
         self._is_newer = version == NEWER_VERSION
         self._clock = clock
@@ -420,6 +422,7 @@ class ModelEngine:
             return
         stream, self._stream_database = as_stream(effects, self._stream_database, newer=self._is_newer)
         self._offset = Offset(self._offset + len(stream))
+        self.on_executed(self._offset, stream)
         self._write_tap(stream)
 
     def replicate(self, argv: Sequence[bytes]) -> None:
@@ -510,7 +513,12 @@ class ModelEngine:
 
         Its writes are replicated together with those of the outer command.
         """
-        return self._db.run(argv, lambda: data.HANDLERS[argv[0].lower()](self._db, argv))
+        name = argv[0].lower()
+        if name == b"time":
+            return [b"%d" % part for part in divmod(self._clock.now_us(), 1_000_000)]
+        if name in connection_commands.MESSAGES:
+            return self.publish(connection_commands.MESSAGES[name], argv)
+        return self._db.run(argv, lambda: data.HANDLERS[name](self._db, argv))
 
     @property
     def may_block(self) -> bool:
