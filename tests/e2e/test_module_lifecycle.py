@@ -1,6 +1,8 @@
 """Modules on real nodes: adding one under load, nodes that lack one, snapshots, and encryption at rest."""
 
 import json
+import subprocess
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
@@ -9,11 +11,13 @@ import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import save
 from tests.e2e.conftest import RunningCluster, wait_until
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, BLOOM, JSON, SEARCH, needs_modules
 from tests.support.programs import run_azimuth
+from tests.support.releases import install_release
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 SCRIPT = "return redis.call('JSON.SET', KEYS[1], '$', '1')"
@@ -136,3 +140,25 @@ def test_encrypted_engines_load_snapshots_without_writing_them_to_disk(make_clus
             line for line in log.read_text().splitlines() if "receiving" in line and "to disk" in line
         ]
         assert received and all(int(line.split("receiving ")[1].split()[0]) < 50 for line in received)
+
+
+def test_node_of_the_last_release_stops_instead_of_ignoring_commands_of_modules(tmp_path) -> None:
+    old = install_release("0.2.0", tmp_path)
+    with TemporaryClusters() as temporary, ExitStack() as undo:
+        cluster = RunningCluster(temporary.launcher())
+        undo.callback(cluster.close)
+        directory, port = cluster.launcher.directory, str(free_base_port(1, 2, DEFAULT_AZS))
+        subprocess.run([*old, "up", "--shards", "1", "--port", port, "--dir", directory], check=True)
+        with CheckedLoad(cluster.addresses) as load:
+            succeed(directory, "upgrade", "--module", JSON)
+            load.wait_for_progress()
+            load.verify()
+        cluster = RunningCluster(Launcher(directory))
+        undo.callback(cluster.close)
+        with cluster.client() as client:
+            assert client.json().set("a", "$", 1)
+        cluster.wait_caught_up()
+        cluster.launcher.stop(["0001-003"])
+        configure(cluster)
+        subprocess.run([*old, "up", "--dir", directory], check=True)
+        wait_until(lambda: "too old" in cluster.overview()["reason"], "the old node has stopped its engine")

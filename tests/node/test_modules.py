@@ -21,16 +21,17 @@ class Loader:
 
     def __init__(self, member: Member, installed: dict[str, int]) -> None:
         self.loaded_modules: dict[str, int] = {}
-        self._member, self._installed, self._wanted = member, installed, set()
+        self.load_us = LOAD_US
+        self._member, self.installed, self._wanted = member, installed, set()
         self._feed, member.engine.feed = member.engine.feed, self._checked_feed
 
     def use_modules(self, names) -> None:
         if set(names) != self._wanted:
             self._wanted = set(names)
-            self._member.host.after(LOAD_US, self._finish)
+            self._member.host.after(self.load_us, self._finish)
 
     def _finish(self) -> None:
-        self.loaded_modules = {name: self._installed[name] for name in self._wanted}
+        self.loaded_modules = {name: self.installed[name] for name in self._wanted}
         self.check()
         self._member.node.replica.on_feed_drained()
 
@@ -186,3 +187,29 @@ def test_no_engine_is_fed_a_command_of_a_module_that_it_lacks(seed: int) -> None
         world.restart(node, {"json": 2})
     world.wait_loaded({"json": 2})
     assert world.use_json(world.primary()) == b"OK"
+
+
+def test_restarted_engine_is_fed_only_after_it_has_loaded_the_module() -> None:
+    world = ModuleWorld(JSON)
+    world.wait_loaded(JSON)
+    primary = world.primary()
+    world.use_json(primary)
+    follower = world.members[followers_of(world, primary)[0]]
+    world.restart(follower.id, JSON)
+    world.loaders[follower.id].load_us = SECOND
+    world.run_until(lambda: follower.node.replica.serving is Serving.REPLICA)
+    assert follower.node.replica.applied_offset == primary.node.replica.commit_offset
+
+
+def test_primary_loads_a_module_only_after_its_shard_has_committed_the_requirement() -> None:
+    world = ModuleWorld()
+    primary = world.primary()
+    world.slow_disks = set(world.members)
+    for node, member in world.members.items():
+        world.loaders[node].installed = JSON
+        member.node.modules.install(JSON, world.loaders[node])
+    world.run_until(lambda: bool(primary.node.modules.needed))
+    assert primary.node.is_primary
+    world.run(2 * LOAD_US)
+    assert world.loaders[primary.id].loaded_modules == {}
+    world.wait_loaded(JSON)

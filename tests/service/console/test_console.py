@@ -22,10 +22,10 @@ pytestmark = [pytest.mark.e2e, in_browser]
 
 
 @contextmanager
-def served(root: Path) -> Iterator[str]:
+def served(root: Path, *options: str) -> Iterator[str]:
     """Run `azimuth serve` and yield its URL. Its clusters are deleted at the end."""
     server = subprocess.Popen(
-        [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(root)],
+        [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(root), *options],
         stdout=subprocess.PIPE,
         text=True,
         env={**os.environ, "AZIMUTH_DIR": str(root / "none")},

@@ -65,14 +65,15 @@ def test_documents_are_paged_completely_and_other_types_are_named(port: int, mon
 @pytest.mark.e2e
 @pytest.mark.nightly
 @in_browser
-def test_page_shows_a_document_as_text(tmp_path: Path) -> None:
-    cluster = RunningCluster(Launcher(tmp_path / "none"))  # `served` shows the cluster in this directory
+def test_page_shows_a_document_as_text(root: Path) -> None:
+    cluster = RunningCluster(Launcher(root / "adopted"))
+    adopt = ("--adopt", str(cluster.launcher.directory))
     try:
         make_anywhere(cluster.launcher, UpOptions(shards=1, modules=(JSON, BLOOM)))
         with cluster.client() as client:
             client.json().set("user:1", "$", DOCUMENT)
             client.execute_command("BF.ADD", "seen", 1)
-        with served(tmp_path) as url, chromium() as browser, opened(browser, url) as page:
+        with served(root, *adopt) as url, chromium() as browser, opened(browser, url) as page:
             page.get_by_role("button", name="Browse data").click()
             page.get_by_role("button", name="seen").click()
             expect(page.locator(".value")).to_contain_text("Bloom filter · memory")
