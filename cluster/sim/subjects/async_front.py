@@ -106,6 +106,12 @@ class AsyncFront:
     def monitor(self, session: Session) -> None:
         self.monitors.add(session)
 
+    def configure_follower(self, session: Session, args: list[bytes]) -> bytes:
+        raise Err("this subject has no outside followers")
+
+    def start_follower(self, session: Session, args: list[bytes]) -> None:
+        raise Err("this subject has no outside followers")
+
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         return False
 
