@@ -8,6 +8,7 @@ from azimuth.cluster.errors import WalFailed
 from azimuth.cluster.node.following import connection, record
 from azimuth.cluster.node.following.record import State
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from azimuth.cluster.sim.model.replies import Refused
 from tests.node.following.sources import HALVES, HIGH, ID, LOW, OTHER_ID, PASSWORD, FollowingWorld, encoded
 from tests.support.node_world import text, text_code
@@ -340,3 +341,13 @@ def test_batch_that_a_full_engine_refuses_is_retried_in_order():
     engine._execute = execute
     world.run(SECOND)
     assert (world.call("LRANGE", "l", 0, -1), world.status().sources[0].problem) == ([b"0", b"1"], "")
+
+
+def test_manifest_has_the_record_only_if_the_shard_has_followed():
+    """Release 0.2.0 refuses a manifest with an unknown key, and writes none with this one."""
+    plain = Snapshot("cluster", "0001", ("0-16383",), 1, 1, 0, 0, "0" * 40, "Valkey 9.1", 0, "0" * 64, 0)
+    assert b"following" not in plain.encode() and decode(plain.encode()) == plain
+    world, _ = streaming("k")
+    following = replace(plain, following=world.primary().node.following.encoded)
+    assert record.decode(bytes.fromhex(decode(following.encode()).following)).positions[0].offset == 100
+    assert following.following not in repr(following)
