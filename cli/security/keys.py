@@ -2,6 +2,7 @@
 
 import os
 import shlex
+from collections import Counter
 from pathlib import Path
 
 import click
@@ -11,6 +12,7 @@ from azimuth.cli.output import print_json, progress
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, counted
 from azimuth.cluster.control.operations.keys import KeyReport, check_keys, enable, enable_on_hosts, rotate
+from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
 
 stores_option = click.option(
     "--store",
@@ -79,8 +81,9 @@ def keys_rotate(
         found = rotate(launcher, to, on_progress, stores, all_snapshots=all_snapshots)
     if not as_json:
         nodes = sum(bool(each.provider) and not each.trouble for each in found.nodes)
-        snapshots = sum(not each.trouble and not each.other_cluster for each in found.snapshots)
-        also = f" and {counted(snapshots, 'snapshot')}" if snapshots else ""
+        done = [each for each in found.snapshots if not each.trouble and not each.other_cluster]
+        kinds = Counter(_kind_of(each.name) for each in done)
+        also = "".join(f" and {counted(count, kind)}" for kind, count in kinds.items())
         click.echo(f"wrapped the keys of {counted(nodes, 'node')}{also} again")
     _show(launcher, found, as_json=as_json)
 
@@ -158,7 +161,9 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
         for node in found.nodes:
             click.echo(f"{node.node}: {node.trouble or ('encrypted' if node.provider else 'not encrypted')}")
         for each in found.snapshots:
-            what = f"snapshot {each.name} in {each.store}" if each.name else f"store {each.store}"
+            what = (
+                f"{_kind_of(each.name)} {each.name} in {each.store}" if each.name else f"store {each.store}"
+            )
             whose = " (of another cluster)" if each.other_cluster else ""
             click.echo(f"{what}{whose}: {each.trouble or 'encrypted'}")
         if provider and not found.is_complete:
@@ -168,3 +173,7 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
             )
     if not found.is_complete:
         raise click.exceptions.Exit(1)
+
+
+def _kind_of(name: str) -> str:
+    return "log archive" if name.startswith(ARCHIVE_PREFIX) else "snapshot"

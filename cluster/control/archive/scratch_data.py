@@ -10,8 +10,10 @@ import google_crc32c
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control.proof_keys import PREFIX, is_proof_key
 from azimuth.cluster.control.snapshots.data_files import DataFile
+from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, EngineError
+from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump
 from azimuth.cluster.shard.routing.slots import key_slots
@@ -94,7 +96,10 @@ class ScratchData:
     def digest(self) -> str:
         """Return the digest that an engine reports after loading these data from a file."""
         self._client.execute_command(*normalize_as_on_load())
-        return str(self._client.execute_command("DEBUG", "DIGEST").decode())
+        _, of_modules, _ = ask_raw(self._client, digest_commands(as_saved=True))
+        if isinstance(of_modules, Exception):
+            raise EngineError(f"the engine cannot compute the digest of its modules' values: {of_modules}")
+        return combined(self._client.execute_command("DEBUG", "DIGEST").decode(), of_modules)
 
     def dump(self, file: DataFile, engine_version: str) -> tuple[int, str, int]:
         """Write the data to the encrypted `file`. Returns its size, SHA-256 and CRC-32C. Raises OSError or

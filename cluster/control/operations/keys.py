@@ -4,12 +4,16 @@ A rotation is complete when the key of every node and of every snapshot has been
 master key. Until then the old master key must be kept.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from azimuth import __version__
+from azimuth.cluster.control.archive.keys import read_key, rewrap_key
+from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check_provider
@@ -17,14 +21,17 @@ from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.control.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets
+from azimuth.cluster.control.snapshots.data_files import WrappedKey
 from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.rewrap import SnapshotKey, check_key, master_key_of, rewrap_set
+from azimuth.cluster.control.snapshots.rewrap import SnapshotKey, check_wrapped_key, master_key_of, rewrap_set
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of, why_outdated
 from azimuth.cluster.runtime.security.node_keys import read_wrapped
+from azimuth.cluster.shard.archive.catalog import list_cluster_ids
+from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
 from azimuth.cluster.types import NodeId
 
 
@@ -143,11 +150,9 @@ class _Rotation:
     old_master_key: str  # "" if it is not known
     all_snapshots: bool
 
-    def retires_key_of(self, found: SnapshotSet) -> bool:
-        """Return whether the encrypted snapshot `found` uses the old master key or the old key provider of
-        this rotation."""
-        assert found.key is not None
-        return found.key.provider == self.old_provider or master_key_of(found) == self.old_master_key != ""
+    def retires(self, key: WrappedKey) -> bool:
+        """Return whether `key` is wrapped by the old master key or the old key provider of this rotation."""
+        return key.provider == self.old_provider or master_key_of(key) == self.old_master_key != ""
 
 
 def _current_master_key(provider: str) -> str:
@@ -159,8 +164,8 @@ def _current_master_key(provider: str) -> str:
 def _check_snapshots(
     launcher: Launcher, stores: Sequence[str], rotation: _Rotation | None = None
 ) -> list[SnapshotKey]:
-    """Return the key state of all encrypted snapshots in the cluster's store and in `stores`. With
-    `rotation`, first re-encrypt the snapshots' keys with the new master key."""
+    """Return the key state of all encrypted snapshots and log archives in the cluster's store and in
+    `stores`. With `rotation`, first re-encrypt their keys with the new master key."""
     config, checked = launcher.config, list[SnapshotKey]()
     if not config.encryption:
         return []
@@ -169,30 +174,63 @@ def _check_snapshots(
         try:
             store = open_repository(place)
             sets = [found for found in list_sets(store).sets if found.key is not None]
-            if place in stores and not store.list(""):
+            archives = _archive_keys(RepositoryStore(store))
+            if place in stores and not (sets or archives or store.list("")):
                 raise ConfigError("it is empty or does not exist")
         except AzimuthError as error:
             checked.append(SnapshotKey(place, "", "", f"cannot be checked: {error}"))
             continue
-        checked += [_check_snapshot(store, found, config, rotation) for found in sets]
+        owners = [*(_snapshot_owner(store, found) for found in sets), *archives]
+        checked += [_check_owner(store.location, owner, config, rotation) for owner in owners]
     return checked
 
 
-def _check_snapshot(
-    store: SnapshotRepository, found: SnapshotSet, config: ClusterConfig, rotation: _Rotation | None
+class _KeyOwner(NamedTuple):
+    """A snapshot or a log archive in a store, with its wrapped key.
+
+    `rewrap(provider, trusted)` stores the key wrapped by the current master key of `provider`, and returns
+    it. `trusted` lists the key commands that may be run to unwrap it.
+    """
+
+    name: str
+    cluster_id: str
+    key: WrappedKey
+    rewrap: Callable[[str, Collection[str]], WrappedKey | None]
+
+
+def _snapshot_owner(store: SnapshotRepository, found: SnapshotSet) -> _KeyOwner:
+    assert found.key is not None
+    return _KeyOwner(
+        found.name,
+        found.cluster_id,
+        found.key,
+        lambda provider, trusted: rewrap_set(store, found, provider, trusted).key,
+    )
+
+
+def _archive_keys(store: RepositoryStore) -> list[_KeyOwner]:
+    return [
+        _KeyOwner(ARCHIVE_PREFIX + cluster_id, cluster_id, key, partial(rewrap_key, store, cluster_id, key))
+        for cluster_id in list_cluster_ids(store)
+        if (key := read_key(store, cluster_id)) is not None
+    ]
+
+
+def _check_owner(
+    store: str, owner: _KeyOwner, config: ClusterConfig, rotation: _Rotation | None
 ) -> SnapshotKey:
-    other_cluster, trouble = found.cluster_id != config.topology.cluster_id, ""
+    key, other_cluster, trouble = owner.key, owner.cluster_id != config.topology.cluster_id, ""
     if rotation is not None and (rotation.all_snapshots or not other_cluster):
         other_cluster = False
         try:
-            found = rewrap_set(store, found, config.encryption, [rotation.old_provider, config.encryption])
+            key = owner.rewrap(config.encryption, [rotation.old_provider, config.encryption]) or key
         except (AzimuthError, OSError) as error:
             trouble = str(error)
-    trouble = "; ".join(dict.fromkeys(filter(None, [check_key(found, config.encryption), trouble])))
-    if trouble and other_cluster and rotation is not None and rotation.retires_key_of(found):
+    problems = [check_wrapped_key(owner.name, key, config.encryption), trouble]
+    trouble = "; ".join(dict.fromkeys(filter(None, problems)))
+    if trouble and other_cluster and rotation is not None and rotation.retires(key):
         other_cluster, trouble = False, f"{trouble}; another cluster made it, so give --all-snapshots"
-    assert found.key is not None
-    return SnapshotKey(store.location, found.name, found.key.provider, trouble, other_cluster)
+    return SnapshotKey(store, owner.name, key.provider, trouble, other_cluster)
 
 
 def enable_on_hosts(launcher: Launcher, asked: str, on_progress: Progress) -> list[Path]:

@@ -31,11 +31,17 @@ def check_key(found: SnapshotSet, provider: str) -> str:
     """Check that the current master key of `provider` can decrypt the snapshot `found`. Returns "" if it can,
     and the reason otherwise."""
     assert found.key is not None
-    if found.key.provider != provider:
-        return f"still needs {found.key.provider}"
+    return check_wrapped_key(found.name, found.key, provider)
+
+
+def check_wrapped_key(name: str, key: WrappedKey, provider: str) -> str:
+    """Check that the current master key of `provider` unwraps the `key` of the snapshot or log archive
+    `name`. Returns "" if it does, and the reason otherwise."""
+    if key.provider != provider:
+        return f"still needs {key.provider}"
     try:
-        unwrap_key(found.name, found.key, [provider])
-        return why_outdated(provider, found.key.key)
+        unwrap_key(name, key, [provider])
+        return why_outdated(provider, key.key)
     except AzimuthError as error:
         return str(error)
 
@@ -62,10 +68,9 @@ def rewrap_set(
     return changed
 
 
-def master_key_of(found: SnapshotSet) -> str:
-    """Return the name of the master key of an encrypted snapshot, or "" if it cannot be determined."""
-    assert found.key is not None
+def master_key_of(key: WrappedKey) -> str:
+    """Return the name of the master key that wraps `key`, or "" if it cannot be determined."""
     try:
-        return provider_of(found.key.provider).master_key_of(found.key.key)
+        return provider_of(key.provider).master_key_of(key.key)
     except AzimuthError:
         return ""
