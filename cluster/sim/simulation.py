@@ -16,6 +16,7 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from azimuth.cluster.sim.archive.run import SimArchive
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.client import Driver, SimClient
 from azimuth.cluster.sim.cluster import SimCluster
@@ -64,6 +65,7 @@ class Simulation(SimCluster):
         self._work_began = self._work_ended = 0
         self.drivers: list[Driver] = []
         self.followers: list[SimFollower] = []
+        self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
         self._make_clients()
 
     def _make_clients(self) -> None:
@@ -94,6 +96,8 @@ class Simulation(SimCluster):
             self._converge()
             if migration is not None:
                 migration.check()
+            if self.archive is not None:
+                self.archive.finish(self.go)
         except Broken:
             pass
         self.accepting = False

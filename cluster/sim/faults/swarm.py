@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.sim.archive.run import draw_archive
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import profiles, resharding, restore, triggered
 from azimuth.cluster.sim.faults.basic import Undo, nothing
@@ -29,7 +30,7 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
-    return draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed))))
+    return draw_archive(draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed)))))
 
 
 def _draw_mix(seed: int) -> SimConfig:
