@@ -94,16 +94,17 @@ class ClusterModules:
             self.update()
 
     def _read_settings(self) -> None:
+        if not self._is_started:
+            return
         shard = self._context.shard.id
         self._of_cluster = modules.needed_in(self._settings.values)
         self._of_shard = modules.needed_in(self._settings.values, shard)
         self._committed = modules.needed_in(self._settings.committed.values, shard)
         before, self.needed = self.needed, modules.highest(self._of_shard, self._of_snapshots)
-        if self._is_started and self.needed != before:
+        if self.needed != before:
             self._context.log.info("modules_required", modules=modules.describe(self.needed))
-        if self._is_started:
             self.on_change()
-            self.update()
+        self.update()
 
     # -- the engine (rules 2 to 4)
     # -----------------------------------------------------------------------------
