@@ -33,7 +33,7 @@ from azimuth.cluster.control.operations.plan_hosts import (
 from azimuth.cluster.control.readiness import why_not_ready
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
-from azimuth.cluster.runtime.config import ClusterConfig, load, render
+from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, load, render
 from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import NodeId
 
@@ -98,7 +98,15 @@ def address_options(*names: str) -> Callable[[_Command], _Command]:
 )
 @click.option("--restore", metavar="SNAPSHOT", help="Start with the data of this snapshot.")
 @click.option(
-    "--store", envvar="AZIMUTH_STORE", help="The snapshot's store: a directory or s3://BUCKET/PREFIX."
+    "--store",
+    envvar="AZIMUTH_STORE",
+    help="The store of --restore and of --archive-days: a directory or s3://BUCKET/PREFIX.",
+)
+@click.option(
+    "--archive-days",
+    type=click.IntRange(0, RETENTION_DAYS_MAX),
+    default=0,
+    help="Archive the log to --store, which all hosts must reach, and keep it for this many days.",
 )
 @region_options
 @json_option
@@ -114,6 +122,7 @@ def plan(
     out: Path | None,
     restore: str | None,
     store: str | None,
+    archive_days: int,
     regions: tuple[Region, ...],
     preferred_region: str | None,
     round_trip_ms: int | None,
@@ -150,6 +159,13 @@ def plan(
         round_trip_ms=round_trip_ms,
         modules=modules,
     )
+    if archive_days:
+        if not store or not store.startswith(("s3://", "/")):
+            raise click.UsageError(
+                "--archive-days needs a --store that all hosts share: s3://BUCKET/PREFIX, or the absolute "
+                "path of a network file system"
+            )
+        config = replace(config, snapshots=replace(config.snapshots, archive_days=archive_days, store=store))
     if len({node.host for node in config.topology.nodes}) == 1:
         click.echo("azimuth: all zones are on one host, so the cluster does not survive its loss", err=True)
     if restore is None:

@@ -89,6 +89,10 @@ class Release:
             settings[f"{SNAPSHOT}store"] = store
             settings[f"{SNAPSHOT}daily_at"] = self.value("snapshots.dailyAt")
             settings[f"{SNAPSHOT}retention_days"] = str(self.value("snapshots.retentionDays"))
+        if days := self.value("snapshots.archiveDays"):
+            if not store:
+                raise ConfigError("snapshots.archiveDays needs snapshots.store")
+            settings[f"{SNAPSHOT}archive_days"] = str(days)
         return settings
 
     def immutable_values(self) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
 from azimuth.cluster.control.layout import check_upgraded, introduce, read_records
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.rejoin import await_serving
@@ -369,6 +370,7 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Re
         supervised = launcher.supervised(node.id for node in shard.nodes)
         if launcher.supervised():
             check_upgraded(admin, topology, CANNOT_STORE)
+        _complete_archive_of(launcher, admin, shard, on_progress)
         owners = _disconnect_empty_shard(launcher, admin, shard, supervised)
         gone = MembersRecord(shard.id, GONE_VERSION, Members((), 0).encode())
         behind = introduce(admin, others, gone, on_progress)
@@ -381,6 +383,24 @@ def remove_shard(launcher: Launcher, shard_id: str, on_progress: Progress) -> Re
                 launcher.delete_node(spec.id)
         launcher.note_begun(REMOVE, {})
     return Removed(shard.nodes, supervised, behind)
+
+
+def _complete_archive_of(
+    launcher: Launcher, admin: AdminClient, shard: ShardSpec, on_progress: Progress
+) -> None:
+    """Archive the end of the log of a shard that is to be removed. Without it, the times just before the
+    shard gave its slots away could not be restored. Raises ConfigError."""
+    if shard.id in launcher.state().begun.get(REMOVE, {}):
+        return  # an interrupted attempt has done this, and has cut the shard off
+    if any(status.slots for status in admin.statuses([node.id for node in shard.nodes]).values()):
+        return  # it will not be removed, so its writes must not be held
+    try:
+        complete_archive(admin, [shard], on_progress)
+    except ArchiveIncomplete as error:
+        raise ConfigError(
+            f"the log archive is incomplete ({error}): fix that and try again, or turn the archive off with "
+            "`azimuth snapshot schedule --archive-days 0`"
+        ) from None
 
 
 def _disconnect_empty_shard(

@@ -32,6 +32,8 @@ class OurCluster:
     def name(self) -> str:
         answers = self.admin.statuses(self.launcher.node_ids())
         name = NAME if any(answer.counters.get("native") for answer in answers.values()) else PYTHON
+        if self.launcher.config.snapshots.archive_days:
+            return f"{name}, archiving"
         if self.launcher.config.encryption:
             return f"{name}, encrypted"
         return f"{name}, with TLS" if self.launcher.config.tls else name
@@ -138,12 +140,15 @@ def our_cluster(
     tls: bool = False,
     plain: bool = False,
     modules: tuple[str, ...] = (),
+    archive_days: int = 0,
 ) -> Iterator[OurCluster]:
     """Start and yield a temporary cluster of `shards` shards over three AZs, with two replicas each."""
     with TemporaryClusters() as temporary:
         launcher = temporary.launcher()
         key = f"file:{temporary.directory / 'master.keys'}" if encrypted else None
-        options = UpOptions(shards=shards, encrypt=key, tls=tls, plain=plain, modules=modules)
+        options = UpOptions(
+            shards=shards, encrypt=key, tls=tls, plain=plain, modules=modules, archive_days=archive_days
+        )
         result = make_anywhere(launcher, options)
         with launcher.admin() as admin:
             yield OurCluster(launcher, admin, result)

@@ -50,7 +50,7 @@ async def load_through_pipe(
     engine's own RDB file. `ask(*words)` sends the engine a command. Raises OSError or EngineError.
     """
     with closing(open_data_file(snapshot, keys)) as file:
-        empty = _empty_rdb_like(file)
+        empty = empty_rdb_like(file.read(0, min(HEADER_BYTES, file.size())))
         descriptor = await feed.hand_off(head + b"$%d\r\n" % len(empty) + empty)
         if descriptor is not None:
             os.close(descriptor)
@@ -71,10 +71,10 @@ async def load_through_pipe(
     feed.release()
 
 
-def _empty_rdb_like(file: DataFile) -> bytes:
-    """Return an RDB file without data, after which the stream continues in the same database as after
-    `file`."""
-    found = _STREAM_DATABASE.search(file.read(0, min(HEADER_BYTES, file.size())))
+def empty_rdb_like(start: bytes) -> bytes:
+    """Return an RDB file without data, after which the stream continues in the same database as after the
+    file that begins with `start`."""
+    found = _STREAM_DATABASE.search(start[:HEADER_BYTES])
     return EMPTY_RDB[:-TRAILER_BYTES] + (found[0] if found else b"") + EMPTY_RDB[-TRAILER_BYTES:]
 
 

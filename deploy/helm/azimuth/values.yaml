@@ -54,6 +54,8 @@ snapshots:
   dailyAt: "03:00"
   # 0: no daily snapshots.
   retentionDays: 7
+  # Archive the log to the store, so that any second of this many days can be restored. 0: no archive.
+  archiveDays: 0
   region: ""
   # For an S3-compatible store.
   endpointUrl: ""
