@@ -6,8 +6,8 @@ its log (bulk_load.py).
 
 1. A source file that has exactly the slots of a new shard is used as it is.
 2. Any other file is split into records (rdb_records.py), which are assembled into one file per shard. If the
-   parser cannot do that, or the file is not from a snapshot, an engine dumps every key instead: a DUMP
-   payload is a record without its key and expiry.
+   parser cannot do that, an engine dumps every key instead: a DUMP payload is a record without its key and
+   expiry.
 3. An engine loads each shard's file, and its digest must equal the source's. For assembled files, the
    combined digest of all files must equal that of all their sources.
 4. Computing a digest takes longer than everything else. It is skipped if the same engine version already
@@ -34,7 +34,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.modules import configured_modules, files_of
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
-from azimuth.cluster.control.snapshots.rdb_records import Reader, Records, Unknown
+from azimuth.cluster.control.snapshots.rdb_records import Reader, RecordPart, Records, Unknown
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
@@ -218,9 +218,14 @@ class Seeding:
         otherwise an engine loads the file and dumps its keys."""
         with source.open(_part(report, 0, 5)) as file:
             digest = "" if source.manifest is None else source.manifest.digest
-            counts = self._cut(source, file, number, report) if digest else None
+            counts = self._cut(source, file, number, report if digest else _part(report, 0, 30))
             if counts is None:
                 digest = self._dump(source, file, number, report)
+            elif not digest:
+                with self._loaded(file, source.label, _part(report, 30, 70)) as scratch:
+                    digest = scratch.digest()
+                    with self._lock:
+                        self._inspect(scratch, source.label, self.functions)
         with self._lock:
             self._difference ^= _of_keys(digest)
             if self._counts is not None and counts is not None and self._has_rehearsed(source):
@@ -239,7 +244,7 @@ class Seeding:
 
         reader = Reader()
         try:
-            self._distribute(reader.read(pieces()), number)
+            self._distribute(reader.read_in_parts(pieces()), number)
         except Unknown:
             return None
         if reader.head != COMMON_HEAD:
@@ -273,7 +278,7 @@ class Seeding:
             self._distribute(dumped(scratch), number)
         return digest
 
-    def _distribute(self, batches: Iterable[Records], number: int) -> None:
+    def _distribute(self, batches: Iterable[Records | RecordPart], number: int) -> None:
         """Split the RDB records of a restore's source file into one temporary file per shard. `number` is the
         index of the source file. Existing temporary files for that source are overwritten."""
         disk_space, shard_of = DiskSpace(self._launcher), self._shard_of
@@ -281,7 +286,9 @@ class Seeding:
         for shard in self._places:
             self._temporary_file(shard, number).path.unlink(missing_ok=True)
         with ExitStack() as files:
-            for database, keys, records in batches:
+            for batch in batches:
+                database, is_continued = batch.database, isinstance(batch, RecordPart) and not batch.is_first
+                keys, records = ([batch.key], [batch.data]) if isinstance(batch, RecordPart) else batch[1:]
                 by_shard: defaultdict[ShardId, list[bytes]] = defaultdict(list)
                 for slot, record in zip(key_slots(keys), records, strict=True):
                     by_shard[shard_of[slot]].append(record)
@@ -290,9 +297,10 @@ class Seeding:
                     if shard not in writers:
                         file = self._temporary_file(shard, number)
                         writers[shard] = writer(files.enter_context(open_new(file.path)), file.keys)
-                    data, (count, crc) = b"".join([_SELECT(database), *some]), shares[shard]
+                    data = b"".join(some if is_continued else [_SELECT(database), *some])
+                    count, crc = shares[shard]
                     writers[shard](data)
-                    count += 0 if database else len(some)
+                    count += 0 if database or is_continued else len(some)
                     shares[shard] = _Share(count, google_crc32c.extend(crc, data))
         for shard, share in shares.items():
             self._shares[shard][number] = share
