@@ -83,6 +83,14 @@ groups:
           summary: A snapshot of node {{ $labels.node }} failed ({{ $labels.instance }})
           description: "`azimuth events` says why. Without new snapshots the log on its disk grows."
 
+      - alert: AzimuthArchiveBehind
+        expr: azimuth_archive_lag_seconds > 60
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The log archive of shard {{ $labels.shard }} is {{ $value | humanizeDuration }} behind ({{ $labels.instance }})
+          description: "`azimuth status` says why. Newer writes cannot be restored, and a long failure leaves a gap."
+
       - alert: AzimuthMembersDiffer
         expr: azimuth_consistency_mismatches > 0
         labels: {severity: critical}

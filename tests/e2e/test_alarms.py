@@ -288,6 +288,13 @@ def test_each_alarm_fires_on_its_fault(
     wait_until(lambda: not watched.firing(), "no alarm fires while all is well")
 
     key = (tmp_path / "master.key").rename(tmp_path / "away.key")  # nodes check the key once a minute
+    (tmp_path / "file").touch()  # a store that cannot be created; its alarm needs a minute too
+    azimuth(
+        cluster, "snapshot", "schedule", "--archive-days", "1", "--store", str(tmp_path / "file" / "store")
+    )
+    wait_until(partial(watched.has, "azimuth_archive_lag_seconds > 30"), "half of that minute has passed")
+    fires("ArchiveBehind")
+    azimuth(cluster, "snapshot", "schedule", "--archive-days", "0")
     refuse_logins(cluster)
     fires("LoginsRefused")
     fail_over(cluster)

@@ -19,6 +19,7 @@ from azimuth.cluster.live.bench.applications import (
     measure_application,
     measure_jobs,
 )
+from azimuth.cluster.live.bench.archiving import measure_archiving
 from azimuth.cluster.live.bench.azimuth import our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.failover import p6_failover
@@ -101,6 +102,7 @@ MEASURES: dict[str, Measure] = {
     "knn": Measure(measure_knn, lambda settings: 30 + 2 * settings.rounds * settings.seconds),
     "encryption": Measure(p11_encrypted_set, _rounds(2)),
     "tls": Measure(p12_set_with_tls, _rounds(2)),
+    "archiving": Measure(measure_archiving, _rounds(2)),
     "following": Measure(measure_following, _rounds(2)),
     **{name: Measure(partial(measure_application, name), _rounds(2)) for name in APPLICATIONS},
     **{name: Measure(partial(measure_jobs, name), _rounds(2)) for name in JOB_LIBRARIES},
