@@ -331,7 +331,8 @@ class Export:
                 return
             if dumped[:2] == b"$-" or expires == b":-2\r\n":
                 continue  # it has expired, or was deleted before
-            value = dumped[dumped.index(b"\r\n") + 2 : -2]
+            # A large reply is a bytearray, which protobuf rejects.
+            value = bytes(memoryview(dumped)[dumped.index(b"\r\n") + 2 : -2])
             if len(value) > VALUE_BYTES_MAX:
                 self.give_up(f"the key {key[:60]!r} is too large to be moved: {len(value) >> 20} MB")
                 return
