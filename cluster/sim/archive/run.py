@@ -78,7 +78,7 @@ class SimArchive:
             base_log_bytes=rng.choice((3_000, 1 << 30)), margin_ms=FOREVER_MS if moves else 0, deletes_max=5,
         )  # fmt: skip
         self._delay_us_max = rng.choice((1_000, 20_000))
-        self._is_healed = False
+        self.has_faults = True  # the store is sometimes slow or unavailable
         self._cluster = ClusterInfo(sim.topology.cluster_id, sim.topology.name, sim.config.plain)
         self._executed: dict[tuple[NodeId, int], list[Execution]] = {}  # by node and term
         self._latest_clock_ms = self._skew_ms = 0
@@ -89,7 +89,7 @@ class SimArchive:
             self._set_clock(machine.id, self.true_ms() * 1000 + rng.randrange(skew_us))
         for _ in range(rng.choice((0, 0, 2))):
             start_us = rng.randrange(sim.config.duration_us)
-            sim.world.after(start_us, partial(self.interrupt_store, rng.choice((300_000, 3_000_000))))
+            sim.world.after(start_us, partial(self._maybe_interrupt_store, rng.choice((300_000, 3_000_000))))
         sim.world.after(PROMISES_US, self._check_promises_regularly)
 
     def true_ms(self) -> int:
@@ -98,6 +98,10 @@ class SimArchive:
     def _set_clock(self, node: NodeId, wall_us: int) -> None:
         clock = self._sim.machines[node].clock
         clock.jump_wall(wall_us - clock.wall_us())
+
+    def _maybe_interrupt_store(self, duration_us: int) -> None:
+        if self.has_faults:
+            self.interrupt_store(duration_us)
 
     def interrupt_store(self, duration_us: int) -> None:
         """Make the store unavailable for `duration_us`."""
@@ -122,7 +126,7 @@ class SimArchive:
     def _open_worker(self, process: SimProcess) -> SimWorker:
         def delay_us() -> int:
             self._latest_clock_ms = max(self._latest_clock_ms, process.wall_ms())
-            is_slow = not self._is_healed and self._rng.random() < 0.02
+            is_slow = self.has_faults and self._rng.random() < 0.02
             return self._rng.randrange(1_000_000 if is_slow else self._delay_us_max)
 
         writer = ShardWriter(self.store, self._cluster, process.spec.shard, lambda: self.keys, self.policy)
@@ -146,7 +150,7 @@ class SimArchive:
             self._sim.violate(Violation(ARCHIVE, "", f"the restore to {time_ms}: {text}"))
 
     def _check_promises_regularly(self) -> None:
-        if not self._is_healed:
+        if self.has_faults:
             self._check_promises()
             self._sim.world.after(PROMISES_US, self._check_promises_regularly)
 
@@ -164,7 +168,7 @@ class SimArchive:
         """Heal the store and the clocks, wait for the archive and check restores. `go(us)` advances time."""
         sim = self._sim
         self._check_restores(self._check_promises())
-        self._is_healed, self.store.failure_percent = True, 0.0
+        self.has_faults, self.store.failure_percent = False, 0.0
         ahead_ms = (
             max(self._latest_clock_ms, *(it.clock.wall_us() // 1000 for it in sim.machines.values())) + 1
         )

@@ -1,0 +1,80 @@
+"""The archive in a directory and in a bucket: listing, choosing a cluster, and its key."""
+
+import pytest
+
+from azimuth.cluster.control.archive.choose import choose_cluster, choose_plan
+from azimuth.cluster.control.archive.keys import open_keys, open_or_create_keys
+from azimuth.cluster.control.archive.listing import list_archives
+from azimuth.cluster.control.archive.store import RepositoryStore
+from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid
+from azimuth.cluster.runtime.security.master_keys import FileProvider
+from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.plan import NotRestorable
+from azimuth.cluster.shard.archive.writer import ShardWriter
+from tests.control.snapshots.conftest import place  # noqa: F401
+from tests.shard.archive.support import POLICY, ShardLog, keys_at
+
+
+@pytest.fixture
+def store(place) -> RepositoryStore:  # noqa: F811
+    return RepositoryStore(place)
+
+
+def test_archive_is_written_listed_and_pruned(store, place) -> None:  # noqa: F811
+    log = ShardLog(store)
+    for second in (1, 2, 3, 20, 21):
+        log.second(second)
+        if second == 1:
+            log.add_base()
+    log.prune(2_500)
+    (archive,) = list_archives(store)
+    assert archive.ranges == [(1_000, 3_000), (20_000, 21_000)]
+    assert keys_at(log, 2_000) == ["k1", "k2"]
+    assert list_sets(place).unfinished == []
+    assert choose_plan(store, "c1", None, no_report).plan.time_ms == 21_000
+    for time_ms, why in (
+        (0, "before the archive"),
+        (9_000, "a gap"),
+        (99_000, "ends earlier"),
+        (1 << 44, "future"),
+    ):
+        with pytest.raises(NotRestorable, match=f"{why}.*it can restore from 1970-01-01T00:00:01Z to"):
+            choose_plan(store, "c1", time_ms, no_report)
+
+
+def test_one_of_several_clusters_must_be_chosen(store) -> None:
+    with pytest.raises(ConfigError, match="no log archive"):
+        choose_cluster(store, None)
+    ShardLog(store).second(1)
+    assert choose_cluster(store, None) == "c1"
+    ShardWriter(store, ClusterInfo("c2", "other", plain=False), "0001", lambda: None, POLICY).resume()
+    with pytest.raises(
+        ConfigError, match=r"choose one with --cluster ID: c2 \(other;.*c1 \(demo; it can restore"
+    ):
+        choose_cluster(store, None)
+    assert choose_cluster(store, None, "c2") == choose_cluster(store, "other", "c1") == "c2"
+    with pytest.raises(ConfigError, match="no log archive of 'c3'"):
+        choose_cluster(store, "c3")
+
+
+def test_shards_share_one_key_which_opens_from_a_moved_key_file(store, tmp_path) -> None:
+    FileProvider(tmp_path / "old.keys").create()
+    first, second = (open_or_create_keys(store, "c1", f"file:{tmp_path / 'old.keys'}") for _ in range(2))
+    cipher, wrapped = first.make()
+    assert second.open(wrapped).key == cipher.key
+    (tmp_path / "old.keys").rename(tmp_path / "new.keys")
+    with pytest.raises(SnapshotInvalid, match=r"is encrypted: key file .*old\.keys"):
+        open_keys(store, "c1", "")
+    assert open_keys(store, "c1", f"file:{tmp_path / 'new.keys'}").open(wrapped).key == cipher.key
+
+
+def test_an_archive_cannot_make_the_command_run_a_program(store, tmp_path) -> None:
+    program = tmp_path / "key"
+    program.write_text(f"#!/bin/sh\necho >> {tmp_path / 'calls'}\ncat\n")
+    program.chmod(0o700)
+    open_or_create_keys(store, "c1", f"command:{program}")
+    (tmp_path / "calls").unlink()
+    with pytest.raises(SnapshotInvalid, match="is run only if you name it"):
+        open_keys(store, "c1", "")
+    assert not (tmp_path / "calls").exists()

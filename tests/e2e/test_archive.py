@@ -1,0 +1,234 @@
+"""Point-in-time restore with real nodes and engines, through the command line."""
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+import redis
+
+from azimuth.cluster.control.archive.times import parse_time, time_text
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.control.monitoring.events import read_history
+from tests.e2e.conftest import RunningCluster, wait_until
+from tests.support.programs import run_azimuth
+
+pytestmark = pytest.mark.e2e
+MakeCluster = Callable[..., RunningCluster]
+LIBRARY = (
+    "#!lua name=lib\nredis.register_function('run', function(keys, args) return redis.call(args[1]) end)"
+)
+
+
+def azimuth(directory: Path, *words: str) -> str:
+    done = run_azimuth(directory, *words)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def pass_a_second() -> str:
+    """Wait until a whole second lies safely between the writes before and after this call, and return it."""
+    second = int(time.time() + 1.5)
+    wait_until(lambda: time.time() > second + 0.05, "the second has passed")
+    return time_text(second * 1000)
+
+
+@contextmanager
+def restored(directory: Path, store: object, to_time: str, *options: str) -> Iterator[RunningCluster]:
+    cluster, port = RunningCluster(Launcher(directory)), free_base_port(3, 2, DEFAULT_AZS)
+    try:
+        azimuth(
+            directory,
+            "snapshot",
+            "restore",
+            "--to-time",
+            to_time,
+            "--store",
+            str(store),
+            "--port",
+            str(port),
+            *options,
+        )
+        yield cluster
+    finally:
+        cluster.close()
+
+
+def flushes(cluster: RunningCluster, count: int) -> list:
+    def found() -> list:
+        return [event for event in read_history(cluster.launcher) if event.event == "flushed"]
+
+    wait_until(lambda: len(found()) >= count, f"{count} flushes are logged")
+    return found()
+
+
+def test_flushall_is_undone_after_the_encrypted_cluster_is_gone(
+    make_cluster: MakeCluster, short_path: Path
+) -> None:
+    store, key = short_path / "store", short_path / "master.keys"
+    old = make_cluster(shards=2, archive_days=1, store=str(store), encrypt=f"file:{key}")
+    with old.client() as client:
+        client.function_load(LIBRARY)
+        for number in range(50):
+            client.set(f"secret{number}", number)
+        # A late replay as a client's commands would let this key expire in between.
+        client.set("counter", 5, px=1_000)
+        client.pexpire("counter", 600_000)
+        client.incr("counter")
+        pass_a_second()
+        pass_a_second()
+        client.flushall()
+    event = flushes(old, 2)[0]
+    assert "FLUSHALL by user default at 127.0.0.1:" in event.message
+    assert "log archive" in azimuth(old.launcher.directory, "keys", "rotate")
+    key.write_text(key.read_text().splitlines()[-1])  # only the new master key is kept
+    assert "the log archive is complete" in azimuth(old.launcher.directory, "down", "--wipe")
+    assert not any(b"secret" in path.read_bytes() for path in store.rglob("*") if path.is_file())
+
+    second_before = time_text(parse_time(event.at) // 1000 * 1000 - 1000)
+    with restored(short_path / "new", store, second_before, "--shards", "1") as new, new.client() as client:
+        assert client.dbsize() == 51
+        assert (int(client.get("secret7")), int(client.get("counter"))) == (7, 6)
+        assert client.fcall("run", 1, "key", "DBSIZE") == 51
+
+
+@pytest.mark.nightly
+def test_plain_cluster_is_restored_from_a_bucket_with_databases_and_shifted_expiry(
+    make_cluster: MakeCluster, short_path: Path, amazon: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import boto3
+
+    monkeypatch.setenv("AWS_ENDPOINT_URL", amazon)
+    boto3.client("s3").create_bucket(Bucket="archive-of-plain")
+    store, old = "s3://archive-of-plain/prefix", make_cluster(plain=True)
+    with redis.Redis(*old.addresses[0], db=3) as client:
+        client.set("early", 1)
+        azimuth(old.launcher.directory, "snapshot", "create", "makes-nodes-take-a-snapshot")
+        azimuth(old.launcher.directory, "snapshot", "schedule", "--archive-days", "2", "--store", store)
+        pass_a_second()
+        client.hset("hash", mapping={"short": 1, "long": 2})
+        client.execute_command("HPEXPIRE", "hash", 600_000, "FIELDS", 1, "short")
+        client.set("session", 1, px=600_000)
+        expires_ms = client.pexpiretime("session")
+        then = pass_a_second()
+        client.delete("session")
+    # The cluster keeps running, so the command waits for the archive.
+    with restored(short_path / "new", store, then, "--shift-expiry") as new:
+        shift_ms_max = time.time() * 1000 - parse_time(then)
+        with redis.Redis(*new.addresses[0], db=3) as client:
+            assert sorted(client.keys()) == [b"early", b"hash", b"session"]
+            shift_ms = client.pexpiretime("session") - expires_ms
+            assert 50 < shift_ms < shift_ms_max
+            short, long = client.execute_command("HPEXPIRETIME", "hash", "FIELDS", 2, "short", "long")
+            assert (short > expires_ms + shift_ms / 2, long) == (True, -1)
+    (archive,) = json.loads(azimuth(old.launcher.directory, "snapshot", "list", "--json"))["archives"]
+    assert archive["from"] <= then <= archive["to"]
+
+
+@pytest.mark.nightly
+def test_restore_spans_an_added_shard_a_lost_zone_a_crash_and_a_removed_shard(
+    make_cluster: MakeCluster, short_path: Path
+) -> None:
+    store = short_path / "store"
+    old = make_cluster(shards=1, archive_days=1, store=str(store))
+    directory, times = old.launcher.directory, {}
+
+    def write(value: str) -> None:
+        with RunningCluster(Launcher(directory)).client() as client:
+            for number in range(100):
+                old.try_until_acked(client, "SET", f"key{number}", value)
+
+    azimuth(directory, "shard", "add")
+    azimuth(directory, "slots", "move", "0-999", "--to", "0002")
+    old.launcher = Launcher(directory)
+    old.kill_az(old.az_of(old.primary()))
+    write("two shards")
+    old.launcher.kill(old.launcher.node_ids())
+    pass_a_second()
+    times["two shards"] = pass_a_second()
+    old.again()
+    write("one again")
+    azimuth(directory, "slots", "move", "0-999", "--to", "0001")
+    azimuth(directory, "shard", "remove", "0002")
+    old.launcher = Launcher(directory)
+    azimuth(directory, "down")
+    times["one again"] = "latest"
+    (archive,) = json.loads(azimuth(directory, "snapshot", "list", "--json"))["archives"]
+    assert len(archive["ranges"]) == 1
+    for shards, (value, then) in zip((2, 1), times.items(), strict=True):
+        with (
+            restored(short_path / str(shards), store, then) as new,
+            new.client(decode_responses=True) as client,
+        ):
+            assert len(new.launcher.topology.shards) == shards
+            assert {client.get(f"key{number}") for number in range(100)} == {value}
+
+
+@pytest.mark.nightly
+def test_a_broken_store_is_reported_blocks_no_write_and_is_caught_up_later(
+    make_cluster: MakeCluster, short_path: Path
+) -> None:
+    store = short_path / "blocked" / "store"
+    store.parent.touch()
+    cluster = make_cluster(archive_days=1, store=str(store))
+    directory = cluster.launcher.directory
+    with cluster.client() as client:
+        client.set("key", 1)
+    wait_until(lambda: "cannot archive the log" in json.dumps(cluster.overview()), "status shows the failure")
+    assert "azimuth_archive_lag_seconds" in azimuth(directory, "metrics")
+    failed = run_azimuth(directory, "down", "--wipe")
+    assert (failed.returncode, cluster.launcher.running(), cluster.launcher.exists()) == (1, {}, True)
+    assert "the log archive is incomplete" in failed.stderr
+
+    store.parent.unlink()
+    cluster.again()
+    azimuth(directory, "down")
+    restore = ("snapshot", "restore", "--store", str(store), "--to-time")
+    azimuth(short_path / "new", *restore, "latest", "--dry-run")
+    (segment,) = store.rglob("*.log")
+    segment.write_bytes(segment.read_bytes()[:-1])
+    damaged = run_azimuth(short_path / "new", *restore, "latest")
+    assert damaged.returncode != 0
+    assert "is damaged or truncated" in damaged.stderr
+    assert not (short_path / "new").exists()
+
+
+@pytest.mark.nightly
+def test_every_way_to_flush_is_logged_with_its_user(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(plain=True)
+    users = ("direct", "transaction", "script", "function", "follower")
+    for user in (*users, "default"):
+        azimuth(
+            cluster.launcher.directory, "user", "create", user, "--no-password", "--access", "~* &* +@all"
+        )
+    azimuth(cluster.launcher.directory, "user", "create", "refused", "--no-password", "--access", "~* +@read")
+    primary = cluster.primary()
+    follower = next(node for node in cluster.launcher.node_ids() if node != primary)
+
+    def connect(user: str) -> redis.Redis:
+        return redis.Redis(
+            *cluster.address(follower if user == "follower" else primary), username=user, password="x"
+        )
+
+    began = datetime.now(UTC)
+    with connect("refused") as client, pytest.raises(redis.ResponseError):
+        client.flushall()
+    with connect("direct") as client:
+        client.function_load(LIBRARY)
+        client.flushall()
+    with connect("transaction") as client:
+        client.pipeline().set("key", 1).flushdb().execute()
+    with connect("script") as client:
+        for command in ("DBSIZE", "DBSIZE", "flushall"):  # the last call is on the native path
+            client.eval("return redis.call(ARGV[1])", 0, command)
+    with connect("function") as client:
+        client.fcall("run", 0, "FLUSHDB")
+    with connect("follower") as client:
+        client.flushall(asynchronous=True)
+    events = flushes(cluster, len(users))
+    assert [event.message.split()[3] for event in events] == list(users)
+    assert all(began <= datetime.fromisoformat(event.at) for event in events[1:])
