@@ -12,6 +12,7 @@
     rdb_records.py     splits an RDB file into records; functions.py rewrites its libraries
     restore/           loads snapshots and RDB files into a cluster
     imports/           checks and converts the RDB files of other servers before that
+    salvage/           makes a snapshot from the data directories of nodes whose shard lost its majority
 
 Rules:
 1. A snapshot exists once its `manifest.json` does. That file is written last and removed first, so an

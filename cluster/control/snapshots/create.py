@@ -158,24 +158,35 @@ def _received(
 ) -> Iterator[tuple[Snapshot, Path]]:
     """Download one shard's snapshot to a temporary file, verify it, and remove the proof's keys. Yields the
     manifest and the file's path. The file is encrypted if `keys` are given."""
-    answers, committed = _ask_committed(shard, admin)
-    order = preferred(shard, answers)
     with _receiving_directory(directory) as temporary:
-        path = temporary / f"{shard.id}.rdb"
-        for node in order:
-            try:
-                snapshot = _receive(config, shard, node, keys, admin, path, report)
-                # A node that has had no primary since a restore still has the restored file as its newest
-                # snapshot.
-                if snapshot.offset < committed or snapshot.digest == NO_DIGEST:
-                    raise Unreachable(
-                        f"node {node} has not yet applied all that shard {shard.id} has committed"
-                    )
-                break
-            except Unreachable:
-                if node == order[-1]:
-                    raise
-        yield without_proof_keys(snapshot, DataFile(path, keys))
+        file = DataFile(temporary / f"{shard.id}.rdb", keys)
+        snapshot = download_shard(config, shard, admin, file, report)
+        moves = decode_record(bytes.fromhex(snapshot.moves)) if snapshot.moves else SlotRecord()
+        if moves.incoming is not None or moves.leftovers:
+            raise SnapshotInvalid(
+                f"slots of shard {shard.id} are moving: make the snapshot when they have arrived"
+            )
+        yield without_proof_keys(snapshot, file)
+
+
+def download_shard(
+    config: ClusterConfig, shard: ShardSpec, admin: AsksNodes, file: DataFile, report: Report
+) -> Snapshot:
+    """Download a snapshot of everything that `shard` has committed to `file`, and return its manifest. Raises
+    AzimuthError on failure."""
+    answers, committed = _ask_committed(shard, admin)
+    failure = Unreachable(f"shard {shard.id}: no node with an engine serves")
+    for node in preferred(shard, answers):
+        try:
+            snapshot = _receive(config, shard, node, file.keys, admin, file.path, report)
+        except Unreachable as error:
+            failure = error
+            continue
+        # A node that has had no primary since a restore still has the restored file as its newest snapshot.
+        if snapshot.offset >= committed and snapshot.digest != NO_DIGEST:
+            return snapshot
+        failure = Unreachable(f"node {node} has not yet applied all that shard {shard.id} has committed")
+    raise failure
 
 
 def _ask_committed(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, admin_pb2.StatusReply], int]:
@@ -322,11 +333,6 @@ def _receive(
     if snapshot.cluster_id != config.topology.cluster_id or snapshot.shard != shard.id:
         raise SnapshotInvalid(
             f"node {node} sent a snapshot of shard {snapshot.shard} of cluster {snapshot.cluster_id}"
-        )
-    moves = decode_record(bytes.fromhex(snapshot.moves)) if snapshot.moves else SlotRecord()
-    if moves.incoming is not None or moves.leftovers:
-        raise SnapshotInvalid(
-            f"slots of shard {shard.id} are moving: make the snapshot when they have arrived"
         )
     return snapshot
 
