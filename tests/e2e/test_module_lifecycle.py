@@ -161,4 +161,7 @@ def test_node_of_the_last_release_stops_instead_of_ignoring_commands_of_modules(
         cluster.launcher.stop(["0001-003"])
         configure(cluster)
         subprocess.run([*old, "up", "--dir", directory], check=True)
-        wait_until(lambda: "too old" in cluster.overview()["reason"], "the old node has stopped its engine")
+        wait_until(
+            lambda: "too old" in (cluster.overview()["shards"][0]["nodes"][2]["engine_trouble"] or ""),
+            "the old node has stopped its engine",
+        )
