@@ -279,6 +279,8 @@ def test_values_survive_moves_snapshots_and_restores_and_changes_are_found(make_
     cluster.wait_caught_up()
     assert mismatches(cluster) == []
     write_on_replica_only(cluster, victim, "JSON.SET", "{b}doc", "$[4000]", '"other"')
+    with cluster.client() as client:
+        client.set("{b}written", 1)  # the background check pauses while nothing is written
     wait_until(lambda: '"{b}doc" has another value' in cluster.overview()["reason"], "the background check")
     write_on_replica_only(cluster, victim, "BF.ADD", "{b}bf", "other")
     assert mismatches(cluster) == ["{b}bf", "{b}doc"]
@@ -325,6 +327,8 @@ def test_vector_sets_of_redis_8_run_once_the_operator_allows_them(make_cluster):
             client.execute_command("VREM", "vectors", "east")
     azimuth(cluster, "snapshot", "create", "vectors")
     assert mismatches(cluster) == []
+    write_on_replica_only(cluster, follower(cluster), "VREM", "vectors", "east")
+    assert mismatches(cluster) == ["vectors"]
 
     nodes = cluster.launcher.node_ids()
     cluster.launcher.kill(nodes)

@@ -127,6 +127,9 @@ def test_bloom_filter_cannot_grow_until_it_no_longer_loads(pair, way):
         pair.primary.call(b"BF.MADD", key, *(b"%d" % item for item in range(40)))
         assert (pair.primary.call(b"BF.INFO", key, b"FILTERS")[0] > 30) == (key == b"stock")
     assert pair.primary.call(b"BF.MEXISTS", b"b", b"e", b"1") == [1, 1]
+    for key in (b"stock", b"a"):
+        restore = front.table.lookup([b"RESTORE", b"k", b"0", pair.primary.call(b"DUMP", key)])
+        assert ("expansion 1 is refused" in restore.refusal) == (key == b"stock")
     assert "bad expansion" in str(front(way, f"BF.RESERVE d 0.01 1 EXPANSION {2**32 + 1}"))
     many = header[:8] + (1000).to_bytes(4, "little") + header[12:20] + header[20:] * 1000
     assert "sub-filters" in str(front(way, [b"BF.LOADCHUNK", b"d", cursor, many]))

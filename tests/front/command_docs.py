@@ -8,6 +8,7 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
+from azimuth.cluster.front.protocol import module_commands
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 
@@ -16,7 +17,8 @@ HEAD = """# Redis commands
 
 This page lists how Azimuth handles each command of {engine}. See also the
 [differences from Valkey](differences.md), the [limits](limits.md#features) and the
-[protocol](../reference/protocol.md#client-to-node).
+[protocol](../reference/protocol.md#client-to-node). The last sections cover the
+[commands of modules](#commands-of-modules) and [unknown commands](#allow-an-unknown-command).
 
 Azimuth is tested with redis-py, valkey-glide, ioredis and `redis-cli -c` (`make compat`). Of redis-py 8.2.1's
 own tests for clusters 781 pass and none fails. 36 do not apply; most of them configure the server. Replies
@@ -25,6 +27,70 @@ are also compared with those of a stock Valkey, byte by byte.
 In a [plain cluster](plain.md) `MOVE` and `SWAPDB` work as well, and `CLUSTER` does not.
 [`SENTINEL`](plain.md#sentinel) works only there.
 
+"""
+MODULES = """
+## Commands of modules
+
+With the [modules](modules.md) loaded, these are ordinary commands. They work in transactions and scripts, and
+the reads work on replicas. The keys of `JSON.MGET`, `JSON.MSET` and `CMS.MERGE` must be in one slot.
+redis-py's `json()`, `bf()`, `cf()` and `cms()` are tested. A few forms are
+[rewritten](determinism.md#json-and-filters).
+
+{ordinary}
+
+These concern a search index, and scripts cannot call them:
+
+{search}
+
+| why it is refused | commands |
+|---|---|
+{refused}
+
+Redis Stack's modules describe some commands wrongly. Azimuth routes by the corrected description, and returns
+it from `COMMAND`, `COMMAND INFO` and `COMMAND GETKEYS`.
+
+| reason for the correction | commands |
+|---|---|
+{corrections}
+
+### Permissions
+
+Each of these commands is in `@read` or `@write`, and in `@json`, `@bloom`, `@cuckoo`, `@cms` or `@search`.
+None is in `@dangerous`. `ACL CAT json` lists a category.
+
+```
+azimuth user create reports --access "%R~doc:* +@read +@connection +cluster|slots"
+azimuth user create editor --access "~doc:* +@json -json.del +@connection +cluster|slots"
+```
+
+Key patterns apply to every key of a command. A read needs `~` or `%R~`. A write needs `~`, because `%W~` is
+not enough for these modules. `ACL DRYRUN` asks the engine, so it checks only the first key of `JSON.MGET` and
+`CMS.MERGE`, and denies every command that concerns an index.
+
+## Allow an unknown command
+
+A newer engine or another module may have commands that this page does not list, such as the vector sets of
+Redis 8. They are refused, also in scripts, because nobody has checked that they give all replicas the same
+data. You can allow them:
+
+```
+azimuth commands allow VADD VSIM VREM
+azimuth commands list
+azimuth commands deny VREM
+```
+
+The list is a [cluster-wide setting](../operate/settings.md); in `cluster.toml` it is `allow_commands` under
+`[engine]`. Names may be in any letter case. Write a subcommand as `'XINFO|NAME'`.
+
+- Allow a command only when the engine of every node has it.
+- Azimuth trusts the keys and flags that the engine reports. A command without keys runs on one shard only.
+- A write must reach the engine's replicas, and must have the same result there. Try it, then run [`azimuth
+  check`](../operate/consistency.md). That sees a module's values only if the module adds them to `DEBUG
+  DIGEST`.
+- The commands that this page lists as refused cannot be allowed. Neither can other search commands, or new
+  subcommands of `ACL`, `CLIENT`, `CLUSTER`, `CONFIG`, `FUNCTION`, `MODULE` and `SCRIPT`. A command also stays
+  refused if the engine flags it as `admin` or `pubsub`, or does not report where its keys are; the error
+  gives the reason.
 """
 SECTIONS = {
     Disposition.PLAIN: (
@@ -58,7 +124,30 @@ def text(table: CommandTable, engine: str) -> str:
         parts.append(f"## {title}\n\n{what}\n\n{wrapped(names[disposition])}\n\n")
     parts.append("## Refused\n\n| why | commands |\n|---|---|\n")
     parts += [f"| {why} | {', '.join(found)} |\n" for why, found in sorted(refused.items())]
-    return "".join(parts)
+    return "".join(parts) + modules_text()
+
+
+def modules_text() -> str:
+    """Return the sections about modules, from the tables that need no engine."""
+
+    def quoted(name: str) -> str:
+        other = {"search": "any other `FT.*`", "topk": "`TOPK.*`", "tdigest": "`TDIGEST.*`"}
+        return other.get(name, f"`{name.upper()}`")
+
+    def rows(reasons: dict[str, str]) -> str:
+        grouped: dict[str, list[str]] = defaultdict(list)
+        for name, reason in reasons.items():
+            if name not in module_commands.STREAM_NAMES:
+                grouped[reason].append(quoted(name))
+        return "\n".join(f"| {reason} | {', '.join(names)} |" for reason, names in grouped.items())
+
+    search = {*module_commands.SEARCH_READS, *module_commands.SEARCH_WRITES}
+    return MODULES.format(
+        ordinary=wrapped([quoted(name) for name in sorted(module_commands.SUPPORTED - search)]),
+        search=wrapped([quoted(name) for name in sorted(search)]),
+        refused=rows(module_commands.REFUSED) + f"\n| {module_commands.SKIPS_SCAN} | `SKIPINITIALSCAN` |",
+        corrections=rows({name: each.reason for name, each in module_commands.CORRECTIONS.items()}),
+    )
 
 
 def shown(spec: CommandSpec) -> str:

@@ -10,6 +10,7 @@ If the engine has only commands that this version knows, and no module, the rule
 
 from collections.abc import Iterable, Sequence
 
+from azimuth.cluster.front.commands import determinism, module_rewrites
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 
 _ALIASES = {"allcommands": "+@all", "nocommands": "-@all"}
@@ -36,7 +37,10 @@ def rules_for_engine(access: str, table: CommandTable | None) -> list[str]:
     if table is None or not table.added_specs or parsed is None:
         return rules
     root, *selectors = (_extended(each, table.added_specs) for each in parsed)
-    return [*root[0], *(f"({' '.join(each)})" for group in (root[1:], *selectors) for each in group)]
+    in_parentheses = [f"({' '.join(each)})" for group in (root[1:], *selectors) for each in group]
+    # As with `determinism.ACL_RULES`, the engine checks each command that these scripts call.
+    scripts = {determinism.replacement_script(name, table) for name in module_rewrites.RULES}
+    return [*root[0], *in_parentheses, *sorted(f"+eval|{script.decode()}" for script in scripts if script)]
 
 
 def selectors_that_allow(access: str, spec: CommandSpec, table: CommandTable) -> list[list[str]]:

@@ -41,7 +41,8 @@ _PYTHON_OPTIONS: Final = {
     "sort_ro": (b"by", b"get"),
     "zrangestore": (b"bylex", b"limit"),
 }
-_VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "xread", "xreadgroup"})  # see `CommandSpec.variant`
+# The commands whose `CommandSpec.variant` C recognizes, or leaves to Python.
+_VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "restore", "restore-asking", "xread", "xreadgroup"})
 
 
 def native_commands(table: CommandTable) -> Iterator[NativeCommand]:

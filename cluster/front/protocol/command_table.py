@@ -452,6 +452,10 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
             refusal = f"'{spec.full_name}' with SKIPINITIALSCAN is refused: {module_commands.SKIPS_SCAN}"
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
             return replace(spec, variant=variant, varies=module_commands.skips_initial_scan)
+        case "restore" | "restore-asking":
+            refusal = f"a Bloom filter with expansion 1 is refused: {module_commands.GROWS_LINEARLY}"
+            variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
+            return replace(spec, variant=variant, varies=module_commands.restores_expansion_1)
         case "xread" | "xreadgroup":
             return replace(spec, variant=replace(spec, disposition=Disposition.BLOCKING), varies=_has_block)
         case "copy" if not spec.together or PLAIN_DATABASES == 1:

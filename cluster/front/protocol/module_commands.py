@@ -10,6 +10,8 @@ Three tables, by lower-case command name. A container's name covers its subcomma
 Any other command of a module is unknown, and refused until the operator allows it.
 """
 
+import base64
+import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -87,6 +89,17 @@ SKIPS_SCAN: Final = (
     "an engine that loads a snapshot indexes the old keys after all, so replicas would find other documents; "
     "omit the option, or index a new prefix"
 )
+GROWS_LINEARLY: Final = (
+    "RedisBloom cannot load it again once it has 1,000 sub-filters, which would stop snapshots; copy it with "
+    "BF.SCANDUMP and BF.LOADCHUNK, which raises the expansion to 2"
+)
+# A DUMP payload has the module type with its version, and then the filter's items, sub-filters, options and
+# expansion. Each is an opcode and a number in RDB's length encoding.
+_EXPANSION_1: Final = re.compile(
+    rb"\x07\x81%b(?:\x02(?:[\x00-\x3f]|[\x40-\x7f].|\x80.{4}|\x81.{8})){3}\x02\x01"
+    % re.escape(base64.urlsafe_b64decode("MBbloom--AQ=")),
+    re.DOTALL,
+)
 
 
 class Correction(NamedTuple):
@@ -100,13 +113,16 @@ class Correction(NamedTuple):
 
 NO_CORRECTION: Final = Correction("")
 _NOT_A_KEY: Final = Correction("RediSearch reports the name of an index or alias as a key", keys=())
+_NAME_AN_INDEX: Final = sorted(
+    {*SEARCH_READS, *SEARCH_WRITES, *STREAM_NAMES}.difference(_names("ft", "_list config dictdump"))
+)
 CORRECTIONS: Final = {
     "json.mget": Correction("RedisJSON reports only the first key", keys=(key_range(1, -2),)),
     "cms.merge": Correction(
         "RedisBloom reports only the destination", keys=(key_range(1, 1), counted_keys(2))
     ),
     "cf.compact": Correction("RedisBloom reports it as read-only, but it changes the filter", writes=True),
-    **dict.fromkeys((*SEARCH_READS, *SEARCH_WRITES, *STREAM_NAMES), _NOT_A_KEY),
+    **dict.fromkeys(_NAME_AN_INDEX, _NOT_A_KEY),
     **dict.fromkeys(
         _names("ft", "aliasadd aliasdel aliasupdate _aliasaddifnx _aliasdelifx"),
         Correction(f"{_NOT_A_KEY.reason}, and the command as read-only", writes=True, keys=()),
@@ -133,6 +149,11 @@ def refusal(name: str) -> str:
     none."""
     family = family_of(name)
     return REFUSED.get(name, REFUSED.get(family, "")) if family else ""
+
+
+def restores_expansion_1(args: Sequence[bytes]) -> bool:
+    """Return whether the payload of RESTORE is a RedisBloom filter with the expansion 1."""
+    return _EXPANSION_1.match(args[3]) is not None
 
 
 def skips_initial_scan(args: Sequence[bytes]) -> bool:

@@ -303,8 +303,8 @@ class Comparison:
             yield _Window("length", [length_command])
 
     async def _module_windows(self, database: int, key: bytes, kind: bytes) -> AsyncIterator[_Window]:
-        """Yield the commands that read a module's value. For other types, only the type and the expiry time
-        are compared."""
+        """Yield the commands that read a module's value. For other types, only the engine's digest is
+        compared."""
         if kind == module_digest.JSON:
             yield _Window("value", [(b"JSON.GET", key)], _documents_differ)
         elif kind == module_digest.SKETCH:
@@ -319,7 +319,7 @@ class Comparison:
                 if not isinstance(chunk, list) or not (cursor := chunk[0]):
                     return
         else:
-            yield _Window("value", [])
+            yield _Window("value", [] if kind == b"none" else [(b"DEBUG", b"DIGEST-VALUE", key)])
 
     async def _string_windows(self, database: int, key: bytes, length: int) -> AsyncIterator[_Window]:
         header = [(b"GETRANGE", key, b"0", b"15"), (b"STRLEN", key)]

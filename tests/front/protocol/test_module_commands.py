@@ -64,7 +64,7 @@ def words_of(text):
 def test_every_command_of_the_known_modules_is_classified(table):
     assert [spec.name for spec in table.added_specs if spec.is_unknown] == ["ts.add", "ts.del", "ts.get"]
     assert table.specs.keys() >= module_commands.SUPPORTED
-    for name in module_commands.CORRECTIONS.keys() - {"ft._list", "ft.config", "ft.dictdump"}:
+    for name in module_commands.CORRECTIONS:
         assert table.specs[name].is_corrected, f"the module now reports {name} correctly"
 
 
