@@ -23,11 +23,11 @@ MUTANTS = (
         test=SIM + "[0]",
     ),
     Mutant(
-        why="a snapshot holds an old position, so commands are applied twice after a restart",
+        why="a snapshot holds an old position, so commands are applied twice",
         file="cluster/node/node.py",
         old="self.following.record is not following:",
         new="self.following.record.state is not following.state:",
-        test="tests/sim/test_following.py::test_position_survives_compaction_and_power_cuts",
+        test="tests/sim/test_following.py::test_position_survives_a_power_cut_when_only_a_snapshot_holds_it",
     ),
     Mutant(
         why="a new copy keeps keys that the source has deleted",
