@@ -214,6 +214,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         change("node replace", f"{old.id} --host {old.host}")
         run("upgrade", error="say how it restarts a node")
         assert "nothing to do" in run("upgrade", "--restart false")
+        run("snapshot salvage", "rescued", error="nothing is lost")
         run("shard accept-loss", "0001", error="has not lost all its disks")
         load.verify()
 
