@@ -37,7 +37,8 @@ _COMMANDS: Final = {
         node replace, node sync, parameters list, parameters set, region prefer, replica add, replica remove,
         replication cancel, replication promote, replication start, replication status,
         shard accept-loss, shard add, shard remove, slots list, slots move, slots rebalance, snapshot create,
-        snapshot import, snapshot restore, snapshot schedule, status, upgrade, user create, user delete,
+        snapshot import, snapshot restore, snapshot salvage,
+        snapshot schedule, status, upgrade, user create, user delete,
         user list, user update""",
     Support.REFUSES: """
         az kill, az pause, az resume, az start, down, node kill, node pause, node resume, node start,

@@ -25,6 +25,7 @@ from azimuth.cli.output import make_console, print_json
 from azimuth.cli.snapshot.archive import archive_json, maybe_delete_archive, print_archives
 from azimuth.cli.snapshot.import_files import import_command
 from azimuth.cli.snapshot.restore import restore
+from azimuth.cli.snapshot.salvage import salvage
 from azimuth.cli.snapshot.schedule import schedule
 from azimuth.cli.snapshot.stores import bar, key_provider, open_store, size_text, store_option, vars_of
 from azimuth.cluster.control.local.launcher import Launcher
@@ -395,5 +396,5 @@ def describe_table(found: SnapshotSet) -> Table:
     return table
 
 
-for command in (restore, import_command, schedule):
+for command in (restore, import_command, salvage, schedule):
     snapshot_group.add_command(command)

@@ -176,7 +176,8 @@ def shard_problem(
         return None
     return (
         f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}): "
-        "check that their volumes are mounted; else restore a snapshot into a new cluster "
+        "check that their volumes are mounted; else save the surviving copy with "
+        "`azimuth snapshot salvage NAME`, and restore that or an older snapshot into a new cluster "
         "(docs/operate/recovery.md)"
     )
 
