@@ -334,7 +334,12 @@ _SCRIPTS: Final = {
     rule.lua: b" ".join((_definitions([rule.lua]) + _RUN_ALONE).split()) for rule in _RULES.values()
 }
 # Every user may run exactly these scripts. That grants nothing: the engine checks each command they call.
-ACL_RULES: Final = tuple(f"+eval|{script.decode()}" for script in _SCRIPTS.values())
+# front/engine/acl_rules.py adds the scripts for the modules that the engine has.
+ACL_RULES: Final = tuple(
+    f"+eval|{script.decode()}"
+    for lua, script in _SCRIPTS.items()
+    if all(lua != rule.lua for rule in module_rewrites.RULES.values())
+)
 
 
 def safe_arity(name: str, table: CommandTable) -> int | None:

@@ -26,7 +26,7 @@ from itertools import accumulate
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.engine.reply_rewriting import change_pairs, change_text
-from azimuth.cluster.front.protocol.command_table import Disposition, policy
+from azimuth.cluster.front.protocol.command_table import Disposition, permanent_refusal, policy
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_integer, encode_map
 
 _REPLICAS: Final = re.compile(rb"^connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*", re.M)
@@ -228,9 +228,9 @@ def _of_clients(found: re.Match[bytes]) -> bytes:
 
 
 def _is_clients(command: bytes) -> bool:
-    disposition, _ = policy(command.decode())
+    name = command.decode()
     # The node sends CONFIG SET far more often than clients do.
-    return disposition not in (Disposition.LOCAL, Disposition.REFUSED) and command != b"config|set"
+    return policy(name)[0] is not Disposition.LOCAL and not permanent_refusal(name) and name != "config|set"
 
 
 def of_clients(reply: bytes, answered: Sequence[bytes] = ()) -> bytes:
