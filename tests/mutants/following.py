@@ -90,8 +90,8 @@ MUTANTS = (
     Mutant(
         why="the native path executes a transaction that was queued before the start",
         file="cluster/native/c/route.c",
-        old="(request->writes || client->transaction.is_open)",
-        new="request->writes",
+        old="front->policy.holds_writes && request->writes",
+        new="false",
         test=NODE + "test_transaction_that_was_queued_before_the_start_is_refused",
     ),
 )

@@ -15,8 +15,8 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
         return REASON_UNAVAILABLE;
     if (front->policy.holds_commands)
         return REASON_HELD;
-    if (front->policy.holds_writes && (request->writes || client->transaction.is_open))
-        return REASON_HELD; /* the transaction may have queued a write before the policy changed */
+    if (front->policy.holds_writes && request->writes)
+        return REASON_HELD;
     if (client->is_restricted)
         return REASON_COMMAND;
     if (front->route == ROUTE_LEADER)
