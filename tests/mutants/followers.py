@@ -3,7 +3,7 @@
 from tests.mutants import Mutant
 
 SIM = "tests/sim/test_followers.py::"
-RANDOM = SIM + "test_followers_get_exactly_the_committed_stream_under_all_faults"
+RANDOM = SIM + "test_followers_get_exactly_the_committed_stream_under_all_faults[1]"
 READER = "cluster/shard/log_reader.py"
 FOLLOWER = "cluster/node/psync/follower.py"
 MUTANTS = (

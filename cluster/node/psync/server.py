@@ -154,7 +154,7 @@ class Followers:
         kept = [] if context.snapshots is None else context.snapshots.kept
         first_index, end = context.raft.first_index, context.replica.stream.offset
         offsets = (snapshot.offset for snapshot in kept if snapshot.index >= first_index - 1)
-        start = 0 if first_index == 1 and not kept else min(offsets, default=end)
+        start = 0 if first_index == 1 else min(offsets, default=end)
         first_id, own_id = (
             redis_shard_id(context.topology.cluster_id, context.spec.shard),
             self._replication_id().decode(),
