@@ -52,7 +52,7 @@ def followers_at(stage: Stage, machine: Machine) -> int:
 
 
 def write_until(stage: Stage, condition) -> None:
-    for _ in range(3_000):
+    for _ in range(300):
         if condition():
             return
         stage.acked(stage.set())

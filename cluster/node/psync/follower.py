@@ -242,7 +242,10 @@ class Follower:
         if self._needed_index is None:
             self._needed_index = self._services.probes.commit_index_after(self.probe)
         if self._needed_index is None or context.replica.stream.index < self._needed_index:
-            reason = "this node is behind its shard, or has no primary that runs a release newer than 0.2.0"
+            reason = (
+                "this node is behind its shard's primary or cannot reach it; try another node. "
+                "If the primary runs release 0.2.0, finish the upgrade first"
+            )
             self._check_progress(PRIMARY_TIMEOUT_US, reason)
             return
         if context.installing:
