@@ -4,13 +4,16 @@ The engine applies the effects as a replica, exactly as the shard's members did.
 replay, however late it runs. The data go from the store to the engine without being written to disk.
 """
 
+import errno
 import hmac
+import os
 import secrets
 import select
 import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -19,7 +22,8 @@ import redis
 
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, last_words
+from azimuth.cluster.runtime.valkey.binary import last_words
+from azimuth.cluster.runtime.valkey.pipe_load import empty_rdb_like
 from azimuth.cluster.shard.archive.layout import BaseHeader
 
 CONNECT_S: Final = 30.0
@@ -43,17 +47,23 @@ def replay_into(client: Any, reader: ReplaySource, end: int, on_bytes: Callable[
     `on_bytes` gets the size of each piece that was sent. Raises EngineError if the engine does not apply
     everything, and the errors of `reader`.
     """
-    log = Path(client.config_get("dir")["dir"], "engine.log")
-    base = reader.base
+    directory = Path(client.config_get("dir")["dir"])
+    log, base, pieces = directory / "engine.log", reader.base, iter(reader.base_file())
+    first = next(pieces, b"")
     with _connected_replica(client) as connection:
         try:
-            head = f"+FULLRESYNC {secrets.token_hex(20)} {base.offset}\r\n${base.size or len(EMPTY_RDB)}\r\n"
-            connection.sendall(head.encode() + (b"" if base.size else EMPTY_RDB))
-            _send(connection, reader.base_file(), on_bytes)
-            _wait_for_offset(client, connection, base.offset)  # a loading engine may read beyond the file
-            _send(connection, reader.effects(), on_bytes)
+            empty = empty_rdb_like(first)
+            connection.sendall(
+                f"+FULLRESYNC {secrets.token_hex(20)} {base.offset}\r\n${len(empty)}\r\n".encode() + empty
+            )
+            _wait_for_offset(client, connection, base.offset)
+            if first:
+                pipe = directory / client.config_get("dbfilename")["dbfilename"]
+                _load_through(pipe, client, _reported(chain([first], pieces), on_bytes))
+            for piece in _reported(reader.effects(), on_bytes):
+                connection.sendall(piece)
             _wait_for_offset(client, connection, end)
-        except (ConnectionError, redis.exceptions.ConnectionError):
+        except (ConnectionError, redis.exceptions.RedisError):
             raise EngineError(f"the engine does not accept the archived data: {last_words(log)}") from None
     if client.info("stats").get("unexpected_error_replies"):
         raise EngineError(f"the engine could not apply an archived command: {_first_refusal(log)}")
@@ -63,10 +73,7 @@ def _connected_replica(client: Any) -> socket.socket:
     """Make the engine a replica of this process, and return its connection once it has asked for data."""
     secret = secrets.token_hex(32)
     client.config_set("masterauth", secret, "repl-timeout", REPLICATION_TIMEOUT_S)
-    try:
-        client.config_set("repl-diskless-load", "flush-before-load")
-    except redis.exceptions.ResponseError:  # before Valkey 8.1
-        client.config_set("repl-diskless-load", "swapdb")
+    client.config_set("repl-diskless-load", "on-empty-db")  # through a file, a sync ends up to a second late
     deadline = time.monotonic() + CONNECT_S * slowness()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         client.execute_command("REPLICAOF", *listener.getsockname())
@@ -96,10 +103,37 @@ def _handshake(connection: socket.socket, secret: bytes) -> bool:
     return False
 
 
-def _send(connection: socket.socket, pieces: Iterable[bytes], on_bytes: Callable[[int], None]) -> None:
+def _reported(pieces: Iterable[bytes], on_bytes: Callable[[int], None]) -> Iterator[bytes]:
     for piece in pieces:
-        connection.sendall(piece)
+        yield piece
         on_bytes(len(piece))
+
+
+def _load_through(pipe: Path, client: Any, pieces: Iterable[bytes]) -> None:
+    """Make the engine load the RDB file `pieces` from a named pipe in place of its own file. In a full sync,
+    an engine with certain modules would first write the data to disk (runtime/valkey/pipe_load.py)."""
+    pipe.unlink(missing_ok=True)
+    os.mkfifo(pipe, 0o600)
+    with client.client() as loader:
+        loader.connection.send_command("DEBUG", "RELOAD", "NOSAVE")
+        while (descriptor := _open_if_read(pipe)) is None:
+            if loader.connection.can_read(POLL_S):
+                raise ConnectionResetError
+        pipe.unlink()  # the engine opens the path again after the load, and must not block then
+        os.set_blocking(descriptor, True)
+        with os.fdopen(descriptor, "wb") as file:
+            file.writelines(pieces)
+        loader.connection.read_response()
+
+
+def _open_if_read(pipe: Path) -> int | None:
+    """Open a named pipe for writing, or return None if no process reads it yet."""
+    try:
+        return os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return None
 
 
 def _wait_for_offset(client: Any, connection: socket.socket, offset: int) -> None:

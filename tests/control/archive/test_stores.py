@@ -12,7 +12,7 @@ from azimuth.cluster.runtime.security.master_keys import FileProvider
 from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.plan import NotRestorable
 from azimuth.cluster.shard.archive.writer import ShardWriter
-from tests.control.snapshots.conftest import place  # noqa: F401
+from tests.control.snapshots.conftest import bucket, place  # noqa: F401
 from tests.shard.archive.support import POLICY, ShardLog, keys_at
 
 
