@@ -18,7 +18,9 @@ from azimuth.cluster.control.snapshots.store import CHUNK_BYTES, open_new, write
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, with_other_head
 
-AUX, FUNCTION = 0xFA, 0xF5
+AUX, FUNCTION, MODULE_AUX = 0xFA, 0xF5, 0xF7
+_FLOAT_BYTES: Final = {3: 4, 4: 8}  # by the tag of an item in a module's data
+_STRING_TAG: Final = 5
 _LENGTH_32: Final = 0x80
 _NAME: Final = re.compile(rb"\bname=[\"']?(\w+)", re.IGNORECASE)
 
@@ -33,7 +35,11 @@ def make_portable(rdb: Path) -> dict[str, bool]:
     with open(rdb, "rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         at = len(COMMON_HEAD)
         head = data[:at]
-        while data[at] in (AUX, FUNCTION):
+        while data[at] in (AUX, FUNCTION, MODULE_AUX):
+            if data[at] == MODULE_AUX:  # such as search indexes, which come before the functions
+                end = _end_of_module_data(data, at + 1)
+                head, at = head + data[at:end], end
+                continue
             stored, end = _string(data, at + 1)
             code = stored
             if data[at] == AUX:  # a name and a value
@@ -53,6 +59,18 @@ def make_portable(rdb: Path) -> dict[str, bool]:
         if head != data[:at]:
             _replace_head(rdb, data, at, head)
     return found
+
+
+def _end_of_module_data(data: mmap.mmap, at: int) -> int:
+    """Return the end position of the module's id and tagged items that begin at position `at`."""
+    tag, at = _length(data, _length(data, at)[1])
+    while tag:
+        if tag in _FLOAT_BYTES:
+            at += _FLOAT_BYTES[tag]
+        else:
+            _, at = _string(data, at) if tag == _STRING_TAG else _length(data, at)
+        tag, at = _length(data, at)
+    return at
 
 
 def _replace_head(rdb: Path, data: mmap.mmap, head_bytes: int, head: bytes) -> None:
