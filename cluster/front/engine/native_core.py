@@ -64,7 +64,7 @@ class Policy(NamedTuple):
     """The node's state that decides which commands C may take."""
 
     holds_commands: bool = False  # all commands go to Python
-    holds_writes: bool = False  # writes and transactions go to Python, which refuses them
+    holds_writes: bool = False  # writes go to Python, which refuses them
     holds_scripts: bool = False  # scripts that may write go to Python
     holds_publishers: bool = False  # PUBLISH and scripts go to Python (node/publication_queue.py)
     may_be_busy: bool = False  # a long script may be running, so Python queues transactions
