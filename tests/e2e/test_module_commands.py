@@ -251,8 +251,8 @@ def change_stored_document(directory, name):
     for place, piece in enumerate(found.pieces):
         path = directory / name / piece.file
         data = path.read_bytes()
-        if b"name-007" in data:
-            data = data.replace(b"name-007", b"nome-007")[:-8] + bytes(8)  # without the RDB checksum
+        if b"one-text" in data:
+            data = data.replace(b"one-text", b"two-text")[:-8] + bytes(8)  # without the RDB checksum
             path.write_bytes(data)
             sums = {"sha256": hashlib.sha256(data).hexdigest(), "crc32c": google_crc32c.value(data)}
             changed = replace(piece, snapshot=replace(piece.snapshot, **sums))
@@ -279,14 +279,10 @@ def test_values_survive_moves_snapshots_and_restores_and_changes_are_found(make_
     cluster.wait_caught_up()
     assert mismatches(cluster) == []
     write_on_replica_only(cluster, victim, "JSON.SET", "{b}doc", "$[4000]", '"other"')
-    with cluster.client() as client:
-        client.set("{b}written", 1)  # the background check pauses while nothing is written
-    wait_until(lambda: '"{b}doc" has another value' in cluster.overview()["reason"], "the background check")
     write_on_replica_only(cluster, victim, "BF.ADD", "{b}bf", "other")
     assert mismatches(cluster) == ["{b}bf", "{b}doc"]
     cluster.close()
 
-    modules = ("--module", JSON, "--module", BLOOM)
     for options in ((), ("--no-pause",)):
         target = make_cluster(shards=1, modules=(JSON, BLOOM))
         azimuth(target, "snapshot", "restore", "all", *store, *options)
@@ -297,8 +293,20 @@ def test_values_survive_moves_snapshots_and_restores_and_changes_are_found(make_
             assert client.json().arrlen("{b}doc") == 5_000 and client.bf().exists("{b}bf", 999)
         target.close()
 
-    change_stored_document(tmp_path / "store", "all")
-    done = run_azimuth(cluster.launcher.directory, "snapshot", "verify", "all", *store, *modules)
+
+@needs_modules
+def test_verify_and_the_background_check_find_a_changed_document(make_cluster, tmp_path):
+    cluster, store = make_cluster(plain=True, modules=(JSON,)), ("--store", str(tmp_path))
+    with cluster.node_client(cluster.primary()) as client:
+        client.json().set("doc", "$", "one-text")  # too short to be compressed
+    cluster.wait_caught_up()
+    write_on_replica_only(cluster, follower(cluster), "JSON.SET", "doc", "$", '"two-text"')
+    wait_until(lambda: '"doc" has another value' in cluster.overview()["reason"], "the background check")
+
+    azimuth(cluster, "snapshot", "create", "all", *store)
+    azimuth(cluster, "snapshot", "verify", "all", *store)
+    change_stored_document(tmp_path, "all")
+    done = run_azimuth(cluster.launcher.directory, "snapshot", "verify", "all", *store)
     assert done.returncode == 1 and "loads, but its digest is" in done.stderr
 
 

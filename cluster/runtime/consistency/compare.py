@@ -5,7 +5,7 @@ digest. A digest also depends on a value's encoding and on the member's clock, s
 nothing. Such keys, large keys and streams (whose digest omits consumer groups) are compared by content, one
 window at a time. Only a window that differs twice in a row is a mismatch.
 
-The engine's digest does not see JSON documents, filters and sketches, so a batch also compares their DUMP.
+The engine's digest does not see JSON documents, filters and sketches, so a batch also reads those.
 
 Each window is read at one offset on all members, but clients write between two windows. So a value that
 changes during the check is never reported by mistake, though a part of it may be skipped in this pass.
@@ -14,6 +14,7 @@ changes during the check is never reported by mistake, though a part of it may b
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import zip_longest
 from typing import Any, Final, Protocol
 
 from azimuth.cluster.errors import clipped
@@ -202,24 +203,21 @@ class Comparison:
         """Return the keys whose digest differs between the primary and any replica. Pass the remaining keys
         to the `on_key` callback as equal."""
         more = await self._expiry_commands(database, keys) if self._with_expiry_times else []
-        more += await self._dump_commands(database, keys) if self._members.has_modules else []
+        more += await self._module_commands(database, keys) if self._members.has_modules else []
         found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *more])
 
-        def by_key(replies: Replies) -> dict[bytes, list[object]]:
-            digests, *others = replies
-            grouped = {key: [digest] for key, digest in zip(keys, digests or (), strict=False)}
-            for words, reply in zip(more, others, strict=True):
-                grouped.get(words[1], []).append(reply)
-            return grouped
-
-        ours, theirs = by_key(found.primary), [by_key(replies) for replies in found.replicas.values()]
-        different = []
+        digests, *ours = found.primary
+        suspects = set() if digests else set(keys)
+        for their_digests, *theirs in found.replicas.values():
+            pairs = zip_longest(keys, digests or (), their_digests or ())
+            suspects.update(key for key, digest, their_digest in pairs if digest != their_digest)
+            for words, one, other in zip(more, ours, theirs, strict=True):
+                if _documents_differ([one], [other], 0) if words[0] == b"JSON.GET" else one != other:
+                    suspects.add(words[1])
         for key in keys:
-            if key in ours and all(each.get(key) == ours[key] for each in theirs):
+            if key not in suspects:
                 self._on_key(database, key, None)
-            else:
-                different.append(key)
-        return different
+        return [key for key in keys if key in suspects]
 
     async def _expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
         """Return the commands that read the expiry times of `keys` and of their hash fields. These need their
@@ -234,10 +232,12 @@ class Comparison:
                     commands.append((b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names))
         return commands
 
-    async def _dump_commands(self, database: int, keys: list[bytes]) -> list[Command]:
+    async def _module_commands(self, database: int, keys: list[bytes]) -> list[Command]:
         """Return the commands that read those of `keys` whose values the engine's digest does not see."""
         kinds = await self._members.read_primary(database, [(b"TYPE", key) for key in keys])
-        return _dumps([key for key, kind in zip(keys, kinds, strict=True) if kind in module_digest.TYPES])
+        unseen = {key: kind for key, kind in zip(keys, kinds, strict=True) if kind in module_digest.TYPES}
+        documents: list[Command] = [(b"JSON.GET", key) for key in unseen if unseen[key] == module_digest.JSON]
+        return documents + _dumps([key for key in unseen if unseen[key] != module_digest.JSON])
 
     async def compare_key(self, database: int, key: bytes) -> Mismatch | None:
         """Compare the whole value of `key` between primary and replicas. Return the first difference, or None

@@ -41,10 +41,16 @@ def is_allowed(words: Command) -> bool:
 
 async def comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
     """Return the `replies` to `commands` in a short form that does not depend on the member."""
+    if any(words[0] == b"JSON.GET" for words in commands):  # a summary may take seconds
+        return await asyncio.to_thread(_comparable, commands, replies)
+    return _comparable(commands, replies)
+
+
+def _comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
     found = []
     for words, reply in zip(commands, replies, strict=True):
         if words[0] == b"JSON.GET" and isinstance(reply, bytes):
-            found.append(await asyncio.to_thread(json_numbers.summary, reply))
+            found.append(json_numbers.summary(reply))
         elif words[0] == b"DUMP" and isinstance(reply, bytes):
             found.append(condensed(reply[:-DUMP_TRAILER_BYTES]))
         else:
