@@ -379,6 +379,14 @@ class ValueReader:
         yield from (None for run in self._buffer.runs(count, _skip_array_element) if run is None)
 
 
+def skip_module_data(data: bytes, at: int) -> int:
+    """Skip a module's id and its tagged items, which must be complete and valid."""
+    tag, at = read_length(data, skip_length(data, at))
+    while tag:
+        tag, at = read_length(data, _MODULE_ITEMS[tag](data, at))
+    return at
+
+
 def discarded(sections: Sections) -> Reading[None]:
     """Read `sections` to their end without keeping them."""
     yield from (None for section in sections if section is None)

@@ -8,6 +8,7 @@ from azimuth.cluster.control.snapshots.restore import run
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.control.snapshots.test_round_trip import KEYS, foreign, port_of
 from tests.e2e.conftest import RunningCluster
+from tests.support.importing import import_file
 
 __all__ = ["foreign"]
 pytestmark = pytest.mark.e2e
@@ -24,7 +25,7 @@ def new():
 
 def import_into(cluster, source):
     options = UpOptions(shards=1, port=int(port_of(1)))
-    return run.import_file(source.directory / "dump.rdb", cluster.launcher, options, no_report)
+    return import_file(source.directory / "dump.rdb", cluster.launcher, options, no_report)
 
 
 @pytest.mark.parametrize("writes", [True, pytest.param(False, marks=nightly)])

@@ -24,13 +24,14 @@ from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
 from azimuth.cluster.control.snapshots.restore import run as restore
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
-from azimuth.cluster.control.snapshots.restore.run import import_file, restore_set
+from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
 from tests.control.snapshots.conftest import Valkey, connect, make_set
 from tests.control.snapshots.test_round_trip import KEYS, azimuth, check_holds, cluster_client, foreign
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
+from tests.support.importing import import_file
 
 __all__ = ["foreign", "make_cluster"]
 pytestmark = pytest.mark.e2e

@@ -15,13 +15,14 @@ from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore import new_cluster
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
 from azimuth.cluster.control.snapshots.restore.new_cluster import ShardFile, Source
-from azimuth.cluster.control.snapshots.restore.run import file_source, import_file, restore_set
+from azimuth.cluster.control.snapshots.restore.run import file_source, restore_set
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.control.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, rewritten
+from tests.support.importing import import_file
 from tests.support.waiting import wait_until
 
 MakeValkey = Callable[..., Valkey]

@@ -1,0 +1,8 @@
+"""An import of one file, for tests that need data in a cluster."""
+
+from azimuth.cluster.control.snapshots.imports.run import import_files
+
+
+def import_file(path, launcher, options, report):
+    """Import the RDB file `path`, and return the statistics of its restore."""
+    return import_files([str(path)], launcher, options, report).restored
