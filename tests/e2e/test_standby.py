@@ -14,8 +14,8 @@ import redis
 
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
-from azimuth.cluster.control.snapshots.restore.run import import_file
 from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.support.importing import import_file
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import REDIS_ERRORS
 from tests.support.stock_engine import stock_engine, valkey_binary
