@@ -9,8 +9,11 @@ import pytest
 import redis
 
 from azimuth.cluster.control.replication.report import describe
+from azimuth.cluster.control.replication.start import plan_start
 from azimuth.cluster.control.replication.target import Target
+from azimuth.cluster.control.replication.url import parse_url
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.conftest import DEADLINE_S, NO_RETRY, RunningCluster, wait_until
 from tests.support.programs import free_port, run_azimuth
@@ -295,6 +298,23 @@ def test_promote_refuses_a_source_in_use_and_can_pause_it(sharded):
             server.call("CLIENT", "UNPAUSE")
 
 
+def test_start_and_promote_that_reached_one_shard_are_finished_by_running_them_again(sharded):
+    target = Target(sharded.cluster.launcher, sharded.cluster.admin)
+    with source_server(valkey_binary()) as server:
+        fill(server.client, 10)
+        request = plan_start(target, parse_url(server.url)).request
+        target.change("0001", request)
+        assert "`azimuth replication start` again" in sharded.succeed("status")["reason"]
+        assert "nothing to promote" in sharded.fail("promote")
+        assert sharded.succeed("start", server.url, "--wait")["id"] == request.id
+        with source_server(valkey_binary()) as other:
+            assert "already follows another source" in sharded.fail("start", other.url)
+        target.change("0001", admin_pb2.ReplicationRequest(action="promote", id=request.id))
+        assert "nothing is discarded" in sharded.fail("cancel", "--discard")
+        assert sharded.succeed("promote")["state"] == "promoted"
+        assert_equal_data([server.client], sharded.primary_clients())
+
+
 def test_lost_source_needs_force(sharded):
     with source_server(valkey_binary()) as server:
         server.client.set("{a}", 1)
@@ -358,6 +378,9 @@ def test_start_names_the_cause_and_changes_nothing(sharded):
 def test_tls_with_a_client_certificate_into_a_secured_cluster_shows_no_password(make_cluster, short_path):
     migration = Migration(make_cluster(tls=True, encrypt=f"file:{short_path / 'master.keys'}"))
     launcher = migration.cluster.launcher
+    login = {"username": "app", "password": "a-password-of-this-cluster"}
+    words = ("user", "create", "app", "--password-file", "-")
+    run_azimuth(launcher.directory, *words, stdin=login["password"]).check_returncode()
     files = launcher.config.tls_in(launcher.directory)
     ca, cert, key = (str(files / name) for name in ("ca.crt", "0001-001.crt", "0001-001.key"))
     port, secret = free_port(), "s3cr3t-word"
@@ -381,7 +404,7 @@ def test_tls_with_a_client_certificate_into_a_secured_cluster_shows_no_password(
             load.wait_for_more()
         outputs += [json.dumps(migration.succeed("status")), migration.events()]
         assert migration.succeed("promote")["verified"]
-        assert_equal_data([server.client], migration.primary_clients(ssl=True, ssl_ca_certs=ca))
+        assert_equal_data([server.client], migration.primary_clients(ssl=True, ssl_ca_certs=ca, **login))
     assert secret not in "".join(outputs)
     files = [path for path in launcher.directory.rglob("*") if path.is_file()]
     assert [path for path in files if secret.encode() in path.read_bytes()] == []

@@ -74,7 +74,12 @@ def promote(target: Target, *, pause_s: int, timeout_s: float, on_progress: Prog
     goals = cutover.stop_writes_and_catch_up(on_progress)
     behind = [it for it in earlier if not has_reached(primaries[it].replication.sources, goals)]
     omitted = omission_warnings(describe(target.primaries()))
-    after = _promote_shards(target, report["id"], on_progress, force=False)
+    try:
+        after = _promote_shards(target, report["id"], on_progress, force=False)
+    except BaseException as error:
+        if pause_s:
+            error.add_note(f"The source stays paused for up to {pause_s} s.")
+        raise
     primaries = target.wait_for_primaries()
     result = Promotion(describe(primaries), paused_until=cutover.paused_until)
     if problem := source_problem(after):
@@ -242,7 +247,7 @@ def _promote_shards(
                 reply = target.change(shard, request)
     except (AzimuthError, KeyboardInterrupt, SystemExit) as error:
         error.add_note(
-            "Some shards may be promoted: keep the source's clients stopped, and repeat the command"
+            "Some shards may be promoted: keep the source's clients stopped, and repeat the command."
         )
         raise
     return reply.source
