@@ -12,6 +12,7 @@ import pytest
 import redis
 
 from azimuth.cluster import native
+from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.control.snapshots.catalog import load_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
@@ -20,13 +21,16 @@ from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.engine.module_writes import random_float
-from tests.support.modules import BLOOM, JSON, needs_modules
+from tests.support.modules import ALL, BLOOM, JSON, needs_modules
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import REDIS_ERRORS
 from tests.support.stock_engine import redis8_binary
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 PASSWORD = "a-password-of-some-length"
+ANY_COMMAND = (
+    "#!lua name=any\nredis.register_function('any', function(k, a) return redis.call(unpack(a)) end)"
+)
 USERS = {
     "admin": "~* &* +@all",
     "app": "~*app:* +@all -@dangerous +restore",  # CF.LOADCHUNK needs RESTORE
@@ -107,9 +111,6 @@ def test_redis_py_works_unchanged(secured, protocol):
 @needs_modules
 def test_rights_and_refusals_hold_in_transactions_scripts_and_functions(secured):
     mine, secret = "{b}app:1", "{b}secret"  # in the first shard
-    library = (
-        "#!lua name=any\nredis.register_function('any', function(k, a) return redis.call(unpack(a)) end)"
-    )
     primary = secured.primary()
     with (
         connect(secured, "admin", node=primary) as admin,
@@ -117,7 +118,7 @@ def test_rights_and_refusals_hold_in_transactions_scripts_and_functions(secured)
         connect(secured, "reader", node=primary) as reader,
     ):
         admin.json().mset([(mine, "$", 1), (secret, "$", 2)])
-        admin.function_load(library, replace=True)
+        admin.function_load(ANY_COMMAND, replace=True)
         assert reader.json().get(mine) == 1
         assert reader.eval_ro("return redis.call('JSON.MGET', KEYS[1], KEYS[1], '.')", 1, mine) == ["1", "1"]
         with pytest.raises(redis.exceptions.NoPermissionError):
@@ -345,3 +346,24 @@ def test_vector_sets_of_redis_8_run_once_the_operator_allows_them(make_cluster):
         assert client.execute_command("VSIM", "vectors", "VALUES", 2, 1, 0, "COUNT", 1) == ["east"]
         assert azimuth(cluster, "commands", "deny", "vadd").split() == ["VSIM"]
         assert_refused(client)
+
+
+@needs_modules
+def test_function_from_before_a_module_was_added_gets_its_checks(make_cluster, monkeypatch):
+    monkeypatch.setenv("AZIMUTH_NATIVE", "0")
+    cluster = make_cluster(plain=True, encrypt=NEW_KEY_FILE)
+    with cluster.node_client(cluster.primary()) as client:
+        client.function_load(ANY_COMMAND)
+    azimuth(cluster, "upgrade", *(word for path in ALL for word in ("--module", path)))
+
+    def refusal():
+        with pytest.raises(redis.ResponseError) as raised:
+            client.fcall("any", 0, "TOPK.RESERVE", "top", 3)
+        return str(raised.value)
+
+    with cluster.node_client(cluster.primary()) as client:
+        wait_until(lambda: "decays at random" in refusal(), "the function is refused with the reason")
+        client.execute_command("FT.CREATE", "all", "ON", "JSON", "SCHEMA", "$[0]", "AS", "first", "NUMERIC")
+        client.json().set("doc", "$", [random_float(random.Random(seed)) for seed in range(100)])
+    azimuth(cluster, "snapshot", "create", "indexed")
+    azimuth(cluster, "snapshot", "verify", "indexed")
