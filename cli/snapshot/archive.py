@@ -2,7 +2,7 @@
 delete`."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,9 +12,11 @@ from azimuth.cli.output import print_json
 from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.stopped_settings import read_stored
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
-from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.errors import AzimuthError, ConfigError, shown
+from azimuth.cluster.runtime.settings.schema import with_values
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.shard.archive.layout import ARCHIVE_PREFIX
 
@@ -39,8 +41,11 @@ def archive_completed(launcher: Launcher, on_progress: Progress, *, wipe: bool) 
     If that fails, stops the nodes instead of running the block, and raises ClickException. `wipe` is whether
     the block would have deleted the data.
     """
-    complete_ms = 0
-    if launcher.config.durability != "async" and launcher.running() and not launcher.supervised():
+    if launcher.config.durability == "async" or launcher.supervised():
+        yield
+        return
+    complete_ms = None
+    if launcher.running():
         try:
             with launcher.admin(allow_expired_certificate=True) as admin:
                 complete_ms = complete_archive(admin, launcher.topology.shards, on_progress)
@@ -51,9 +56,25 @@ def archive_completed(launcher: Launcher, on_progress: Progress, *, wipe: bool) 
                 f"the nodes are stopped, but the log archive is incomplete ({error}). The missing writes are "
                 f"still in the nodes' logs, and are archived after `azimuth up`.{kept}"
             ) from None
+        except ConfigError:  # the certificates are unusable, which must not keep the nodes running
+            pass
+    is_unverified = complete_ms is None and _archives(launcher)
     yield
     if complete_ms:
         click.echo(f"the log archive is complete, up to {time_text(complete_ms)}")
+    elif is_unverified:
+        click.echo(
+            "azimuth: no node answered, so the log archive was not completed now. It may lack the last "
+            "writes, unless an earlier `azimuth down` has completed it",
+            err=True,
+        )
+
+
+def _archives(launcher: Launcher) -> bool:
+    """Return whether the settings in the files on this machine turn the log archive on."""
+    with suppress(AzimuthError, OSError):
+        return with_values(launcher.config, read_stored(launcher)).snapshots.archive_days > 0
+    return launcher.config.snapshots.archive_days > 0
 
 
 def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:
@@ -67,6 +88,7 @@ def archive_json(archive: "ArchiveSummary") -> dict[str, Any]:
         "ranges": ranges,
         "encrypted": archive.encrypted,
         "damage": archive.damage or None,
+        "unreachable_until": time_text(archive.unreachable_ms) if archive.unreachable_ms else None,
     }
 
 
@@ -82,6 +104,8 @@ def print_archives(archives: Sequence["ArchiveSummary"]) -> None:
                 click.echo(f"  gap: the {(first - archive.ranges[place - 1][1]) // 1000 - 1:,} s in between")
             times = f"{time_text(first)} to {time_text(last)}"
             click.echo(f"log archive of {archive.label}: can restore {times}")
+        if archive.unreachable_ms:
+            click.echo(f"  gap: {archive.unreachable_text()}")
 
 
 def maybe_delete_archive(store: SnapshotRepository, name: str, *, as_json: bool) -> bool:

@@ -148,11 +148,13 @@ class ProcessArchive:
             if request.pause_writes:
                 node.clients.pause_clients(PAUSE_US, writes_only=True)
             archiver.hurry()
+        # A migration's source cannot be held. Its writes that come later were not acknowledged here.
+        settled_ms = archiver.hurried_ms if node.following.record.is_active else archiver.marker.settled_ms
         return admin_pb2.ArchiveReply(
             enabled=archiver.is_enabled,
             active=archiver.is_active,
             archived_ms=archiver.marker.archived.time_ms,
-            settled_ms=archiver.marker.settled_ms,
+            settled_ms=settled_ms,
             backlog_done=archiver.backlog_done,
             failures=archiver.failures,
             failure=archiver.failure or archiver.marker.failure,

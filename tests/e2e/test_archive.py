@@ -106,8 +106,9 @@ def test_plain_cluster_is_restored_from_a_bucket_with_databases_and_shifted_expi
     boto3.client("s3").create_bucket(Bucket="archive-of-plain")
     store, old = "s3://archive-of-plain/prefix", make_cluster(plain=True)
     with redis.Redis(*old.addresses[0], db=3) as client:
-        client.set("early", 1)
-        azimuth(old.launcher.directory, "snapshot", "create", "makes-nodes-take-a-snapshot")
+        for _ in range(3):  # so that the archive needs a base, after which the stream is in database 3
+            client.incr("early")
+            old.admin.snapshot(old.primary(), lambda reply: None)
         azimuth(old.launcher.directory, "snapshot", "schedule", "--archive-days", "2", "--store", store)
         pass_a_second()
         client.hset("hash", mapping={"short": 1, "long": 2})
@@ -121,12 +122,15 @@ def test_plain_cluster_is_restored_from_a_bucket_with_databases_and_shifted_expi
         shift_ms_max = time.time() * 1000 - parse_time(then)
         with redis.Redis(*new.addresses[0], db=3) as client:
             assert sorted(client.keys()) == [b"early", b"hash", b"session"]
+            assert client.get("early") == b"3"
             shift_ms = client.pexpiretime("session") - expires_ms
             assert 50 < shift_ms < shift_ms_max
             short, long = client.execute_command("HPEXPIRETIME", "hash", "FIELDS", 2, "short", "long")
             assert (short > expires_ms + shift_ms / 2, long) == (True, -1)
     (archive,) = json.loads(azimuth(old.launcher.directory, "snapshot", "list", "--json"))["archives"]
     assert archive["from"] <= then <= archive["to"]
+    objects = boto3.client("s3").list_objects_v2(Bucket="archive-of-plain")["Contents"]
+    assert any(each["Key"].endswith(".part") for each in objects)
 
 
 @pytest.mark.nightly

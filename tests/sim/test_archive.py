@@ -97,6 +97,8 @@ def test_marks_do_not_take_the_log_from_the_native_path(monkeypatch: pytest.Monk
     stage, events = ArchiveStage(native=True), []
 
     def script() -> None:
+        for machine in stage.others():
+            stage.node(machine).inner.snapshots._not_before_us = 1 << 62  # a snapshot does take the log
         stage.go(2 * SECOND)
         offset = stage.replica(stage.primary()).commit_offset
         monkeypatch.setattr(NodeLog, "debug", lambda log, event, **fields: events.append(event))
@@ -116,7 +118,7 @@ def test_next_primary_continues_the_archive_after_a_short_outage_of_the_store() 
     def script() -> None:
         stage.archive.interrupt_store(2 * SECOND)
         for _ in range(5):  # enough for every member to take snapshots beyond the archive
-            stage.write(8)
+            stage.write(3)
             stage.go(100 * MS)
         old = stage.primary()
         assert "cannot archive the log (the store is unavailable)" in stage.node(old).inner.archiver.problem()

@@ -65,16 +65,18 @@ def choose_plan(store: RepositoryStore, cluster_id: str, time_ms: int | None, re
     cluster, catalog = read_cluster_info(store, cluster_id), Catalog(store, cluster_id)
     if time_ms is None:
         archive = summarize(catalog)
-        if not archive.ranges:
-            raise NotRestorable(f"the log archive of {archive.label}: {archive.ranges_text()}")
+        if archive.unreachable_ms or not archive.ranges:
+            gap = f" has a gap: {archive.unreachable_text()};" if archive.unreachable_ms else ":"
+            raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}")
         time_ms = archive.ranges[-1][1]
+    deadline = time.monotonic() + RUNNING_LAG_MS / 1000
     while True:
         try:
             return Choice(catalog, cluster, with_relisting(catalog, partial(plan_restore, time_ms=time_ms)))
         except NotRestorable as error:
             archive, now_ms = summarize(catalog), time.time_ns() // 1_000_000
             end_ms = archive.ranges[-1][1] if archive.ranges else time_ms - 1
-            if not now_ms - RUNNING_LAG_MS < end_ms < time_ms <= now_ms:
+            if not now_ms - RUNNING_LAG_MS < end_ms < time_ms <= now_ms or time.monotonic() > deadline:
                 why = _why_not(archive, time_ms, now_ms, str(error))
                 raise NotRestorable(
                     f"{time_text(time_ms)} cannot be restored from the log archive of {archive.label}: "
@@ -89,9 +91,9 @@ def _why_not(archive: ArchiveSummary, time_ms: int, now_ms: int, reason: str) ->
     if time_ms > now_ms:
         return "that is in the future"
     if not archive.ranges:
-        return reason
+        return f"the archive has a gap there ({reason})" if archive.unreachable_ms else reason
     if time_ms < archive.ranges[0][0]:
         return "that is before the archive begins"
-    if time_ms > archive.ranges[-1][1]:
-        return f"the archive ends earlier, or has a gap ({reason}). `--to-time latest` restores its end"
+    if time_ms > archive.ranges[-1][1] and not archive.unreachable_ms:
+        return "the archive ends earlier, and `--to-time latest` restores its end"
     return f"the archive has a gap there ({reason})"

@@ -25,15 +25,17 @@ class ArchiveIncomplete(AzimuthError):
     """The log archive may lack writes that were acknowledged."""
 
 
-def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progress: Progress) -> int:
+def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progress: Progress) -> int | None:
     """Hold the writes to `shards` and wait until the archive has all earlier ones.
 
-    Returns the whole second that restores them all, in Unix milliseconds, or 0 if no node archives. The
+    Returns the whole second that restores them all, in Unix milliseconds. Returns 0 if the cluster does not
+    archive, and None if no node answers. The
     writes stay held for some seconds, in which the caller must stop the nodes. Raises ArchiveIncomplete.
     """
     nodes = [node.id for shard in shards for node in shard.nodes]
-    if not any("archive_failures" in status.counters for status in admin.statuses(nodes).values()):
-        return 0
+    statuses = admin.statuses(nodes)
+    if not any("archive_failures" in status.counters for status in statuses.values()):
+        return 0 if statuses else None
     on_progress("completing the log archive")
     replies = admin.archive(nodes, pause_writes=True)
     watches = {shard.id: _Watch(shard, replies) for shard in shards}

@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 from azimuth.cluster.control.archive.keys import read_key
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.node.archive.archiver import LAG_MS_MAX
 from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids, read_cluster_info
 from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveObjectMissing
@@ -25,15 +26,19 @@ class ArchiveSummary:
     ranges: list[tuple[int, int]]  # the first and last restorable second of each range, in Unix milliseconds
     encrypted: bool = False
     damage: str = ""  # why the ranges could not be determined
+    unreachable_ms: int = 0  # the newest archived time, if a gap separates it from the last range
 
     @property
     def label(self) -> str:
         return f"{self.cluster.name} ({self.cluster.cluster_id})"
 
+    def unreachable_text(self) -> str:
+        return f"the log up to {time_text(self.unreachable_ms)} lacks a part, and cannot be restored"
+
     def ranges_text(self) -> str:
         """Describe the newest restorable ranges in words."""
         if not self.ranges:
-            return self.damage or "no time can be restored yet"
+            return self.damage or "no time can be restored"
         shown = [
             f"from {time_text(first)} to {time_text(last)}" for first, last in self.ranges[-RANGES_SHOWN:]
         ]
@@ -58,9 +63,26 @@ def summarize(catalog: Catalog) -> ArchiveSummary:
     try:
         cluster = read_cluster_info(catalog.store, catalog.cluster_id)
         encrypted = read_key(catalog.store, catalog.cluster_id) is not None
-        return ArchiveSummary(cluster, with_relisting(catalog, restorable_ranges), encrypted)
+        ranges = with_relisting(catalog, restorable_ranges)
+        return ArchiveSummary(cluster, ranges, encrypted, unreachable_ms=_unreachable_ms(catalog, ranges))
     except ArchiveDamaged as error:
         return ArchiveSummary(cluster, [], damage=str(error))
+
+
+def _unreachable_ms(catalog: Catalog, ranges: list[tuple[int, int]]) -> int:
+    """Return the newest archived time after `ranges` that a gap makes unusable, or 0. Shards that merely end
+    a few seconds apart are no gap."""
+    end_ms = ranges[-1][1] if ranges else 0
+    return max(
+        (
+            generation.max_ms
+            for generations in catalog.shards.values()
+            for generation in generations
+            if generation.tail is not None and generation.max_ms >= end_ms + 1000
+            if generation.base_for(generation.tail.end) is None or 0 < end_ms < generation.max_ms - LAG_MS_MAX
+        ),
+        default=0,
+    )
 
 
 def list_archives(store: RepositoryStore) -> list[ArchiveSummary]:

@@ -29,6 +29,7 @@ class Archiver:
         """Create the archiver, which is off until `configure` is called. `execute(words, on_reply)` runs a
         command on the primary's engine."""
         self.marker = TimeMarker(node.context, execute, node.wall_ms)
+        self.hurried_ms = 0  # when the current series of calls to `hurry` began, in Unix time
         self.failures = 0
         self.failure = ""  # why the last session ended, until one stores something
         self._node = node
@@ -149,6 +150,7 @@ class Archiver:
     def hurry(self) -> None:
         """Store every new entry at once for the next seconds, and retry sooner after an error."""
         if self._now_us() >= self._hurry_until_us:
+            self.hurried_ms = self._node.wall_ms()
             self.marker.settled_ms = 0  # commands in flight must precede the mark that counts
         self._hurry_until_us = self._now_us() + HURRY_US
         if self.is_active and self.marker.last_ms // 1000 < self._node.wall_ms() // 1000:

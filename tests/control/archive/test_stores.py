@@ -43,6 +43,18 @@ def test_archive_is_written_listed_and_pruned(store, place) -> None:  # noqa: F8
             choose_plan(store, "c1", time_ms, no_report)
 
 
+def test_latest_is_refused_if_a_gap_hides_newer_writes(store) -> None:
+    log = ShardLog(store)
+    for second in range(1, 6):
+        log.second(second)
+    store.delete([name for name in store.names("") if name.endswith(".log")][2])
+    for time_ms in (None, 5_000):
+        with pytest.raises(
+            NotRestorable, match=r"has a gap.*from 1970-01-01T00:00:01Z to 1970-01-01T00:00:02Z"
+        ):
+            choose_plan(store, "c1", time_ms, no_report)
+
+
 def test_one_of_several_clusters_must_be_chosen(store) -> None:
     with pytest.raises(ConfigError, match="no log archive"):
         choose_cluster(store, None)
