@@ -95,6 +95,7 @@ def test_last_write_before_a_power_cut_of_all_nodes_is_restored_at_a_time_in_the
 
 def test_marks_do_not_take_the_log_from_the_native_path(monkeypatch: pytest.MonkeyPatch) -> None:
     stage, events = ArchiveStage(native=True), []
+    stage.archive.policy = replace(stage.archive.policy, base_age_ms=FOREVER_MS)
 
     def script() -> None:
         for machine in stage.others():
