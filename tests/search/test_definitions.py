@@ -9,8 +9,8 @@ import pytest
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.search.definition_store import command_to_change, command_to_read, read_definitions
 from azimuth.cluster.front.search.definitions import (
+    Change,
     Definitions,
-    change_of,
     check_name,
     decode_definitions,
     deletes_documents,
@@ -33,17 +33,18 @@ pytestmark = needs_modules
 SCHEMAS = [
     "SCHEMA a TEXT",
     "SCHEMA a TEXT SORTABLE",
-    "ON HASH PREFIX 2 p: q: FILTER @n>1 LANGUAGE german LANGUAGE_FIELD l SCORE 0.5 SCORE_FIELD s PAYLOAD_FIELD y "
-    "MAXTEXTFIELDS NOHL NOFREQS STOPWORDS 2 x y SCHEMA a AS b TEXT WEIGHT 2.5 NOSTEM WITHSUFFIXTRIE INDEXEMPTY "
-    "SORTABLE UNF n NUMERIC INDEXMISSING SORTABLE t TAG SEPARATOR ; CASESENSITIVE g GEO NOINDEX h GEOSHAPE FLAT",
-    "ON JSON NOOFFSETS NOFIELDS STOPWORDS 0 SCHEMA $.t[*] AS t TAG SORTABLE $.v AS v VECTOR HNSW 10 TYPE FLOAT64 "
-    "DIM 4 DISTANCE_METRIC IP M 7 EF_CONSTRUCTION 33 $.w VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC COSINE "
-    "INDEXMISSING",
+    "ON HASH PREFIX 2 p: q: FILTER @n>1 LANGUAGE german LANGUAGE_FIELD l SCORE 0.5 SCORE_FIELD s "
+    "PAYLOAD_FIELD y MAXTEXTFIELDS NOHL NOFREQS STOPWORDS 2 x y "
+    "SCHEMA a AS b TEXT WEIGHT 2.5 NOSTEM WITHSUFFIXTRIE INDEXEMPTY SORTABLE UNF "
+    "n NUMERIC INDEXMISSING SORTABLE t TAG SEPARATOR ; CASESENSITIVE g GEO NOINDEX h GEOSHAPE FLAT",
+    "ON JSON NOOFFSETS NOFIELDS STOPWORDS 0 SCHEMA $.t[*] AS t TAG SORTABLE "
+    "$.v AS v VECTOR HNSW 10 TYPE FLOAT64 DIM 4 DISTANCE_METRIC IP M 7 EF_CONSTRUCTION 33 "
+    "$.w VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC COSINE INDEXMISSING",
 ]
 
 
 def change(engine, *args, stamp=b"1"):
-    return engine.call(*command_to_change(change_of(as_words(args), stamp)))
+    return engine.call(*command_to_change(Change(tuple(as_words(args)), stamp)))
 
 
 def read(engine, *other_names) -> Definitions:
@@ -63,8 +64,14 @@ def observed(engine):
     for name in ("i", "j", "k", "alias", "other"):
         if not isinstance(info := engine.call("FT.INFO", name), hiredis.ReplyError):
             info = as_map(info)
-            synonyms = {term: sorted(groups) for term, groups in as_map(engine.must("FT.SYNDUMP", name)).items()}
-            found[name] = [info[part] for part in shown], sorted(info.get(b"stopwords_list", [b"-"])), synonyms
+            synonyms = {
+                term: sorted(groups) for term, groups in as_map(engine.must("FT.SYNDUMP", name)).items()
+            }
+            found[name] = (
+                [info[part] for part in shown],
+                sorted(info.get(b"stopwords_list", [b"-"])),
+                synonyms,
+            )
     terms = engine.call("FT.DICTDUMP words")
     return found, terms if isinstance(terms, list) else []
 
@@ -76,7 +83,7 @@ def random_command(rng):
             f"FT.CREATE {index} {rng.choice(SCHEMAS)}",
             f"FT.CREATE {index} SCHEMA a TEXT PHONETIC dm:en",
             f"FT.CREATE {index} SCHEMA a NONSENSE",
-            f"FT.ALTER {rng.choice([index, alias])} SCHEMA ADD f{rng.randrange(4)} TAG",
+            f"FT.ALTER {rng.choice([index, alias])} SCHEMA ADD {rng.choice(['f', 'weight', 'sortable'])} TAG",
             f"FT.DROPINDEX {rng.choice([index, alias])}",
             f"FT.DROP {index} KEEPDOCS",
             f"FT.ALIASADD {alias} {index}",
@@ -147,7 +154,9 @@ def test_definitions_of_an_unknown_format_are_an_error():
 
 
 def test_commands_are_classified():
-    assert prefixes_to_create(as_words(["FT.CREATE i FILTER PREFIX PREFIX 2 a TEMPORARY SCHEMA PREFIX TAG"])) == [
+    assert prefixes_to_create(
+        as_words(["FT.CREATE i FILTER PREFIX PREFIX 2 a TEMPORARY SCHEMA PREFIX TAG"])
+    ) == [
         b"a",
         b"TEMPORARY",
     ]

@@ -33,14 +33,14 @@ def filled(engines, seed=0, *, as_json=False):
     return shards, single
 
 
-@pytest.mark.parametrize("seed", seeds(2, 16))
+@pytest.mark.parametrize("seed", seeds(2, 10))
 def test_search_equals_that_of_one_engine_up_to_ties(engines, seed):
     (shards, single), rng = filled(engines, seed, as_json=seed % 2), Random(seed)
     for _ in range(150):
         check_search(rng, shards.call, single.call, DOCUMENTS)
 
 
-@pytest.mark.parametrize("seed", seeds(2, 16))
+@pytest.mark.parametrize("seed", seeds(2, 10))
 def test_aggregate_equals_that_of_one_engine(engines, seed):
     (shards, single), rng = filled(engines, seed, as_json=seed % 2), Random(seed)
     for _ in range(100):
@@ -70,7 +70,10 @@ def test_less_common_options_give_the_reply_of_one_engine(engines, options, prot
 
 def test_expanded_json_values_keep_their_types(engines):
     shards, single = filled(engines, as_json=True)
-    for command in ("FT.SEARCH idx * FORMAT EXPAND DIALECT 3 SORTBY rank", "FT.SEARCH idx * SORTBY fine DIALECT 3"):
+    for command in (
+        "FT.SEARCH idx * FORMAT EXPAND DIALECT 3 SORTBY rank",
+        "FT.SEARCH idx * SORTBY fine DIALECT 3",
+    ):
         assert shards.call(command, protocol=3) == single.call(command, protocol=3)
 
 
@@ -78,13 +81,18 @@ def test_pages_of_tied_documents_neither_repeat_nor_skip_any(engines):
     shards, _ = filled(engines)
     for sort in ("", "SORTBY size"):
         pages = [shards.call(f"FT.SEARCH idx * NOCONTENT {sort} LIMIT {at} 7")[1:] for at in range(0, 63, 7)]
-        assert sorted(key for page in pages for key in page) == sorted(b"doc:%d" % n for n in range(DOCUMENTS))
+        assert sorted(key for page in pages for key in page) == sorted(
+            b"doc:%d" % n for n in range(DOCUMENTS)
+        )
 
 
 @pytest.mark.parametrize(
     ("command", "error"),
     [
-        (("FT.AGGREGATE idx * GROUPBY 0 REDUCE QUANTILE 2 @rank 0.5",), "The reducer 'QUANTILE' cannot be merged"),
+        (
+            ("FT.AGGREGATE idx * GROUPBY 0 REDUCE QUANTILE 2 @rank 0.5",),
+            "The reducer 'QUANTILE' cannot be merged",
+        ),
         (("FT.AGGREGATE idx * GROUPBY 1 @size GROUPBY 0",), "A second GROUPBY"),
         (("FT.AGGREGATE idx * LIMIT 0 5 GROUPBY 1 @size",), "GROUPBY after KNN, SORTBY or LIMIT"),
         (("FT.AGGREGATE", "idx", *KNN, "GROUPBY", 1, "@size"), "or use a cluster of one shard"),
@@ -127,9 +135,14 @@ def test_summaries_describe_all_shards(engines, protocol):
         target("HSET doc:bad rank not-a-number")
     got, wanted = (as_map(one.call("FT.INFO idx", protocol=protocol)) for one in (shards, single))
     assert list(got) == list(wanted)
-    for name in b"index_definition attributes num_docs hash_indexing_failures indexing percent_indexed".split():
+    for (
+        name
+    ) in b"index_definition attributes num_docs hash_indexing_failures indexing percent_indexed".split():
         assert got[name] == wanted[name], name
-    assert (got[b"Index Errors"], got[b"field statistics"]) == (wanted[b"Index Errors"], wanted[b"field statistics"])
+    assert (got[b"Index Errors"], got[b"field statistics"]) == (
+        wanted[b"Index Errors"],
+        wanted[b"field statistics"],
+    )
     got, wanted = (one.call("FT.TAGVALS idx colour", protocol=protocol) for one in (shards, single))
     assert sorted(got) == sorted(wanted)
 

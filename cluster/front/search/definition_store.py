@@ -1,17 +1,17 @@
 """The Lua scripts that change and read the index definitions in an engine.
 
 The search module cannot report its definitions completely: FT.INFO omits some options, and nothing lists
-aliases or dictionaries. So a change also records what is missing, in the same script. The records are terms in
-dictionaries of the module. These are not keys, but they are logged and saved together with the indexes, and
-FLUSHALL removes both.
+aliases or dictionaries. So a change also records what is missing, in the same script. The records are terms
+in dictionaries of the module. These are not keys, but they are logged and saved together with the indexes,
+and FLUSHALL removes both.
 
 | dictionary | terms |
 |---|---|
 | `azimuth:1:index:<name>` | `s<stamp>`; `d<number> <hex>`: pieces of `Index.parts`; `h<hash>` of the schema |
 | `azimuth:1:aliases`, `azimuth:1:dictionaries` | `n<hex>`: a name |
 
-The 1 is the version of this format. If an index has no records, or its schema does not have the recorded hash,
-it was created or changed outside Azimuth. Its definition is then reconstructed from FT.INFO.
+The 1 is the version of this format. If an index has no records, or its schema does not have the recorded
+hash, it was created or changed outside Azimuth. Its definition is then reconstructed from FT.INFO.
 """
 
 from collections.abc import Iterable
@@ -26,7 +26,8 @@ from azimuth.cluster.front.search.replies import as_map
 PIECE_CHARS: Final = 200  # a term has at most 255 characters
 
 # `describe` returns FT.INFO as a table, or nil. `records_of` names the dictionary of an index.
-LUA_HELPERS: Final = b"""
+LUA_HELPERS: Final = (
+    b"""
 local function text(value) return type(value) == 'table' and value.ok or value end
 local function as_map(list)
   local map = {}
@@ -42,7 +43,9 @@ local function terms(dictionary)
   return found.err and {} or found
 end
 local function records_of(name) return '%b1:index:' .. name end
-""" % RESERVED
+"""
+    % RESERVED
+)
 _RECORDS: Final = b"""
 local aliases, dictionaries = '%b1:aliases', '%b1:dictionaries'
 local function schema_hash(info)
@@ -63,8 +66,11 @@ local function is_recorded(info)
 end
 """ % (RESERVED, RESERVED)
 
-# ARGV: the stamp, the new parts in hex, the second word of the command in hex, and the command.
-_CHANGE: Final = LUA_HELPERS + _RECORDS + b"""
+# ARGV: the stamp, the new part in hex, the second word of the command in hex, and the command.
+_CHANGE: Final = (
+    LUA_HELPERS
+    + _RECORDS
+    + b"""
 local stamp, parts, name_term, command = ARGV[1], ARGV[2], 'n' .. ARGV[3], ARGV[4]:upper()
 local function run(first_term)
   if not first_term or #ARGV < first_term then return redis.pcall(unpack(ARGV, 4)) end
@@ -107,10 +113,15 @@ if records_parts then
 end
 redis.call('FT.DICTADD', records, 's' .. stamp)
 return command == 'FT.INFO' and redis.status_reply('OK') or reply
-""" % (PIECE_CHARS, PIECE_CHARS - 1)
+"""
+    % (PIECE_CHARS, PIECE_CHARS - 1)
+)
 
 # ARGV: further names that may be aliases or dictionaries.
-_READ: Final = LUA_HELPERS + _RECORDS + b"""
+_READ: Final = (
+    LUA_HELPERS
+    + _RECORDS
+    + b"""
 local function names_in(dictionary)
   local names = {}
   for at, name in ipairs(ARGV) do names[at] = name end
@@ -135,12 +146,13 @@ end
 for _, name in ipairs(names_in(dictionaries)) do words[#words + 1] = {name, terms(name)} end
 return {indexes, targets, words}
 """
+)
 
 
 def command_to_change(change: Change) -> Words:
     """Return the command that executes and records `change`. Its reply is that of the changing command."""
-    parts = b"".join(map(msgpack.packb, change.parts)).hex().encode()
-    return b"EVAL", _CHANGE, b"0", change.stamp, parts, change.words[1].hex().encode(), *change.words
+    part = msgpack.packb(change.part).hex().encode() if change.part else b""
+    return b"EVAL", _CHANGE, b"0", change.stamp, part, change.words[1].hex().encode(), *change.words
 
 
 def command_to_read(other_names: Iterable[bytes] = ()) -> Words:

@@ -41,13 +41,12 @@ class Change(NamedTuple):
 
     words: Words
     stamp: bytes = b""  # the index's stamp afterwards
-    parts: tuple[Words, ...] = ()  # what FT.CREATE or FT.ALTER adds to `Index.parts`
 
-
-def change_of(words: Sequence[bytes], stamp: bytes) -> Change:
-    """Return a client's command as a change."""
-    first = {b"FT.CREATE": 2, b"FT.ALTER": 4}.get(words[0].upper())
-    return Change(tuple(words), stamp, () if first is None else (tuple(words[first:]),))
+    @property
+    def part(self) -> Words:
+        """What the command adds to `Index.parts`. It is empty except for FT.CREATE and FT.ALTER."""
+        first = {b"FT.CREATE": 2, b"FT.ALTER": 4}.get(self.words[0].upper())
+        return () if first is None else self.words[first:]
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +73,9 @@ class Definitions:
             if name in wanted.indexes and _can_grow_into(index, wanted.indexes[name])
         }
         aliases = {
-            alias: name for alias, name in self.aliases.items() if name in kept and wanted.aliases.get(alias) == name
+            alias: name
+            for alias, name in self.aliases.items()
+            if name in kept and wanted.aliases.get(alias) == name
         }
         for alias in sorted(self.aliases.keys() - aliases.keys()):
             yield Change((b"FT.ALIASDEL", alias))
@@ -97,10 +98,11 @@ def _can_grow_into(index: Index, wanted: Index) -> bool:
 
 def _index_changes(name: bytes, index: Index | None, wanted: Index) -> Iterator[Change]:
     if index is None:
-        yield Change((b"FT.CREATE", name, *chain(*wanted.parts)), wanted.stamp, wanted.parts)
-    elif added := wanted.parts[len(index.parts) :]:
-        yield Change((b"FT.ALTER", name, b"SCHEMA", b"ADD", *chain(*added)), wanted.stamp, added)
-    elif index.stamp != wanted.stamp:
+        yield Change((b"FT.CREATE", name, *wanted.parts[0]), wanted.stamp)
+    # Parts are not joined, because a field named `weight` would become an option of the previous field.
+    for part in wanted.parts[1 if index is None else len(index.parts) :]:
+        yield Change((b"FT.ALTER", name, b"SCHEMA", b"ADD", *part), wanted.stamp)
+    if index is not None and index.stamp != wanted.stamp:
         yield Change((b"FT.INFO", name), wanted.stamp)  # changes only the stamp
     groups: dict[bytes, list[bytes]] = {}
     for group, term in sorted(wanted.synonyms - (index.synonyms if index else frozenset())):

@@ -14,7 +14,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.search.definitions import deletes_documents
-from azimuth.cluster.front.session.host import Route, SessionHost
+from azimuth.cluster.front.session.host import Route, SearchService, SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.front.session.transaction import Transaction
@@ -33,13 +33,12 @@ class SearchCommands:
 
     def execute(self, command: Command, spec: CommandSpec) -> None:
         """Answer a command that is about an index, or hold it."""
-        host = self._host
-        assert host.server_state.search is not None, "an engine with search commands belongs to a node"
+        host, search = self._host, _service_of(self._host)
         with suppress(ReadOnly):  # a replica passes the command on to the primaries
             if host.route(None, write=spec.is_write, readonly=False) is Route.WAIT:
                 self._pipeline.wait_for_primary(command)
                 return
-        start = partial(host.server_state.search.execute, self._client, spec, command.args)
+        start = partial(search.execute, self._client, spec, command.args)
         self._pipeline.request(command, start, Effect.WRITE if spec.is_write else Effect.READ)
 
     def maybe_drop_indexes(self, command: Command, spec: CommandSpec) -> bool:
@@ -68,17 +67,20 @@ class SearchCommands:
         return b""
 
 
+def _service_of(host: SessionHost) -> SearchService:
+    assert host.server_state.search is not None, "only the simulator's asynchronous front has none"
+    return host.server_state.search
+
+
 def check_queued(
     client: Client, host: SessionHost, transaction: Transaction, command: Command, spec: CommandSpec
 ) -> None:
     """Raise ReplyError if `command` cannot be added to `transaction` because of search."""
     search = host.server_state.search
-    if search is None:
-        return
     if spec.is_about_index:
-        search.authorize(client, spec)
+        _service_of(host).authorize(client, spec)
         transaction.deletes_documents |= deletes_documents(command.args)
-    elif spec.name in FLUSHES and search.spans_shards:
+    elif spec.name in FLUSHES and search is not None and search.spans_shards:
         raise Err(
             f"with a search module, {spec.name.upper()} drops indexes on all shards: send it outside MULTI"
         )

@@ -13,7 +13,7 @@ from azimuth.cluster.front.protocol.module_commands import SEARCH_WRITES
 from azimuth.cluster.front.protocol.resp import OK, encode_bulk
 from azimuth.cluster.front.search import replies
 from azimuth.cluster.front.search.definition_store import command_to_change, command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import Definitions, change_of, decode_definitions
+from azimuth.cluster.front.search.definitions import Change, Definitions, decode_definitions
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.shard.routing.gossip import FunctionsChange
 from azimuth.cluster.shard.sequencer import OnReply, Sequencer, SequencerHost, Task
@@ -36,7 +36,9 @@ class ClusterDefinitions(Sequencer):
     subject = "index definitions"
     _host: DefinitionsHost
 
-    def __init__(self, host: DefinitionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int) -> None:
+    def __init__(
+        self, host: DefinitionsHost, shards: Sequence[ShardId], own: ShardId, first_number: int
+    ) -> None:
         super().__init__(host, shards, own, first_number)
         self._stamps = first_number
 
@@ -71,17 +73,21 @@ class ClusterDefinitions(Sequencer):
             on_reply(Err("Not a command that changes index definitions").resp())
         elif len(self._shards) > 1 and words[0].upper() in _ADDING and size > DEFINITIONS_BYTES_MAX:
             limit = f"{DEFINITIONS_BYTES_MAX >> 20} MB"
-            on_reply(Err(f"Indexes, synonyms and dictionaries would take more than {limit}: remove some").resp())
+            on_reply(
+                Err(f"Indexes, synonyms and dictionaries would take more than {limit}: remove some").resp()
+            )
         elif not self._host.can_record_definitions():
             self._host.execute(words, on_reply)
         else:
             self._stamps += 1
             stamp = b"%d.%d" % (self._host.served_term() or 0, self._stamps)
-            self._host.execute(command_to_change(change_of(words, stamp)), on_reply)
+            self._host.execute(command_to_change(Change(words, stamp)), on_reply)
 
     def _dump(self, on_reply: OnReply) -> None:
         # An ERR reply would end the retries, but a script's error may be temporary.
-        self.read(lambda found: on_reply(encode_bulk(found.encode())), lambda error: on_reply(b"-TRYAGAIN\r\n"))
+        self.read(
+            lambda found: on_reply(encode_bulk(found.encode())), lambda error: on_reply(b"-TRYAGAIN\r\n")
+        )
 
     def _words_of(self, dump: bytes) -> Words:
         return (dump,)
