@@ -59,6 +59,7 @@ from azimuth.cluster.types import NodeId
 # A query waits this many times as long as a command waits for a primary: 4 s, which outlasts a failover and
 # ends before the 5 s after which redis-py gives up.
 WAIT_FACTOR: Final = 4
+MERGE_COST: Final = 4  # merging a reply takes up to this many times as long as forwarding it (node/grace.py)
 TIMEOUT_MS_MAX: Final = 600_000  # also for TIMEOUT 0
 _ABOUT_DEFINITIONS: Final = frozenset(
     {"ft._list", "ft.config", "ft.dictdump", "ft.explain", "ft.explaincli", "ft.syndump"}
@@ -258,7 +259,7 @@ class Search:
                 call.reply_bytes = sum(map(len, gathered.replies))
                 if call.reply_bytes > REPLY_BYTES_MAX:
                     raise reply_too_large()
-                self._clients.turns.expect(call.reply_bytes)
+                self._clients.turns.expect(MERGE_COST * call.reply_bytes)
                 call.on_done(plan.merge(gathered.replies))
 
         reads_documents = call.name not in _ABOUT_DEFINITIONS
@@ -337,7 +338,7 @@ class Search:
 
         def on_error(error: ReplyError) -> None:
             call.on_done(
-                InDoubt(f"The index still exists, and some documents may be deleted: {error.text}").resp()
+                InDoubt(f"The index was not dropped, and some documents may be deleted: {error.text}").resp()
             )
 
         def on_deleted(before: list[bytes], gathered: Gathered) -> None:
