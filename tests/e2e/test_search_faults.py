@@ -255,13 +255,11 @@ def test_indexes_of_another_server_are_imported_and_reach_a_new_shard(tmp_path):
     with TemporaryClusters() as temporary, closing(RunningCluster(temporary.launcher())) as cluster:
         options = ("--shards", "2", "--replicas", "1", "--module", JSON, "--module", SEARCH)
         port = str(free_base_port(3, 1, DEFAULT_AZS))  # with room for a third shard
-        azimuth(cluster, "snapshot", "import", str(tmp_path / "dump.rdb"), "--port", port, *options)
+        import_file = ("snapshot", "import", "--port", port, *options)
+        refused = run_azimuth(cluster.launcher.directory, *import_file, str(tmp_path / "temporary.rdb"))
+        assert refused.returncode and "'brief' is TEMPORARY" in refused.stderr
+        azimuth(cluster, *import_file, str(tmp_path / "dump.rdb"))
         assert_restored(cluster, 100)
         azimuth(cluster, "shard", "add")
         azimuth(cluster, "slots", "move", "0-2999", "--to", "0003")
         assert_restored(cluster, 100)
-        cluster.renew()
-        refused = run_azimuth(
-            cluster.launcher.directory, "snapshot", "import", str(tmp_path / "temporary.rdb")
-        )
-        assert refused.returncode and "'brief' is TEMPORARY" in refused.stderr
