@@ -87,6 +87,7 @@ def bench(
     encryption     P11  SET with and without encryption at rest
     tls            P12  SET with and without TLS
     following           writes of a stock Valkey that `azimuth replication` keeps up with
+    archiving           SET with and without the log archive of --archive-days
     \b
     json-set            JSON.SET on 50 connections; needs --module
     knn                 latency and recall of a vector search on 3 shards, beside one engine; needs --module
