@@ -56,6 +56,22 @@ def formation_problem(
     return why_not_formed(shard, answers) or why_not_recovering(shard, answers)
 
 
+def why_majority_lost(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
+    """Return the problem of a `shard` without a leader in which half of the voters or more have lost their
+    logs, or None. For a moment, a shard that is forming can look the same."""
+    voters = _voters(shard)
+    lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
+    has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
+    if 2 * len(lost) < len(voters) or has_leader or why_not_formed(shard, answers):
+        return None
+    return FormationProblem(
+        f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}): check that their volumes are "
+        "mounted; else save the surviving copy with `azimuth snapshot salvage NAME`, and restore that or an "
+        "older snapshot into a new cluster (docs/operate/recovery.md)",
+        is_loss=True,
+    )
+
+
 def why_not_recovering(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
     """Return why nodes of a serving `shard` cannot finish their recovery from a lost disk, or None.
 

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.launcher import Launcher, ShardLost
 from azimuth.cluster.control.operations.move_slots import move_slots
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.programs import run_azimuth
@@ -52,6 +52,8 @@ def test_surviving_copy_and_serving_shard_become_a_new_cluster(clusters, tmp_pat
         shutil.rmtree(launcher.node_directory(node))
     launcher.start(lost)
     wait_until(lambda: "`azimuth snapshot salvage" in old.overview()["reason"], "status points to salvage")
+    with pytest.raises(ShardLost, match="azimuth snapshot salvage"):  # the error of `azimuth up`
+        launcher.wait_serving(None, 0.1)
     done = snapshot("salvage", "rescued")
     assert [(it["shard"], it["node"]) for it in done["shards"]] == [("0001", None), ("0002", "0002-002")]
     assert done["encrypted"] and sum(it["keys"] for it in done["shards"]) == len(KEYS)
