@@ -30,6 +30,7 @@ nav:
       - use/differences.md
       - use/determinism.md
       - use/modules.md
+      - use/search.md
       - use/limits.md
       - use/testing-your-app.md
       - use/service.md
