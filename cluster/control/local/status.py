@@ -40,7 +40,7 @@ from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, SlotRange, Topology
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.bootstrap import formation_problem
+from azimuth.cluster.control.local.bootstrap import formation_problem, why_majority_lost
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.region_status import with_regions
@@ -167,19 +167,8 @@ def shard_problem(
     `answers` holds the nodes' status replies."""
     if launcher.config.durability == "async":
         return None
-    if (problem := formation_problem(launcher, shard, answers)) is not None:
-        return problem.text
-    voters = [node.id for node in shard.nodes if not node.joining]
-    lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
-    has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
-    if 2 * len(lost) < len(voters) or has_leader:
-        return None
-    return (
-        f"shard {shard.id} lost a majority of its disks ({', '.join(lost)}): "
-        "check that their volumes are mounted; else save the surviving copy with "
-        "`azimuth snapshot salvage NAME`, and restore that or an older snapshot into a new cluster "
-        "(docs/operate/recovery.md)"
-    )
+    problem = formation_problem(launcher, shard, answers) or why_majority_lost(shard, answers)
+    return None if problem is None else problem.text
 
 
 def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple[str, str]:
