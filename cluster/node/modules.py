@@ -106,8 +106,7 @@ class ClusterModules:
             self.on_change()
         self.update()
 
-    # -- the engine (rules 2 to 4)
-    # -----------------------------------------------------------------------------
+    # -- the engine (rules 2 to 4) --
 
     def update(self) -> None:
         """Load the required modules into the engine, or stop the engine if that is impossible."""
@@ -139,8 +138,7 @@ class ClusterModules:
     def _may_promote(self) -> bool:
         return self._has_loaded_all() and not modules.missing(self.loaded, self._committed)
 
-    # -- requiring a new module (rule 1)
-    # -----------------------------------------------------------------------
+    # -- requiring a new module (rule 1) --
 
     @property
     def _has_unrequired(self) -> bool:

@@ -31,6 +31,7 @@ from azimuth.cluster.runtime.valkey.binary import (
 from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile, listed_modules
 
 TRIAL_TIMEOUT_S = 10.0
+IDENTIFY_TIMEOUT_S = 60.0  # nodes start on busy machines, and exit if this passes
 POLL_S = 0.005
 
 
@@ -73,7 +74,7 @@ def try_engine(
 
 def identify_modules(engine: Path, modules: Sequence[ModuleFile]) -> tuple[InstalledModule, ...]:
     """Return `modules` with their names and versions. Calls `try_engine` unless there are no modules."""
-    return try_engine(engine, modules=modules) if modules else ()
+    return try_engine(engine, IDENTIFY_TIMEOUT_S, modules=modules) if modules else ()
 
 
 def _ask(socket_path: Path, command: bytes) -> object:
