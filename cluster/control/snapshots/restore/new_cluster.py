@@ -34,11 +34,13 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.modules import configured_modules, files_of
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
+from azimuth.cluster.control.snapshots.module_data import read_module_data
 from azimuth.cluster.control.snapshots.rdb_records import Reader, RecordPart, Records, Unknown
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import open_new
+from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME
 from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories
@@ -140,6 +142,7 @@ class Seeding:
         self._made: dict[ShardId, ShardFile] = {}
         self._shares: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source number
         self._head = COMMON_HEAD
+        self._module_data: dict[int, list[bytes]] = {}  # records such as index definitions, by source number
         # The split sources minus the assembled files, which must come out as zero:
         self._difference = 0  # XOR of their digests
         self._counts: Counter[int] | None = Counter()  # or keys per database, if digests are skipped
@@ -226,12 +229,24 @@ class Seeding:
                     digest = scratch.digest()
                     with self._lock:
                         self._inspect(scratch, source.label, self.functions)
+            if self._modules and number <= min(self._module_data, default=number):
+                self._keep_module_data(source, file, number)
         with self._lock:
             self._difference ^= _of_keys(digest)
             if self._counts is not None and counts is not None and self._has_rehearsed(source):
                 self._counts += counts
             else:
                 self._counts = None
+
+    def _keep_module_data(self, source: Source, file: DataFile, number: int) -> None:
+        """Read a source's records that belong to no key. Every assembled file gets those of the first
+        source."""
+        try:
+            records = [found.record for found in read_module_data(file.pieces())]
+        except RdbError as error:
+            raise RestoreFailed(f"{source.label}: {error}") from None
+        with self._lock:
+            self._module_data = self._module_data | {number: records}
 
     def _cut(self, source: Source, file: DataFile, number: int, report: Report) -> Counter[int] | None:
         """Split a source file into one temporary file per shard with the RDB parser, and return its key count
@@ -313,6 +328,7 @@ class Seeding:
     def _join(self, shard: ShardId, report: Report) -> None:
         def pieces() -> Iterator[bytes]:
             yield self._head
+            yield from self._module_data[min(self._module_data)] if self._module_data else ()
             yield from (_FUNCTION(len(code)) + code for code in self.functions.values())
             yield _SELECT(0) + _RESIZE(0xFB, 0x80, sum(one.keys for one in self._shares[shard].values()), 0)
             for number, share in sorted(self._shares[shard].items()):
