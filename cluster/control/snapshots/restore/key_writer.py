@@ -208,6 +208,12 @@ class Target:
             if not functions.items() <= self._functions(shard).items():
                 raise RestoreFailed(f"shard {shard} does not hold the function libraries that were restored")
 
+    def ask_first_shard(self, words: Words) -> Any:
+        """Run a command in database 0 of the first shard, and return its reply or its ResponseError."""
+        self.select(0)
+        shard, link = next(iter(self._links.items()))
+        return self._threads[shard].submit(link.run, [words]).result()[0]
+
     def _functions(self, shard: ShardId) -> dict[str, bytes]:
         (there,) = self._ask(shard, [("FUNCTION", "LIST", "WITHCODE")])
         return {each[b"library_name"].decode(): bytes(each[b"library_code"]) for each in map(_pairs, there)}
