@@ -24,7 +24,7 @@ import psutil
 
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.load_progress import LoadDeadline
-from azimuth.cluster.control.local.bootstrap import why_not_formed
+from azimuth.cluster.control.local.bootstrap import why_majority_lost, why_not_formed
 from azimuth.cluster.control.local.cluster_directory import (
     CONFIG_NAME,
     LOCK_NAME,
@@ -83,8 +83,8 @@ SERVE_S = 60.0
 
 
 class ShardLost(LaunchError):
-    """An error raised when a shard has lost all its disks. The shard's nodes keep running, and wait for the
-    operator."""
+    """An error raised when a shard has lost a majority or all of its disks. The shard's nodes keep running,
+    and wait for the operator."""
 
 
 class Launcher(ClusterDirectory):
@@ -316,6 +316,9 @@ class Launcher(ClusterDirectory):
                 missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
                 deadline.observe(answer for answer in answers.values() if answer.shard in waiting)
                 if deadline.has_passed:
+                    for shard in waiting:
+                        if lost := why_majority_lost(self.topology.shard(shard), answers):
+                            raise ShardLost(lost.text)
                     raise LaunchError(f"after {timeout_s:.0f} s still waiting for {', '.join(missing)}")
                 if on_progress is not None:
                     shards = len(self.topology.shards)
