@@ -347,6 +347,13 @@ def test_vector_sets_of_redis_8_run_once_the_operator_allows_them(make_cluster):
         assert azimuth(cluster, "commands", "deny", "vadd").split() == ["VSIM"]
         assert_refused(client)
 
+    words = ("user", "create", "app", "--access", "~* +@read +@write", "--password-file", "-")
+    azimuth(cluster, *words, stdin=PASSWORD)
+    with redis.Redis(*cluster.address(cluster.primary()), username="app", password=PASSWORD) as client:
+        assert client.exists("vectors")
+        azimuth(cluster, "commands", "allow", "VCARD")
+        assert client.execute_command("VCARD", "vectors") == 101
+
 
 @needs_modules
 def test_function_from_before_a_module_was_added_gets_its_checks(make_cluster, monkeypatch):

@@ -4,7 +4,7 @@ Cluster clients route by the keys that COMMAND and COMMAND GETKEYS report, and c
 """
 
 from collections.abc import Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final
 
 from azimuth.cluster.errors import Err
@@ -33,7 +33,7 @@ def corrected_reply(name: str, args: Sequence[bytes], table: CommandTable, proto
     if name == "acl|cat":
         return partial(_category_reply, args[2:], table)
     if name in ("command", "command|info"):
-        return partial(change_elements, change=lambda place, entry: _entry(entry, table, protocol))
+        return lambda reply: _entries(bytes(reply), table, protocol)
     spec = table.specs.get(args[2].decode("ascii", "replace").lower())
     if spec is None or not spec.is_corrected:
         return None
@@ -43,6 +43,11 @@ def corrected_reply(name: str, args: Sequence[bytes], table: CommandTable, proto
 def _is_engines_own_error(reply: bytes) -> bool:
     """Return whether the engine refused to run the command, as with NOPERM, BUSY or LOADING."""
     return reply[:1] == b"-" and not reply.startswith(b"-ERR ")
+
+
+@lru_cache(8)  # every cluster client sends COMMAND when it starts, and correcting the reply takes 20 ms
+def _entries(reply: bytes, table: CommandTable, protocol: int) -> bytes:
+    return change_elements(reply, lambda place, entry: _entry(entry, table, protocol))
 
 
 def _entry(entry: bytes, table: CommandTable, protocol: int) -> bytes:
@@ -91,7 +96,9 @@ def _key_spec(keys: KeySpec, flags: Sequence[str], protocol: int) -> bytes:
         find = search(b"keynum", keynumidx=keys.count_at, firstkey=keys.first_at, keystep=keys.step)
     else:
         find = search(b"range", lastkey=keys.last_key, keystep=keys.step, limit=keys.limit)
-    return fields(flags=_words(flags, protocol), begin_search=search(b"index", index=keys.begin), find_keys=find)
+    return fields(
+        flags=_words(flags, protocol), begin_search=search(b"index", index=keys.begin), find_keys=find
+    )
 
 
 def _keys_reply(

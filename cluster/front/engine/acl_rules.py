@@ -9,11 +9,14 @@ If the engine has only commands that this version knows, and no module, the rule
 """
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from typing import Final
 
 from azimuth.cluster.front.commands import determinism, module_rewrites
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 
-_ALIASES = {"allcommands": "+@all", "nocommands": "-@all"}
+_ALIASES: Final = {"allcommands": "+@all", "nocommands": "-@all"}
+_CACHED_MAX: Final = 64
 
 
 def without_module_categories(access: str, table: CommandTable | None) -> list[str]:
@@ -23,8 +26,8 @@ def without_module_categories(access: str, table: CommandTable | None) -> list[s
     rules: list[str] = []
     for word in access.split():
         rule = word.removeprefix("(").removesuffix(")")
-        names = [spec.full_name for spec in added if spec.family and rule[1:].lower() == f"@{spec.family}"]
-        if names and rule[0] in "+-":
+        family = rule[2:].lower() if rule.startswith(("+@", "-@")) else ""
+        if family and (names := [spec.full_name for spec in added if spec.family == family]):
             word = word.replace(rule, " ".join(rule[0] + name for name in names))
         rules += word.split()
     return rules
@@ -36,7 +39,7 @@ def rules_for_engine(access: str, table: CommandTable | None) -> list[str]:
     parsed = _split_selectors(rules)
     if table is None or not table.added_specs or parsed is None:
         return rules
-    root, *selectors = (_extended(each, table.added_specs) for each in parsed)
+    root, *selectors = (_extended(each, table) for each in parsed)
     in_parentheses = [f"({' '.join(each)})" for group in (root[1:], *selectors) for each in group]
     # As with `determinism.ACL_RULES`, the engine checks each command that these scripts call.
     scripts = {determinism.replacement_script(name, table) for name in module_rewrites.RULES}
@@ -82,18 +85,26 @@ def _split_selectors(rules: Iterable[str]) -> list[list[str]] | None:
     return None if is_open else found
 
 
-def _extended(rules: list[str], added: Sequence[CommandSpec]) -> list[list[str]]:
-    """Return one selector's `rules` with a decision about each command in `added`, followed by a further
-    selector if the modules' reads need one for read-only key patterns."""
-    decisions = [(spec, not spec.is_about_index and _is_allowed(spec, rules)) for spec in added]
-    by_name = [
-        ("+" if allowed else "-") + spec.full_name for spec, allowed in decisions if allowed is not None
-    ]
-    reads = [f"+{spec.full_name}" for spec, allowed in decisions if allowed and spec.family and spec.is_read]
+def _extended(rules: list[str], table: CommandTable) -> list[list[str]]:
+    """Return one selector's `rules` with a decision about each added command, followed by a further selector
+    if the modules' reads need one for read-only key patterns."""
+    by_name, reads = _decisions(tuple(rule for rule in rules if rule[0] not in "~%&"), table)
     selectors = [[*rules, *by_name]]
     if reads and (patterns := _read_only_patterns(rules)):
         selectors.append([*patterns, *reads])
     return selectors
+
+
+@lru_cache(_CACHED_MAX)  # up to 1,000 users are sent in one turn, and most differ only in their patterns
+def _decisions(rules: tuple[str, ...], table: CommandTable) -> tuple[list[str], list[str]]:
+    """Return a rule that allows or denies each added command, and the rules for the modules' allowed
+    reads."""
+    decisions = [(spec, not spec.is_about_index and _is_allowed(spec, rules)) for spec in table.added_specs]
+    by_name = [
+        ("+" if allowed else "-") + spec.full_name for spec, allowed in decisions if allowed is not None
+    ]
+    reads = [f"+{spec.full_name}" for spec, allowed in decisions if allowed and spec.family and spec.is_read]
+    return by_name, reads
 
 
 def _is_allowed(spec: CommandSpec, rules: Sequence[str]) -> bool | None:
