@@ -69,9 +69,9 @@ def salvage(
     from azimuth.cluster.control.snapshots.salvage import run
 
     options = run.SalvageOptions(places, partial, provider_for(key, "") if key else "", engine, modules)
-    repository = open_store(store, directory)
+    repository, launcher = open_store(store, directory), Launcher(directory)
     with bar() as report:
-        done = run.salvage(repository, name, Launcher(directory), options, report)
+        done = run.salvage(repository, name, launcher, options, report)
     warnings = list(_warnings(done))
     if as_json:
         print_json(
@@ -100,10 +100,21 @@ def salvage(
         click.echo(f"not used: {reason}")
     for warning in warnings:
         click.echo(f"warning: {warning}")
-    encrypt = f" --encrypt {shlex.quote(done.snapshot.key.provider)}" if done.snapshot.key else ""
-    click.echo(
-        f"next: azimuth snapshot restore {name} --store {shlex.quote(repository.location)} --dir NEW{encrypt}"
-    )
+    restore = ["azimuth", "snapshot", "restore", name, "--store", repository.location, "--dir", "NEW"]
+    click.echo(f"next: {shlex.join([*restore, *_restore_options(done, launcher, modules)])}")
+
+
+def _restore_options(done: "Salvaged", launcher: Launcher, modules: Sequence[str]) -> Iterator[str]:
+    """Yield the options that make a restored cluster like the old one."""
+    from azimuth.cluster.control.snapshots.needed_modules import modules_in
+
+    if launcher.exists():
+        flags = {"--plain": launcher.config.plain, "--tls": bool(launcher.config.tls)}
+        yield from (flag for flag, is_set in flags.items() if is_set)
+    if done.snapshot.key is not None:
+        yield from ("--encrypt", done.snapshot.key.provider)
+    for module in modules or modules_in(launcher.directory):
+        yield from ("--module", module)
 
 
 def _time_text(time_ms: int) -> str:

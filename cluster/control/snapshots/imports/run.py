@@ -5,7 +5,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,7 +24,13 @@ from azimuth.cluster.control.snapshots.needed_modules import check_target_has
 from azimuth.cluster.control.snapshots.restore import bulk_load
 from azimuth.cluster.control.snapshots.restore.key_writer import Target
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
-from azimuth.cluster.control.snapshots.restore.run import Restored, check_up, check_vacant, restore_sources
+from azimuth.cluster.control.snapshots.restore.run import (
+    Restored,
+    check_up,
+    check_vacant,
+    file_source,
+    restore_sources,
+)
 from azimuth.cluster.control.snapshots.restore.shard_link import Login
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.errors import ConfigError
@@ -138,12 +144,8 @@ def _converted(
                 file = DataFile(Path(directory, f"{number}.rdb"), keys)
                 convert(found, engine, file, scaled(report, before, total))
                 before += found.file.size
-            sources.append(_source(found.file.label, file))
+            sources.append(file_source(file.path, file.keys, found.file.label))
         yield sources
-
-
-def _source(label: str, file: DataFile) -> Source:
-    return Source(label, file.size(), lambda report: nullcontext(file))
 
 
 def _load_each(

@@ -61,6 +61,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import ShardId
+from azimuth.cluster.wal.encryption import FileKeys
 
 MEMORY_FACTOR: Final = 32  # an engine may need ten times its file's size, and local nodes need memory too
 
@@ -425,36 +426,10 @@ def _inspect(scratch: Scratch, label: str, functions: dict[str, bytes], *, plain
             raise SnapshotInvalid(f"{label}: the function library {library!r} differs from another shard's")
 
 
-def check_file(rdb: Path) -> None:
-    if not rdb.is_file():
-        raise ConfigError(f"{rdb}: {'not a regular file' if rdb.exists() else 'no such file'}")
-
-
-def import_file(
-    rdb: Path,
-    launcher: Launcher,
-    options: UpOptions | None,
-    report: Report,
-    login: Login | None = None,
-    *,
-    may_pause: bool = True,
-) -> Restored:
-    """Import an RDB file into the launcher's empty cluster, or into a new cluster if `options` is given.
-
-    Raises AzimuthError on failure. A failed import removes its keys, or the cluster that it created. If
-    something cannot be removed, the error says so.
-    """
-    begin = time.monotonic()
-    check_file(rdb)
-    if options is None:
-        check_up(launcher)
-    else:
-        check_vacant(launcher)
-    return restore_sources([file_source(rdb)], launcher, options, report, login, begin, may_pause=may_pause)
-
-
-def file_source(rdb: Path) -> Source:
-    return Source(rdb.name, rdb.stat().st_size, lambda report: nullcontext(DataFile(rdb)))
+def file_source(rdb: Path, keys: FileKeys | None = None, label: str = "") -> Source:
+    """Return the source for a local RDB file that the engine can load. `keys` decrypt it."""
+    file = DataFile(rdb, keys)
+    return Source(label or rdb.name, file.size(), lambda report: nullcontext(file))
 
 
 @contextmanager
