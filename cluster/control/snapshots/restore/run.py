@@ -5,8 +5,8 @@ running one.
 
 Each file is loaded into a short-lived engine, several in parallel if memory allows. Its keys go to their
 slots' primaries in large batches of ordinary writes (batches.py), so the number of shards may differ from the
-source. Values too large for one command are written in parts (large_values.py). Function libraries go to
-every shard.
+source. Values too large for one command are written in parts (large_values.py). Function libraries and
+index definitions (indexes.py) go to every shard.
 
 1. Before any key of a file is written, the file must have its manifest's SHA-256 and digest, and the cluster
    must be empty.
@@ -47,6 +47,7 @@ from azimuth.cluster.control.snapshots.needed_modules import check_planned_has, 
 from azimuth.cluster.control.snapshots.restore.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.restore.bulk_load import Loading, plan
 from azimuth.cluster.control.snapshots.restore.disk_space import memory_bytes
+from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore
 from azimuth.cluster.control.snapshots.restore.key_writer import (
     STATUS_TIMEOUT_S,
     RestoreFailed,
@@ -300,11 +301,12 @@ def restore_sources(
         primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
         with Target(launcher, login) as target, ExitStack() as files:
             target.learn_owners(launcher)
-            loading = None
-            if primaries:
+            indexes, loading = IndexRestore(target, sources, report), None
+            if primaries and not indexes.target_has_indexes:
                 directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
                 loading = Loading(launcher, target, primaries, Path(directory))
             fill(target, sources, done, report, loading)
+            indexes.finish()
     else:
         _restore_to_new_cluster(sources, launcher, options, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]
@@ -332,10 +334,12 @@ def _restore_to_new_cluster(
 
     with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
         target = links.enter_context(Target(launcher, undoes=False))
+        indexes = IndexRestore(target, sources, report)
         if files:
             _check_seeded(target, files, functions, done)
         else:
             fill(target, sources, done, report)
+        indexes.finish()
 
 
 def _check_seeded(
