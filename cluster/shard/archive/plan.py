@@ -210,7 +210,7 @@ def restorable_ranges(catalog: Catalog, step_ms: int = 1000) -> list[tuple[int, 
     )
     ranges = []
     for first, following in pairwise(bounds):
-        good, bad = [], []
+        good, bad = list[int](), list[int]()
         for step in (first, following - 1):
             (good if is_restorable(step) else bad).append(step)
         while good and bad and abs(good[-1] - bad[-1]) > 1:

@@ -29,6 +29,7 @@ from azimuth.cluster.shard.archive.marks import Archived, MarkFormat
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveStore, encode_object, read_fields
 from azimuth.cluster.shard.archive.pruning import expired_objects
 from azimuth.cluster.shard.archive.timeline import Timeline
+from azimuth.cluster.shard.log_reader import LOG_START
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 from azimuth.cluster.shard.stream import HEADER_BYTES, major_minor_in
@@ -87,6 +88,15 @@ class ShardWriter:
         self._next_generation = 1
         self._sha256 = hashlib.sha256()  # of the parts of the base snapshot that is being added
         self._expired: list[str] = []
+        # The generation that is being written; `_start` sets these.
+        self._folder = ""
+        self._header = SegmentHeader(LOG_START, LOG_START, [], [], Timeline(), [])  # of the open segment
+        self._effects: list[bytes] = []  # of the open segment
+        self._has_marks = False  # whether the open segment has a mark of its own
+        self._stored: Segment | None = None  # the last segment that was stored
+        self._archived = Archived()  # the end of that segment
+        self._base: Base | None = None  # the newest base snapshot
+        self._base_size = self._base_ms = 0
 
     # -- starting --
 
@@ -135,10 +145,8 @@ class ShardWriter:
 
     def _start(self, folder: str, header: SegmentHeader) -> None:
         self._folder, self._header = folder, header
-        self._effects: list[bytes] = []
-        self._has_marks = False  # whether the open segment has a mark of its own
-        self._stored: Segment | None = None  # the last segment that was stored
-        self._base: Base | None = None
+        self._effects, self._has_marks = [], False
+        self._stored = self._base = None
         self._base_size = self._base_ms = 0
         self._note_stored()
 

@@ -62,7 +62,7 @@ class ShardHistory:
             elif entry.kind is EntryKind.EFFECTS:
                 executed, (start, _, offset) = by_term(entry.term), decode_header(entry.payload)
                 first, last = (
-                    bisect_right(executed, it, key=lambda each: each.end) for it in (start, offset)
+                    bisect_right(executed, int(it), key=lambda each: each.end) for it in (start, offset)
                 )
                 committed.setdefault(entry.term, []).extend(
                     (it, self.records[-1][1]) for it in executed[first:last]

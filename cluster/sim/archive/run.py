@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
+from typing import cast
 
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node.archive.session import ArchiveSetup
@@ -49,9 +50,8 @@ def draw_archive(config: SimConfig) -> SimConfig:
 
 
 def _write_mark(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:
-    time = call([b"TIME"])
-    assert isinstance(time, list)
-    return call([b"SPUBLISH", args[0], b"%b %b%b" % (*time, args[1])])
+    seconds, micros = cast(list[bytes], call([b"TIME"]))
+    return call([b"SPUBLISH", args[0], b"%b %b%b" % (seconds, micros, args[1])])
 
 
 SCRIPTS[MARK_SCRIPT] = _write_mark
