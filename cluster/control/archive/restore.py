@@ -21,6 +21,7 @@ from azimuth.cluster.control.archive.scratch_data import ScratchData
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions, plan
+from azimuth.cluster.control.modules import check_has_modules
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.needed_modules import check_target_has
@@ -30,7 +31,8 @@ from azimuth.cluster.control.snapshots.restore.shard_link import Login
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine, find_engine
-from azimuth.cluster.runtime.valkey.modules import find_modules
+from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
+from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard.archive.plan import Replay
 from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.shard.modules import without_arguments
@@ -62,6 +64,9 @@ class TimeRestore:
         check_target_has(self.label, without_arguments(choice.plan.modules), launcher, options)
         self._binary, self._modules = find_engine(engine), modules
         self._engine_version = check_engine(self._binary)
+        if choice.plan.modules:  # a module's arguments can change what a logged command does
+            installed = versions_of(identify_modules(self._binary, modules))
+            check_has_modules(self.label, choice.plan.modules, installed, "give it with the same arguments")
         catalog = choice.catalog
         keys = open_keys(catalog.store, catalog.cluster_id, key_provider)
         self._readers = {
