@@ -360,6 +360,17 @@ def test_searches_in_a_transaction_are_complete_or_refused(secured):
     assert call("FT.SEARCH idx * LIMIT 0 0") == [31]
 
 
+def test_large_reply_arrives_whole_or_is_refused(secured):
+    client, call, megabyte = fill(secured, 0), secured.at(), b"x" * (1 << 20)
+    for number in range(12):
+        client.hset(f"doc:{number}", mapping={"n": number, "text": megabyte})
+    found = call("FT.SEARCH idx * SORTBY n RETURN 1 text TIMEOUT 0 LIMIT 0 12")
+    assert found[2::2] == [[b"text", megabyte]] * 12
+    copies = [word for name in "abcdef" for word in ("text", "AS", name)]
+    with pytest.raises(ResponseError, match="larger than 64 MB"):
+        call("FT.SEARCH", "idx", "*", "RETURN", len(copies), *copies, "TIMEOUT", 0, "LIMIT", 0, 12)
+
+
 @pytest.mark.parametrize("key", ["a", "b", "c"])  # one for each of three shards
 def test_flushall_on_any_shard_drops_the_indexes_of_all(secured, key):
     client, call = fill(secured), secured.at_owner_of(key)
