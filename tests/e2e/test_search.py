@@ -11,7 +11,6 @@ from redis.commands.search.aggregation import AggregateRequest
 from redis.commands.search.field import NumericField, TagField, TextField
 from redis.commands.search.index_definition import IndexDefinition, IndexType
 from redis.commands.search.query import Query
-from redis.commands.search.suggestion import Suggestion
 from redis.exceptions import NoPermissionError, ResponseError
 
 from azimuth.cluster.front.search.replies import as_map
@@ -151,7 +150,7 @@ def test_redis_py_works_unchanged(secured, options):
     assert len(next(iter(index.spellcheck("helo", include="words").values()))) == 2
     assert "hello" in str(index.explain("hello")) and "hi" in str(index.syndump())
     assert secured.at()("FT.CONFIG GET ON_TIMEOUT")[0][0] == b"ON_TIMEOUT"
-    index.sugadd("suggestions", Suggestion("hello"))
+    client.execute_command("FT.SUGADD", "suggestions", "hello", 1)  # RedisCluster cannot run `sugadd`
     assert [one.string for one in index.sugget("suggestions", "he")] == ["hello"]
     index.dropindex(delete_documents=True)
     assert client.keys("doc:*", **({} if secured.is_plain else {"target_nodes": "primaries"})) == []
@@ -213,7 +212,7 @@ def test_redisvl_works_unchanged(secured, storage):
     assert (
         SearchIndex.from_existing("notes", redis_client=client).schema.field_names == index.schema.field_names
     )
-    assert index.listall() == ["notes"]
+    assert not secured.is_plain or index.listall() == ["notes"]  # RedisCluster cannot route FT._LIST
     index.delete(drop=True)
     assert not index.exists() and not client.exists("doc:notes:7")
 
