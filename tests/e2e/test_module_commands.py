@@ -336,7 +336,7 @@ def test_vector_sets_of_redis_8_run_once_the_operator_allows_them(make_cluster):
             client.execute_command("VREM", "vectors", "east")
     azimuth(cluster, "snapshot", "create", "vectors")
     assert mismatches(cluster) == []
-    write_on_replica_only(cluster, follower(cluster), "VREM", "vectors", "east")
+    write_on_replica_only(cluster, follower(cluster), *add[:-1], "extra")
     assert mismatches(cluster) == ["vectors"]
 
     nodes = cluster.launcher.node_ids()
