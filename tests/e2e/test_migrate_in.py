@@ -7,12 +7,13 @@ from azimuth.cluster.rdb.encoding import encode_time
 from tests.e2e.raw import Connection
 from tests.rdb import samples
 from tests.rdb.samples import AT_MS, BINARIES, contents, dump, fill, lengths, server_of, strings
-from tests.support.programs import free_port
+from tests.support.programs import free_port, run_azimuth
 from tests.support.running_cluster import Cluster
 from tests.support.stock_engine import redis8_binary, stock_engine
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
+PASSWORD = "a-password-that-is-long-enough"
 
 
 @pytest.fixture(scope="module", params=["1", "0"], ids=["native", "python"])
@@ -90,3 +91,20 @@ def test_refused_payloads_get_a_definite_error(db):
     ]:
         assert words in str(db.call("RESTORE", "k", 0, payload))
     assert db.call("EXISTS", "k") == 0
+
+
+def test_migrate_logs_in_and_selects_a_database_on_a_follower_of_a_plain_cluster(make_cluster, tmp_path):
+    cluster = make_cluster(shards=1, plain=True)
+    words = ["user", "create", "app", "--access", "~* +@all", "--password-file", "-"]
+    assert run_azimuth(cluster.launcher.directory, *words, stdin=PASSWORD).returncode == 0
+    leader = cluster.address(cluster.primary())
+    follower = next(address for address in cluster.addresses if address != leader)
+    with server_of("redis8", tmp_path) as source:
+        source.client.hset("k", "field", "value")
+        source.client.hpexpireat("k", AT_MS, "field")
+        migrate = ["MIGRATE", *follower, "k", 3, 20_000]
+        with pytest.raises(redis.RedisError, match="NOAUTH"):
+            source.client.execute_command(*migrate)
+        source.client.execute_command(*migrate, "AUTH2", "app", PASSWORD)
+    with redis.Redis(*leader, db=3, username="app", password=PASSWORD) as target:
+        assert target.hpexpiretime("k", "field") == [AT_MS]

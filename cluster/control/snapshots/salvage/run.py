@@ -122,7 +122,7 @@ class _Salvage:
         missing = [] if config is None else self._add_other_shards(config.topology.shards)
         # The first file supplies the functions, and a shard that serves has the newest.
         copies = sorted(self._copies.values(), key=lambda copy: (copy.path is not None, copy.shard))
-        slots = plan_slots({it.shard: it.history.slots for it in copies}, config and config.topology)
+        slots = plan_slots({it.shard: it.history.slots for it in copies}, config.topology if config else None)
         snapshot, keys = self._store_copies(name, copies, slots)
         copies.sort(key=lambda copy: copy.shard)
         return Salvaged(snapshot, copies, keys, slots, missing, config is not None, self._unused)
