@@ -19,6 +19,7 @@ from azimuth.cluster.control.replication.target import POLL_S, Target
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 
+COPY_POLL_S: Final = 0.5  # a copy takes long, and each poll costs the busy primaries time
 COPIES_MAX: Final = 5  # of one source shard, while one command waits
 
 
@@ -97,4 +98,4 @@ def wait_until_caught_up(target: Target, watchdog: Watchdog, lag_ms_max: int = 0
             if is_close and has_reached(sources, goals):
                 return describe(primaries, goals)
         watchdog.check(report)
-        time.sleep(POLL_S)
+        time.sleep(COPY_POLL_S if report["state"] == "copying" else POLL_S)
