@@ -49,6 +49,9 @@ _FIRST_OPCODE: Final = 0xF0
 _CHECKSUM_VERSION: Final = 5  # earlier versions have no checksum
 _HEADER: Final = re.compile(rb"REDIS(00[0-7]\d)|VALKEY(0[89]\d|[1-9]\d\d)|REDIS(\d{4})")
 _BATCH_BYTES: Final = 1 << 20
+_LIST: Final = int(Type.LIST_QUICKLIST_2)
+_ONE_PACKED_NODE: Final = b"\1\2"  # how a short list begins; one string follows
+_SIMPLE_TYPES: Final = SINGLE_STRING_TYPES | {_LIST}
 
 
 class Aux(NamedTuple):
@@ -211,22 +214,26 @@ class Parser:
         yield None
 
     def _read_simple_records(self) -> None:
-        """Add complete records whose value is a single string to the batch, up to the first other record.
-        Most keys are of this kind, so this is the parser's hot loop."""
+        """Add complete records whose value is a single string or a short list to the batch, up to the first
+        other record. Most keys are of this kind, so this is the parser's hot loop."""
         data, begin = self._buffer.data, self._buffer.at
         _, keys, records = self._batch
         size, bytes_max, limit = len(data), self._record_bytes_max, begin + _BATCH_BYTES
-        checked = SINGLE_LISTPACK_TYPES if self._removes_padding else frozenset()
+        checked = {*SINGLE_LISTPACK_TYPES, _LIST} if self._removes_padding else set()
         try:
             while begin < limit:
                 at = begin + 1 + TIME_BYTES if data[begin] == EXPIRES else begin
-                if (number := data[at]) not in SINGLE_STRING_TYPES:
+                if (number := data[at]) not in _SIMPLE_TYPES:
                     break
                 if (length := data[at + 1]) < 64:
                     at += 2 + length
                     key = data[at - length : at]
                 else:
                     key, at = read_string(data, at + 1)
+                if number == _LIST:
+                    if not data.startswith(_ONE_PACKED_NODE, at):
+                        break
+                    at += len(_ONE_PACKED_NODE)
                 end = skip_string(data, at)
                 if end > size or end - begin > bytes_max:
                     break

@@ -43,6 +43,8 @@ def fill(client: Any, kind: str) -> None:
     client.set(b"k" * 100, 1)
     client.set(12345, 1)
     client.rpush("list", *numbers, *texts, *range(3000), rng.randbytes(16_378), rng.randbytes(20_000))
+    client.rpush("short list", "a", 1)
+    client.rpush("padded list", b"x" * 16_378)
     client.pexpireat("list", AT_MS)
     client.sadd("intset", *numbers)
     client.sadd("small set", "a", 1)
