@@ -15,6 +15,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.monitoring.events import read_history
 from tests.e2e.conftest import RunningCluster, wait_until
+from tests.support import modules
 from tests.support.programs import run_azimuth
 
 pytestmark = pytest.mark.e2e
@@ -236,3 +237,37 @@ def test_every_way_to_flush_is_logged_with_its_user(make_cluster: MakeCluster) -
     events = flushes(cluster, len(users))
     assert [event.message.split()[3] for event in events] == list(users)
     assert all(began <= datetime.fromisoformat(event.at) for event in events[1:])
+
+
+@pytest.mark.nightly
+@modules.needs_modules
+def test_module_data_and_indexes_are_restored_from_the_base_and_the_log(
+    make_cluster: MakeCluster, short_path: Path
+) -> None:
+    store = short_path / "store"
+    old = make_cluster(plain=True, modules=modules.ALL)
+    with redis.Redis(*old.addresses[0]) as client:
+        client.execute_command("FT.CREATE", "index", "ON", "JSON", "SCHEMA", "$.n", "AS", "n", "NUMERIC")
+        for number in range(3):  # so that the archive needs a base
+            client.execute_command("JSON.SET", f"base{number}", "$", json.dumps({"n": number}))
+            old.admin.snapshot(old.primary(), lambda reply: None)
+        azimuth(old.launcher.directory, "snapshot", "schedule", "--archive-days", "1", "--store", str(store))
+        pass_a_second()
+        client.execute_command("JSON.NUMINCRBY", "base1", "$.n", 10)
+        client.execute_command("BF.ADD", "filter", "member")
+        then = pass_a_second()
+        client.flushall()
+    azimuth(old.launcher.directory, "down")
+    assert any(store.rglob("*.part"))
+
+    without = run_azimuth(short_path / "new", "snapshot", "restore", "--store", str(store), "--to-time", then)
+    assert without.returncode != 0
+    assert "--module" in without.stderr
+    options = [word for path in modules.ALL for word in ("--module", path)]
+    with restored(short_path / "new", store, then, *options) as new, redis.Redis(*new.addresses[0]) as client:
+        assert client.execute_command("BF.EXISTS", "filter", "member")
+        assert client.execute_command("JSON.GET", "base1", "$.n") == b"[11]"
+        wait_until(
+            lambda: b"base1" in repr(client.execute_command("FT.SEARCH", "index", "@n:[11 11]")).encode(),
+            "the index finds the document",
+        )

@@ -54,14 +54,14 @@ MUTANTS = (
         file=ARCHIVE + "replay.py",
         old="yield body[skipped : self._replay.offset",
         new="yield body[0 : self._replay.offset",
-        test=SIM + "test_restored_data_are_the_committed_history_under_all_faults",
+        test=UNIT + "test_objects.py::test_pruning_keeps_the_whole_window_and_little_more",
     ),
     Mutant(
         why="pruning keeps only the newest base snapshot, and loses the start of the retention period",
         file=ARCHIVE + "pruning.py",
         old="for base in generation.bases if base.offset <= start)",
         new="for base in generation.bases)",
-        test=SIM + "test_restored_data_are_the_committed_history_under_all_faults",
+        test=UNIT + "test_objects.py::test_pruning_keeps_the_whole_window_and_little_more",
     ),
     Mutant(
         why="followers compact the log that the next primary would have to archive",
