@@ -165,4 +165,7 @@ def amazon(moto_server: str, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
     monkeypatch.setenv("AWS_DEFAULT_REGION", "us-east-1")
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv(
+        "AWS_ENDPOINT_URL", moto_server
+    )  # so that a client without an endpoint cannot reach AWS
     return moto_server
