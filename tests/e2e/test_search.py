@@ -289,6 +289,7 @@ def test_user_sees_nothing_of_documents_that_it_may_not_read(secured):
                 tenant(command.format(name))
     for command in (
         "FT.CREATE all SCHEMA n NUMERIC",
+        "FT.CREATE doc:alias PREFIX 1 doc: SCHEMA n NUMERIC",
         "FT.ALIASUPDATE doc:alias idx",
         "FT.ALIASDEL doc:alias",
     ):
@@ -323,7 +324,7 @@ def test_scripts_cannot_search_or_change_indexes(secured):
     assert secured.at()("FT.SEARCH idx * LIMIT 0 0") == [30]
 
 
-def test_search_finds_the_clients_pipelined_writes_and_a_replica_finds_all(secured):
+def test_search_finds_pipelined_writes_and_a_replica_finds_all(secured):
     client = fill(secured, 0)
     port = None if secured.is_plain else client.get_node_from_key("doc:{a}")
     pipeline, replica = (

@@ -68,7 +68,7 @@ MUTANTS = (
         self.primary_of = lambda shard: context.node_id if shard == own else context.primary_of(shard)
         clients.lanes.shared = lambda to, *rest: shared(to if context.is_primary else Route.REPLICA, *rest)
         """,
-        test=ON_NODES + "test_search_finds_the_clients_pipelined_writes_and_a_replica_finds_all",
+        test=ON_NODES + "test_search_finds_pipelined_writes_and_a_replica_finds_all[three shards]",
     ),
     Mutant(
         why="a timeout returns partial results",
@@ -103,14 +103,14 @@ MUTANTS = (
         file=SERVICE,
         old="call.access.check(index.prefixes, writes=writes)",
         new="call.access.check(index.prefixes[:1], writes=writes)",
-        test=ON_NODES + "test_user_sees_nothing_of_documents_that_it_may_not_read",
+        test=ON_NODES + "test_user_sees_nothing_of_documents_that_it_may_not_read[plain]",
     ),
     Mutant(
         why="DD deletes documents that the user may only read",
         file=SERVICE,
         old="call.access.check(index.prefixes, writes=writes)",
         new="call.access.check(index.prefixes)",
-        test=ON_NODES + "test_documents_are_deleted_only_with_the_right_to_write_them",
+        test=ON_NODES + "test_documents_are_deleted_only_with_the_right_to_write_them[plain]",
     ),
     Mutant(
         why="a user reads another user's cursor",

@@ -2,9 +2,12 @@
 
 from random import Random
 
+import hiredis
 import pytest
 
+from azimuth.cluster.errors import Err
 from azimuth.cluster.front.search import plan
+from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.replies import as_map
 from tests.search.engines import Shards
 from tests.search.random_queries import (
@@ -113,6 +116,47 @@ def test_pages_of_tied_documents_neither_repeat_nor_skip_any(engines):
 def test_query_that_cannot_be_merged_exactly_is_an_error(engines, command, error):
     shards, _ = filled(engines)
     assert_error(shards.call(*command), error)
+
+
+@pytest.mark.parametrize(
+    ("clause", "is_merged"),
+    [
+        (r"[KNN 5 @vector $blob AS my\-far]", True),
+        (r"[KNN 5 @vector $blob]=>{$yield_distance_as: my\-far;}", True),
+        ("[KNN 5 @vector $blob]=>{$YIELD_DISTANCE_AS: Far}", True),
+        ("[KNN$k@vector$blob AS$name]", True),
+        ("[KNN 5 @vector $blob AS 12]", True),
+        ('[KNN 5 @vector $blob]=>{$YIELD_DISTANCE_AS: "far"}', False),
+        ("[.KNN 5 @vector $blob]", False),
+    ],
+)
+def test_any_spelling_of_knn_gives_the_nearest_documents_or_an_error(engines, clause, is_merged):
+    shards, single = filled(engines)
+    query = (f"*=>{clause}", "PARAMS", 6, "blob", pack([0.5] * 3), "k", 5, "name", "Far", "DIALECT", 2)
+    for command, steps in (("FT.SEARCH", "NOCONTENT SORTBY rank"), ("FT.AGGREGATE", "SORTBY 1 @rank")):
+        got, wanted = (one.call(command, "idx", *query, *steps.split()) for one in (shards, single))
+        if isinstance(wanted, hiredis.ReplyError):
+            assert isinstance(got, hiredis.ReplyError)
+        elif is_merged:
+            assert got == wanted
+        else:
+            assert_error(got, "This KNN clause")
+
+
+def test_reply_of_an_unexpected_shape_is_an_error():
+    planned = plan_search([b"FT.SEARCH", b"idx", b"*"], 2, has_one_shard=False)
+    with pytest.raises(Err, match="not one that Azimuth can read"):
+        planned.reply_from([b"*2\r\n:1\r\n$1\r\na\r\n"])
+
+
+def test_extreme_input_is_merged(engines):
+    shards = Shards(engines[:3])
+    shards.write("FT.CREATE idx SCHEMA n NUMERIC")
+    for key in "abc":
+        shards.write("HSET", key, "n", "1e308")
+    assert shards.call("FT.AGGREGATE idx * GROUPBY 0 REDUCE SUM 1 @n AS s") == [1, [b"s", b"inf"]]
+    assert as_map(shards.call("FT.INFO idx _WITH_INDEX_ERROR_TIME"))[b"num_docs"] == 3
+    assert_error(shards.call("FT.SEARCH", "idx", "*=>[KNN 3 @" + "v" * 1_000_000), "This KNN clause")
 
 
 def test_one_shard_runs_every_aggregate(engines):

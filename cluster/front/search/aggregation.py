@@ -27,6 +27,7 @@ from azimuth.cluster.front.search.options import (
     AGGREGATE_OPTIONS,
     Knn,
     Option,
+    checked_distance,
     find_knn,
     quoted,
     split_options,
@@ -289,7 +290,7 @@ class _Pipeline:
             rows += [read_row(replies.as_map(shown), typed) for shown, typed in found if shown is not None]
         if self._knn is not None:
             total, distance = min(total, self._knn.nearest), self._knn.distance
-            rows = sort_by(rows, lambda row: row.values[distance], descending=False)[: self._knn.nearest]
+            rows = sorted(rows, key=lambda row: checked_distance(row.values[distance]))[: self._knn.nearest]
         if self._grouping is not None:
             rows = self._grouping.merge(rows)
             total = len(rows)

@@ -1,7 +1,6 @@
 """Runs the GROUPBY of FT.AGGREGATE across shards: each shard reduces its own documents to partial results,
 and the node combines those of equal groups."""
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -30,7 +29,8 @@ def _distinct(lists: Iterable[list[Any]]) -> list[Any]:
     for item, count in counts.items():
         if count > 1 and _may_be_rounded(item):
             raise not_mergeable(
-                f"A list of numbers with {SHOWN_DIGITS} or more digits", "round them with APPLY before GROUPBY"
+                f"A list of numbers with {SHOWN_DIGITS} or more digits",
+                "round them with APPLY before GROUPBY",
             )
     return list(counts)
 
@@ -58,8 +58,7 @@ class _Reducer(NamedTuple):
 
 
 def _sum(partials: Sequence[Any], at: int = 0) -> float:
-    numbers = [partial[at] for partial in partials]
-    return math.fsum(numbers) if all(map(math.isfinite, numbers)) else float(sum(numbers))
+    return float(sum(partial[at] for partial in partials))
 
 
 # MIN and MAX are 0 for a group without values, so a shard also reports whether it has any.
@@ -68,10 +67,12 @@ _REDUCERS: Final = {
     b"SUM": _Reducer((b"SUM",), _sum),
     b"AVG": _Reducer((b"SUM", b"COUNT"), lambda partials: _sum(partials) / _sum(partials, 1)),
     b"MIN": _Reducer(
-        (b"MIN", b"COUNT_DISTINCT"), lambda partials: min((low for low, any_ in partials if any_), default=0.0)
+        (b"MIN", b"COUNT_DISTINCT"),
+        lambda partials: min((low for low, any_ in partials if any_), default=0.0),
     ),
     b"MAX": _Reducer(
-        (b"MAX", b"COUNT_DISTINCT"), lambda partials: max((top for top, any_ in partials if any_), default=0.0)
+        (b"MAX", b"COUNT_DISTINCT"),
+        lambda partials: max((top for top, any_ in partials if any_), default=0.0),
     ),
     b"TOLIST": _Reducer((b"TOLIST",), lambda partials: _distinct(items for (items,) in partials)),
     b"COUNT_DISTINCT": _Reducer((b"TOLIST", b"COUNT_DISTINCT"), _count_distinct),
@@ -115,7 +116,7 @@ class Grouping:
         """Combine the shards' rows that belong to the same group."""
         groups: dict[tuple[Any, ...], list[Row]] = {}
         for row in rows:
-            groups.setdefault(tuple(display_exactly(row.values[key]) for key in self._keys), []).append(row)
+            groups.setdefault(tuple(_hashable(row.values[key]) for key in self._keys), []).append(row)
         return [self._combine(parts) for parts in groups.values()]
 
     def _combine(self, parts: Sequence[Row]) -> Row:
@@ -130,7 +131,7 @@ class Grouping:
         return merged
 
 
-def display_exactly(value: Value) -> object:
+def _hashable(value: Value) -> object:
     """Return a hashable form of a group's key, in which NaN equals NaN."""
     return (value.hex(),) if isinstance(value, float) else value
 

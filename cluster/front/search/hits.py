@@ -7,7 +7,6 @@ then by shard.
 """
 
 from collections.abc import Sequence
-from math import inf, isnan
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -16,6 +15,7 @@ from azimuth.cluster.front.search import replies
 from azimuth.cluster.front.search.options import (
     SEARCH_OPTIONS,
     Option,
+    checked_distance,
     find_knn,
     split_options,
     timeout_of,
@@ -154,5 +154,4 @@ class _Search:
             return _Hit(value, 0.0, parts)
         typed = parts[b"sortkey" if self._is_sorted_by_distance else b"required_fields"]
         distance = from_typed(typed[self._knn.distance] if isinstance(typed, dict) else typed)
-        # The cosine distance of a zero vector is NaN.
-        return _Hit(value, distance if isinstance(distance, float) and not isnan(distance) else inf, parts)
+        return _Hit(value, checked_distance(distance), parts)

@@ -4,6 +4,7 @@ Only the number of each option's arguments is checked here. The engine checks th
 is an error, because it could change the shape of the reply.
 """
 
+import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -109,14 +110,15 @@ def timeout_of(options: Mapping[bytes, Option]) -> int | None:
 
 # -- KNN -----------------------------------------------------------------------------------------------------
 
-_NAME: Final = rb"(?:[^\s\\\]{};$]|\\.)+"
+_NAME: Final = rb"(?:[^\s\\\]{};$]|\\.)++"
 _KNN: Final = re.compile(
-    rb"=>\s*\[\s*KNN\s+(?P<count>\$?\w+)\s+@(?P<field>%b)(?P<options>(?:[^\\\[\]]|\\.)*)\]"
+    rb"=>\s*\[\s*KNN\s*(?P<count>\$?\w+)\s*@(?P<field>%b)(?P<options>(?:[^\\\[\]]|\\.)*)\]"
     rb"\s*(?:=>\s*\{(?P<attributes>[^{}]*)\}\s*)?" % _NAME,
     re.IGNORECASE,
 )
-_ALIAS: Final = re.compile(rb"(?:\sAS\s+|\$YIELD_DISTANCE_AS\s*:\s*)(\$?%b)" % _NAME, re.IGNORECASE)
-_VECTOR_CLAUSE: Final = re.compile(rb"=>\s*\[\s*KNN\s", re.IGNORECASE)
+_ALIAS: Final = re.compile(rb"(?:\sAS\b\s*|\$YIELD_DISTANCE_AS\s*:\s*)(\$?%b)" % _NAME, re.IGNORECASE)
+# Wider than `_KNN`, because the engine skips most punctuation.
+_VECTOR_CLAUSE: Final = re.compile(rb"=>(?:[^\w=]|=(?!>))*+KNN", re.IGNORECASE)
 _ESCAPE: Final = re.compile(rb"\\(.)")
 
 
@@ -130,15 +132,27 @@ class Knn(NamedTuple):
 def find_knn(query: bytes, options: Mapping[bytes, Option]) -> Knn | None:
     """Return the KNN clause that ends `query`, or None if there is none. Raises Err if the query seems to
     have one that cannot be read, because the shards' results would then be merged wrongly."""
-    starts = [found.start() for found in _VECTOR_CLAUSE.finditer(query)]
+    starts = [found.start() for found in _VECTOR_CLAUSE.finditer(query) if b"[" in found[0]]
     if not starts:
         return None
     clause = _KNN.fullmatch(query, starts[-1])
     if clause is None:
-        raise not_mergeable("This KNN clause", "end the query with =>[KNN count @field $vector AS name]")
+        raise _unreadable_knn()
     given = options[b"PARAMS"].arguments if b"PARAMS" in options else ()
     parameters = {b"$" + name: value for name, value in zip(given[::2], given[1::2], strict=False)}
     alias = _ALIAS.search(b"%b %b" % (clause["options"], clause["attributes"] or b""))
-    distance = _ESCAPE.sub(rb"\1", alias[1] if alias else b"__%b_score" % clause["field"])
+    distance = alias[1] if alias else b"__%b_score" % _ESCAPE.sub(rb"\1", clause["field"])
     count = parameters.get(clause["count"], clause["count"])
     return Knn(whole_number(count, b"KNN"), parameters.get(distance, distance))
+
+
+def checked_distance(value: object) -> float:
+    """Return a document's distance for sorting. Raises Err if the shard has not returned one, because the KNN
+    clause was misread."""
+    if not isinstance(value, float):
+        raise _unreadable_knn()
+    return math.inf if math.isnan(value) else value  # the cosine distance of a zero vector is NaN
+
+
+def _unreadable_knn() -> Err:
+    return not_mergeable("This KNN clause", "end the query with =>[KNN count @field $vector AS name]")

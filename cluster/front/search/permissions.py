@@ -83,7 +83,7 @@ def covers(pattern: bytes, prefix: bytes) -> bool:
     if parts[-1:] != [b"*"] or b"[" in parts:
         return False
     ends = {0}  # the lengths of the beginnings of `prefix` that the parts so far can match
-    for part in parts:
+    for part in parts[:-1]:
         if part == b"*":
             ends = set(range(min(ends), len(prefix) + 1))
         else:

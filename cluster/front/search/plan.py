@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err, TryAgain
+from azimuth.cluster.front.search.replies import UNEXPECTED_SHAPE, unexpected_reply
 
 REPLY_BYTES_MAX: Final = 64 << 20  # of all shards' replies to one query together
 MERGED_ROWS_MAX: Final = 100_000  # documents, rows or groups that the shards may return for one merge
@@ -18,6 +19,14 @@ class Plan(NamedTuple):
     # An FT.SEARCH for the keys that the query is about. Those that have expired are removed first.
     expiry_check: Words = ()
     timeout_ms: int | None = None  # the query's TIMEOUT, if it has one
+
+    def reply_from(self, replies: Sequence[bytes]) -> bytes:
+        """Return the client's reply, given the shards' `replies`. Raises ReplyError if they cannot be
+        merged."""
+        try:
+            return self.merge(replies)
+        except UNEXPECTED_SHAPE as error:
+            raise unexpected_reply(error) from error
 
 
 def only_reply(replies: Sequence[bytes]) -> bytes:

@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, Final
 
 import hiredis
 
+from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import (
     encode_array,
     encode_bulk,
@@ -16,6 +17,14 @@ from azimuth.cluster.front.protocol.resp import (
 )
 
 _pack: Any = vars(hiredis)["pack_command"]  # encodes a tuple of strings in C; it has no type annotation
+
+
+# Raised by code that reads a decoded reply, if another version of the module gives that reply another shape.
+UNEXPECTED_SHAPE: Final = (AttributeError, LookupError, TypeError, ValueError)
+
+
+def unexpected_reply(error: Exception) -> Err:
+    return Err(f"The search module's reply is not one that Azimuth can read ({type(error).__name__})")
 
 
 def decode(reply: bytes) -> Any:

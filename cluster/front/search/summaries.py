@@ -21,7 +21,7 @@ _NO_ERROR: Final = b"N/A\r\n"
 
 
 def plan_info(args: Sequence[bytes], protocol: int) -> Plan:
-    return Plan(tuple(args), partial(_merge_statistics, protocol=protocol))
+    return Plan(tuple(args[:2]), partial(_merge_statistics, protocol=protocol))
 
 
 def _merge_statistics(maps: Sequence[bytes], protocol: int) -> bytes:
@@ -48,7 +48,9 @@ def _merge_statistic(name: bytes, values: Sequence[bytes], protocol: int) -> byt
         return encode_array([_merge_statistics(field, protocol) for field in fields])
     if first[:1] in b"*%":
         return _merge_statistics(values, protocol)
-    decoded = [float(value[1:-2]) if value[:1] in b":," else as_number(replies.decode(value)) for value in values]
+    decoded = [
+        float(value[1:-2]) if value[:1] in b":," else as_number(replies.decode(value)) for value in values
+    ]
     numbers = [number for number in decoded if number is not None and abs(number) < float("inf")]
     if not numbers:
         return first
@@ -118,5 +120,7 @@ def _merge_suggestions(shard_replies: Sequence[bytes], protocol: int) -> bytes:
     if protocol == 3:
         results = {term: [{word: score} for word, score in scored] for term, scored in misspelled.items()}
         return replies.encode({b"results": results}, 3)
-    listed = [[b"TERM", term, [[score, word] for word, score in scored]] for term, scored in misspelled.items()]
+    listed = [
+        [b"TERM", term, [[score, word] for word, score in scored]] for term, scored in misspelled.items()
+    ]
     return replies.encode(listed, 2)

@@ -59,8 +59,13 @@ class ClusterDefinitions(Sequencer):
         def on_reply(reply: bytes) -> None:
             if reply[:1] == b"-":
                 on_error(reply)
+                return
+            try:
+                found = read_definitions(replies.decode(reply))
+            except replies.UNEXPECTED_SHAPE as error:
+                on_error(replies.unexpected_reply(error).resp())
             else:
-                on_read(read_definitions(replies.decode(reply)))
+                on_read(found)
 
         self._host.execute(command_to_read(), on_reply)
 

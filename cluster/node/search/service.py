@@ -260,7 +260,7 @@ class Search:
                 if call.reply_bytes > REPLY_BYTES_MAX:
                     raise reply_too_large()
                 self._clients.turns.expect(MERGE_COST * call.reply_bytes)
-                call.on_done(plan.merge(gathered.replies))
+                call.on_done(plan.reply_from(gathered.replies))
 
         reads_documents = call.name not in _ABOUT_DEFINITIONS
         query = ShardQuery(0, index, plan.words, call.protocol, plan.expiry_check, reads_documents)
@@ -307,7 +307,7 @@ class Search:
             call.access.check(prefixes_to_create(args))
         if deletes_documents(args):
             self._ask(call, ShardQuery(0, args[1], ()), partial(self._drop_with_documents, call), writes=True)
-        elif name == "ft.create" or name in _WITHOUT_INDEX or call.access.allows([b""]):
+        elif name in _WITHOUT_INDEX or call.access.allows([b""]):
             self.definitions.ask(args, call.on_done)
         else:
             self._change_if_permitted(
@@ -315,13 +315,13 @@ class Search:
             )
 
     def _change_if_permitted(self, call: _Call, names: list[bytes]) -> None:
-        """Check the user's right to the indexes or aliases `names`, of which the last must exist. Then send
-        the command to the sequencer."""
+        """Check the user's right to the indexes or aliases `names`, and then send the command to the
+        sequencer. A new index needs that check too, because it would hide an alias of the same name."""
 
         def on_gathered(gathered: Gathered) -> None:
             if len(names) > 1:
                 self._change_if_permitted(call, names[1:])
-            elif gathered.state is None:
+            elif gathered.state is None and call.name != "ft.create":
                 call.on_done(b"-Alias does not exist\r\n" if call.name == "ft.aliasdel" else _UNKNOWN_INDEX)
             else:
                 self.definitions.ask(call.args, call.on_done)
