@@ -63,7 +63,7 @@ KEYS = [
     "UNLINK <key>", "RENAME <key> <key>", "RENAMENX <key> <key>", "MOVE <key> 1", "PERSIST <key>",
     "EXPIRE <key> <seconds> [<if>]", "PEXPIRE <key> <ms> [<if>]", "PEXPIREAT <key> <at> [<if>]",
     "EXPIREAT <key> 99999999999", "RESTORE <key> <ms> <dump> [REPLACE]", "RESTORE <hash> 0 <dump> REPLACE",
-    "RESTORE <key> <at> <dump> ABSTTL [REPLACE]",
+    "RESTORE <key> <at> <dump> ABSTTL [REPLACE]", "RESTORE-ASKING <key> <ms> <dump> [REPLACE]",
 ]  # fmt: skip
 GROUPS = {
     "strings": [

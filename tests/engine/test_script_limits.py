@@ -79,8 +79,9 @@ def test_restore_refuses_only_a_long_field_that_expires(front, way, name):
         front.engine.call(b"HSET", b"h", *(word for other in others for word in (other, other)))
         front.engine.call(b"HEXPIRE", b"h", b"1000", b"FIELDS", b"1", expiring or field)
         payload = front.engine.call(b"DUMP", b"h")
-        assert is_refused(front(way, [b"RESTORE", b"copy", b"0", payload])) != is_allowed
-        assert front.engine.call(b"EXISTS", b"copy") == is_allowed
+        for restore in (b"RESTORE", b"restore-asking"):
+            assert is_refused(front(way, [restore, b"copy", b"0", payload])) != is_allowed
+            assert front.engine.call(b"DEL", b"copy") == is_allowed
 
 
 def test_the_engine_reports_a_damaged_payload(front):

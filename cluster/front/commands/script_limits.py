@@ -11,9 +11,8 @@ from typing import Final
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 
-_COMMANDS: Final = frozenset(
-    {"hexpire", "hexpireat", "hpexpire", "hpexpireat", "hgetex", "hsetex", "restore"}
-)
+_SET_EXPIRY: Final = ("hexpire", "hexpireat", "hpexpire", "hpexpireat", "hgetex", "hsetex")
+_COMMANDS: Final = frozenset({*_SET_EXPIRY, "restore", "restore-asking"})
 
 # Both functions return whether a name is too long. 22 is the RDB type of a hash with expiring fields: a
 # count, then each field's name, value and 8 bytes of expiry. The engine reports a payload that is cut short.
@@ -54,16 +53,16 @@ local function long_restored_field(payload)
     at = at + 8
   end
 end
-local limited = {$COMMANDS}
+local sets_expiry = {$COMMANDS}
 """.replace(b"$LIMIT", b"%d" % EXPIRING_FIELD_BYTES_MAX).replace(
-    b"$COMMANDS", ", ".join(f"{name} = true" for name in sorted(_COMMANDS)).encode()
+    b"$COMMANDS", ", ".join(f"{name} = true" for name in _SET_EXPIRY).encode()
 )
 # For the wrapper of key_guard.py.
 CHECK_IN_SCRIPT: Final = (
     b"""
 local lower = type(name) == 'string' and name:lower()
-if lower == 'restore' and long_restored_field((select(4, ...)))
-  or lower ~= 'restore' and limited[lower] and long_field(lower, {...}) then
+if (lower == 'restore' or lower == 'restore-asking') and long_restored_field((select(4, ...)))
+  or sets_expiry[lower] and long_field(lower, {...}) then
   local refusal = {err = 'ERR the name of a hash field that expires exceeds %d bytes; the command was not
     executed'}
   return call == redis.pcall and refusal or here(error, refusal)
