@@ -190,7 +190,7 @@ def summary(report: Report) -> str:
 
 
 def omission_warnings(report: Report) -> list[str]:
-    """Return a warning for each kind of data outside of keys, such as search indexes, that was not copied."""
+    """Return a warning for each kind of data that the copy has left out, such as search indexes."""
     found = {
         each for shard in report["shards"] for source in shard["sources"] for each in source["omissions"]
     }

@@ -4,13 +4,18 @@ from collections.abc import Callable, Container, Iterator
 from typing import Final
 
 from azimuth.cluster.node.following.link import CopyCommand
-from azimuth.cluster.rdb.commands import CommandReader, KeyCommands
+from azimuth.cluster.rdb.commands import RESTORE_BYTES_MAX, CommandReader, KeyCommands
 from azimuth.cluster.rdb.encoding import RdbError, quoted
 from azimuth.cluster.rdb.parser import Aux, Library, ModuleData, Refused
 from azimuth.cluster.runtime.source.connection import CannotFollow, SourceError
 
 BATCH_BYTES: Final = 256 << 10  # of commands; a compressed value can be far larger than its part of the file
 BATCH_COMMANDS: Final = 1000
+# A large stream is rebuilt by commands, which cannot set everything (rdb/large_values.py).
+LARGE_STREAM_OMISSION: Final = (
+    f"in streams above {RESTORE_BYTES_MAX >> 20} MB, the consumers' idle times and the pending entries that "
+    "were already deleted from the stream"
+)
 
 
 class CopyDecoder:
@@ -23,13 +28,12 @@ class CopyDecoder:
         self.database = 0  # selected at the beginning of the stream that follows the file
         self._wants = wants
         self._reader = CommandReader(module_types)
-        self._modules_with_data: set[str] = set()
+        self._omissions: set[str] = set()
 
     @property
     def omissions(self) -> list[str]:
-        """Descriptions of the data outside of keys that is not copied."""
-        of_modules = [f"the data of module type {name} outside of keys" for name in self._modules_with_data]
-        return sorted([*self._reader.parser.omissions, *of_modules])
+        """Descriptions of the data that are left out, although no key is refused for them."""
+        return sorted({*self._reader.parser.omissions, *self._omissions})
 
     def feed(self, chunk: bytes) -> Iterator[list[CopyCommand]]:
         """Yield the commands that `chunk` completes, in batches; the last one may be empty. Raises
@@ -47,6 +51,8 @@ class CopyDecoder:
                 for words in event.commands:
                     batch.append(CopyCommand(event.database, event.key, words))
                     size += sum(map(len, words))
+                    if words[0] == b"XGROUP" and words[1] == b"CREATECONSUMER":
+                        self._omissions.add(LARGE_STREAM_OMISSION)
                 if size >= BATCH_BYTES or len(batch) >= BATCH_COMMANDS:
                     yield batch
                     batch, size = [], 0
@@ -66,7 +72,7 @@ class CopyDecoder:
             case Library(code):
                 self.libraries.append(code)
             case ModuleData(module_type):
-                self._modules_with_data.add(module_type)
+                self._omissions.add(f"the data of module type {module_type} outside of keys")
             case Refused(_, key, reason):
                 self.keys += 1
                 if self._wants(key):

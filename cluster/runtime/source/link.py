@@ -58,7 +58,7 @@ class LinkState:
     address: str = ""
     is_waiting: bool = False  # the source has accepted PSYNC, and is preparing its snapshot
     copied_fraction: float = 0.0
-    omissions: Sequence[str] = ()  # the data outside of keys that the last copy has left out
+    omissions: Sequence[str] = ()  # the data that the last copy has left out
     was_refused: bool = False  # the last attempt ended with SourceRefused
 
 
