@@ -67,7 +67,8 @@ def choose_plan(store: RepositoryStore, cluster_id: str, time_ms: int | None, re
         archive = summarize(catalog)
         if archive.unreachable_ms or not archive.ranges:
             gap = f" has a gap: {archive.unreachable_text()};" if archive.unreachable_ms else ":"
-            raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}")
+            cause = "" if archive.unreachable_ms or archive.damage else _why_empty(catalog)
+            raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}{cause}")
         time_ms = archive.ranges[-1][1]
     deadline = time.monotonic() + RUNNING_LAG_MS / 1000
     while True:
@@ -85,6 +86,21 @@ def choose_plan(store: RepositoryStore, cluster_id: str, time_ms: int | None, re
         report(f"waiting for the archive to reach {time_text(time_ms)}", 0, 0)
         time.sleep(POLL_S)
         catalog.refresh()
+
+
+def _why_empty(catalog: Catalog) -> str:
+    """Return a clause that explains why an archive without gaps has no restorable time."""
+    ends = {shard: each[-1].max_ms for shard, each in catalog.shards.items() if each}
+    if not ends:
+        return ", because it has no log of any shard"
+    try:
+        plan_restore(catalog, max(ends.values()))
+    except NotRestorable as error:
+        return (
+            f", because {error}. It has objects of shard {', '.join(ends)} only: if this store is a copy, "
+            "check that the copy is complete"
+        )
+    return ", because it covers less than a second"
 
 
 def _why_not(archive: ArchiveSummary, time_ms: int, now_ms: int, reason: str) -> str:

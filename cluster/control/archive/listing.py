@@ -27,13 +27,15 @@ class ArchiveSummary:
     encrypted: bool = False
     damage: str = ""  # why the ranges could not be determined
     unreachable_ms: int = 0  # the newest archived time, if a gap separates it from the last range
+    missing: tuple[str, ...] = ()  # what each shard lacks, if its newest generation has a gap
 
     @property
     def label(self) -> str:
         return f"{self.cluster.name} ({self.cluster.cluster_id})"
 
     def unreachable_text(self) -> str:
-        return f"the log up to {time_text(self.unreachable_ms)} lacks a part, and cannot be restored"
+        cause = "; ".join(self.missing) or "a part of it is missing"
+        return f"the log up to {time_text(self.unreachable_ms)} cannot be restored ({cause})"
 
     def ranges_text(self) -> str:
         """Describe the newest restorable ranges in words."""
@@ -64,7 +66,12 @@ def summarize(catalog: Catalog) -> ArchiveSummary:
         cluster = read_cluster_info(catalog.store, catalog.cluster_id)
         encrypted = read_key(catalog.store, catalog.cluster_id) is not None
         ranges = with_relisting(catalog, restorable_ranges)
-        return ArchiveSummary(cluster, ranges, encrypted, unreachable_ms=_unreachable_ms(catalog, ranges))
+        missing = tuple(
+            f"shard {shard}: {text}"
+            for shard, generations in catalog.shards.items()
+            if generations and (text := generations[-1].describe_missing())
+        )
+        return ArchiveSummary(cluster, ranges, encrypted, "", _unreachable_ms(catalog, ranges), missing)
     except ArchiveDamaged as error:
         return ArchiveSummary(cluster, [], damage=str(error))
 

@@ -9,8 +9,8 @@ All shards get the functions of the first one, which orders all changes to them.
 
 import os
 import time
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -33,11 +33,24 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import identify_modules
+from azimuth.cluster.shard.archive.objects import ArchiveDamaged
 from azimuth.cluster.shard.archive.plan import Replay
-from azimuth.cluster.shard.archive.replay import ReplayReader
+from azimuth.cluster.shard.archive.replay import ReplayReader, SegmentDamaged
 from azimuth.cluster.shard.modules import without_arguments
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+
+
+@contextmanager
+def _suggest_earlier_time() -> Iterator[None]:
+    """Add to the error about a damaged segment the last second whose restore does not need that segment."""
+    try:
+        yield
+    except SegmentDamaged as error:
+        before = time_text((error.first_ms - 1) // 1000 * 1000)
+        raise ArchiveDamaged(
+            f"{error}. Replace it from another copy of the store, or restore {before} or an earlier time"
+        ) from None
 
 
 class TimeRestore:
@@ -76,6 +89,7 @@ class TimeRestore:
         self._done_bytes = 0
         self._functions: bytes | None = None
 
+    @_suggest_earlier_time()
     def verify(self, report: Report) -> None:
         """Read everything that the restore needs, and check its checksums."""
         for reader in self._readers.values():
@@ -101,6 +115,7 @@ class TimeRestore:
                 sources, self._launcher, self._options, report, login, begin, may_pause=may_pause
             )
 
+    @_suggest_earlier_time()
     def _replay_all(self, directory: Path, shift_ms: int, report: Report) -> Sequence[Source]:
         empty, keys = DataFile(directory / "empty.rdb"), FileKeys(os.urandom(KEY_BYTES), os.urandom)
         empty.path.write_bytes(EMPTY_RDB)

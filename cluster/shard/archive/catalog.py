@@ -67,6 +67,16 @@ class Generation:
         place = self._place_of(offset - 1)
         return base if place is not None and self._chain_starts[place] <= base.offset else None
 
+    def describe_missing(self) -> str:
+        """Describe what the restore of this generation's end lacks. Returns "" if it lacks nothing."""
+        if self.tail is None or self.base_for(self.tail.end) is not None:
+            return ""
+        if not self.bases:
+            return f"{self.folder} has no complete base snapshot"
+        end = self._chain_starts[-1]
+        start = max([self.bases[-1].offset, *(it.end for it in self._reaching if it.end < end)])
+        return f"{self.folder} has no log from offset {start} to {end}"
+
     def _place_of(self, offset: int) -> int | None:
         place = bisect_right(self._reaching, offset, key=lambda segment: segment.start) - 1
         return place if place >= 0 and offset < self._reaching[place].end else None

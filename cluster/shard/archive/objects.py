@@ -34,6 +34,10 @@ class ArchiveObjectMissing(ArchiveDamaged):
     """An object of the log archive does not exist. It may have been replaced since the store was listed."""
 
 
+class ArchiveKeyMissing(ArchiveDamaged):
+    """The object that holds the wrapped key of an encrypted archive does not exist."""
+
+
 class ArchiveStore(Protocol):
     """An object store. An object appears atomically. The methods block, and raise AzimuthError on failure."""
 
@@ -93,7 +97,10 @@ def read_object(store: ArchiveStore, name: str, keys: FileKeys | None) -> tuple[
         raise ArchiveDamaged(f"{name} is damaged or truncated: its checksum is wrong")
     if header["key"]:
         if keys is None:
-            raise ArchiveDamaged(f"{name} is encrypted, and the archive's key is missing")
+            raise ArchiveKeyMissing(
+                f"{name} is encrypted, and the object {name.partition('/')[0]}/key is missing: copy it from "
+                "another copy of the store. The master key alone cannot decrypt the archive"
+            )
         try:
             body = keys.open(bytes.fromhex(header["key"])).open(0, body, _json([name, header["fields"]]))
         except Altered:

@@ -10,6 +10,7 @@ from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.layout import BaseHeader, SegmentHeader, decode_segment_header
 from azimuth.cluster.shard.archive.objects import (
     ArchiveDamaged,
+    ArchiveKeyMissing,
     ArchiveObjectMissing,
     read_fields,
     read_object,
@@ -18,6 +19,14 @@ from azimuth.cluster.shard.archive.plan import NotRestorable, Replay
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of, major_minor_text
 from azimuth.cluster.shard.stream import extend_crc
 from azimuth.cluster.wal.encryption import FileKeys
+
+
+class SegmentDamaged(ArchiveDamaged):
+    """A segment cannot be read. A restore of a time before `first_ms` does not need it."""
+
+    def __init__(self, message: str, first_ms: int) -> None:
+        super().__init__(message)
+        self.first_ms = first_ms
 
 
 class ReplayReader:
@@ -76,6 +85,10 @@ class ReplayReader:
             except ArchiveObjectMissing:
                 missing = segment.name
                 catalog.refresh()
+            except ArchiveDamaged as error:
+                if isinstance(error, ArchiveKeyMissing) or not segment.spans:
+                    raise
+                raise SegmentDamaged(str(error), segment.min_ms) from None
             else:
                 return segment.name, decode_segment_header(fields), body
 
