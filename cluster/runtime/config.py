@@ -106,12 +106,12 @@ class SnapshotSettings:
     daily_at: str = "03:00"  # HH:MM, UTC
     retention_days: int = 0  # 0: no automatic snapshots
     store: str = ""  # see `store_in`
-    archive_days: int = 0  # how long the log is archived for point-in-time restore; 0: not at all
     enabled: bool = True
     log_bytes: int = 64 << 20
     size_fraction: float = 0.5
     age_s: int = 3600
     rate_mb_s: int = 200
+    archive_days: int = 0  # how long the log is archived for point-in-time restore; 0: not at all
 
     def __post_init__(self) -> None:
         if not _TIME_OF_DAY.fullmatch(self.daily_at):

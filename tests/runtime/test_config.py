@@ -78,6 +78,7 @@ def configs(draw: st.DrawFn) -> ClusterConfig:
             draw(st.floats(0, 10)),
             draw(st.integers(1, 10**9)),
             draw(st.integers(1, 10**6)),
+            draw(st.integers(0, 35)),
         ),
         plain=len(shards) == 1 and draw(st.booleans()),
     )
@@ -206,7 +207,11 @@ MISTAKES = [
     ("age_s = 3600", "age_s = 0", "32: snapshots.age_s: must be positive"),
     ("rate_mb_s = 200", "rate_mb_s = 0", "33: snapshots.rate_mb_s: must be positive"),
     ("[limits]", "[engine]\npath = 3\n[limits]", "21: path: must be a string, not 3"),
-    ("[limits]", "[engine]\nargs = []\n[limits]", "21: args: is unknown here; there are path, parameters"),
+    (
+        "[limits]",
+        "[engine]\nargs = []\n[limits]",
+        "21: args: is unknown here; there are path, modules, allow_commands, parameters",
+    ),
     ('"0-16383"', '"0-16384"', "38: slots: slot range 0-16384 is not within 0-16383 in ascending order"),
     ('"0-16383"', '"all"', "38: slots: 'all' is not a slot range; write 0-5460 or 42"),
     ('"0-16383"', '"0-9", "9-16383"', "35: shard 0001: slot 9 already belongs to shard 0001"),
