@@ -69,6 +69,7 @@ def prepare(
     archive, the modules and the key provider.
     """
     from azimuth.cluster.control.archive.choose import choose_cluster, choose_plan
+    from azimuth.cluster.control.archive.keys import MasterKeyUnavailable, read_key
     from azimuth.cluster.control.archive.restore import TimeRestore
     from azimuth.cluster.control.archive.store import RepositoryStore
     from azimuth.cluster.control.snapshots.needed_modules import modules_in
@@ -98,4 +99,17 @@ def prepare(
     time = time_text(plan.time_ms)
     fields: dict[str, object] = {"time": time, "cluster": info.name, "cluster_id": cluster_id}
     what = f"{info.name} ({cluster_id}) as of {time}"
-    return Prepared(TimeRestore(choice, target, options, provider), options, what, fields)
+    try:
+        restore = TimeRestore(choice, target, options, provider)
+    except MasterKeyUnavailable as error:
+        where = "" if options else ", and restore into a new --dir"
+        raise MasterKeyUnavailable(
+            f"{error}; name its master key with --encrypt, as in --encrypt file:PATH{where}"
+        ) from None
+    if read_key(store, cluster_id) and not (options.encrypt if options else target.config.encryption):
+        click.echo(
+            "azimuth: warning: the archive is encrypted, but the restored cluster is not. A new cluster "
+            "needs --encrypt for that, and --tls for TLS. Users are not restored",
+            err=True,
+        )
+    return Prepared(restore, options, what, fields)

@@ -91,6 +91,11 @@ def test_flushall_is_undone_after_the_encrypted_cluster_is_gone(
     assert not any(b"secret" in path.read_bytes() for path in store.rglob("*") if path.is_file())
 
     second_before = time_text(parse_time(event.at) // 1000 * 1000 - 1000)
+    dry_run = ("snapshot", "restore", "--to-time", second_before, "--store", str(store), "--dry-run")
+    moved = key.rename(short_path / "moved.keys")
+    assert "name its master key with --encrypt" in run_azimuth(short_path / "new", *dry_run).stderr
+    moved.rename(key)
+    assert "the restored cluster is not" in run_azimuth(short_path / "new", *dry_run).stderr
     with restored(short_path / "new", store, second_before, "--shards", "1") as new, new.client() as client:
         assert client.dbsize() == 51
         assert (int(client.get("secret7")), int(client.get("counter"))) == (7, 6)

@@ -32,8 +32,12 @@ def read_key(store: ArchiveStore, cluster_id: str) -> WrappedKey | None:
     return WrappedKey(fields["key"], fields["provider"])
 
 
+class MasterKeyUnavailable(SnapshotInvalid):
+    """No key provider can decrypt the key of a log archive."""
+
+
 def unwrap(key: WrappedKey, trusted: Collection[str]) -> bytes:
-    """Decrypt an archive's key. Raises SnapshotInvalid if no provider can.
+    """Decrypt an archive's key. Raises MasterKeyUnavailable if no provider can.
 
     The providers in `trusted` are tried first, because a key file may have moved. The provider that the
     archive names is tried next, unless it is a command: an archive must not be able to run a program.
@@ -47,7 +51,7 @@ def unwrap(key: WrappedKey, trusted: Collection[str]) -> bytes:
             raise ConfigError(f"its key comes from {key.provider!r}, which is run only if you name it")
         return provider_of(key.provider).unwrap(key.key)
     except ConfigError as error:
-        raise SnapshotInvalid(f"the log archive is encrypted: {error}") from None
+        raise MasterKeyUnavailable(f"the log archive is encrypted: {error}") from None
 
 
 def open_keys(store: ArchiveStore, cluster_id: str, trusted: str) -> FileKeys | None:
