@@ -4,6 +4,7 @@ import threading
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS
@@ -115,7 +116,7 @@ def test_every_search_finds_every_acknowledged_write_while_a_zone_is_lost(make_c
         expected, address = set(acknowledged), cluster.addresses[len(sent) % len(cluster.addresses)]
         with suppress(InDoubtError, NotSentError), closing(Connection(address)) as connection:
             reply = connection.call(*as_words(["FT.SEARCH alias human NOCONTENT SORTBY n LIMIT 0 100000"]))
-            if code(reply) not in RETRYABLE:
+            if code(reply) not in RETRYABLE and "lost its engine" not in str(reply):
                 found = [int(key.removeprefix(b"doc:")) for key in reply[1:]]
                 assert reply[0] == len(found) and found == sorted(set(found)) and expected <= set(found)
                 assert not searched or searched[-1] <= set(found), "a search has shown a write that was lost"
@@ -153,6 +154,20 @@ def test_search_shows_no_write_that_is_not_committed(make_cluster):
         cluster.launcher.resume(followers)
         wait_until(lambda: reader.call("doc:{a}", "EXISTS", "doc:{a}") in (0, 1), "the shard serves again")
         assert ask(cluster, "FT.SEARCH idx * LIMIT 0 0") == [reader.call("doc:{a}", "EXISTS", "doc:{a}")]
+
+
+def test_query_that_ran_when_an_engine_failed_is_not_repeated(make_cluster):
+    cluster = make_cluster(shards=2, replicas=1, modules=MODULES)
+    fill(cluster, 3000)
+    primary = cluster.primary("0002")
+    engine = psutil.Process(cluster.engine_pid(primary))
+    before_s = sum(engine.cpu_times()[:2])
+    with closing(Connection(cluster.address(cluster.primary()))) as connection:
+        slow = ["APPLY", "timefmt(@n)", "AS", "t"] * 1000
+        connection.send("FT.AGGREGATE", "idx", "*", "TIMEOUT", 0, *slow)
+        wait_until(lambda: sum(engine.cpu_times()[:2]) > before_s + 0.1, "the engine executes the query")
+        engine.kill()
+        assert str(connection.read()).startswith("ERR Shard 0002 lost its engine during this query")
 
 
 def test_moving_slots_cause_neither_duplicates_nor_gaps(make_cluster):

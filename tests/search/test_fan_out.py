@@ -58,7 +58,11 @@ class World:
 
     def __init__(self):
         self.now, self.timers, self.resends = 0, [], 0
-        self.owners = {"a": ((0, 99),), "b": ((100, 199),), "c": ((200, 16383),)}  # as the asking node knows them
+        self.owners = {
+            "a": ((0, 99),),
+            "b": ((100, 199),),
+            "c": ((200, 16383),),
+        }  # as the asking node knows them
         self.shards = {name: Shard(self, name, slots) for name, slots in self.owners.items()}
         self.loses = lambda message: False
         self.fan_out = FanOut(self)
@@ -136,6 +140,17 @@ def test_query_outlasts_a_failover_and_lost_messages(world):
     assert world.ask() == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize("has_engine_failed", [False, True])
+def test_query_is_repeated_after_a_step_down_but_not_after_an_engine_failure(world, has_engine_failed):
+    shard = world.shards["b"]
+    shard.transact = lambda *_: None
+    world.call_later(5_000, partial(shard.queries.forget, has_engine_failed=has_engine_failed))
+    world.call_later(5_000, lambda: delattr(shard, "transact"))
+    result = world.ask()
+    assert shard.executed == (not has_engine_failed)
+    assert "-ERR Shard b lost its engine" in result if has_engine_failed else result == ["a", "b", "c"]
+
+
 def test_index_that_stays_unfilled_is_an_error(world):
     world.shards["c"].is_filling = True
     assert world.ask().startswith("-TRYAGAIN The index 'idx' is still being filled (40%)")
@@ -191,7 +206,9 @@ def test_removed_shard_is_not_awaited(world):
     assert world.ask() == ["a and b", "c"]
 
 
-@pytest.mark.parametrize(("state", "why"), [("foreign", "is moving slots"), ("is_busy", "is busy with a script")])
+@pytest.mark.parametrize(
+    ("state", "why"), [("foreign", "is moving slots"), ("is_busy", "is busy with a script")]
+)
 def test_error_says_why_a_shard_does_not_answer(world, state, why):
     setattr(world.shards["c"], state, True)
     assert world.ask().startswith(f"-TRYAGAIN Shard c {why}")
@@ -212,7 +229,9 @@ def test_permission_is_checked_before_anything_about_the_index_is_shown(world):
 
 
 def test_shard_executes_only_search_commands(world):
-    assert world.ask(ShardQuery(0, None, (b"FLUSHALL",), reads_documents=False)) == ["-ERR Not a search command"]
+    assert world.ask(ShardQuery(0, None, (b"FLUSHALL",), reads_documents=False)) == [
+        "-ERR Not a search command"
+    ]
     assert world.shards["a"].executed == 0
 
 

@@ -1,5 +1,6 @@
 """Tests that the merged replies of three real engines equal the reply of one that holds all documents."""
 
+from functools import partial
 from random import Random
 
 import hiredis
@@ -7,9 +8,10 @@ import pytest
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.search import plan
+from azimuth.cluster.front.search.definitions import prefixes_to_create
 from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.replies import as_map
-from tests.search.engines import Shards
+from tests.search.engines import Shards, as_words
 from tests.search.random_queries import (
     assert_error,
     check_aggregate,
@@ -141,6 +143,18 @@ def test_any_spelling_of_knn_gives_the_nearest_documents_or_an_error(engines, cl
             assert got == wanted
         else:
             assert_error(got, "This KNN clause")
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_modulo_that_would_crash_the_engine_is_refused(engines, count):
+    filled(engines)
+    aggregate = partial(Shards(engines[:count]).call, "FT.AGGREGATE", "idx", "*", "LOAD", 1, "@rank")
+    for divisor in ("0.5", "-0.5", "5e-1", "@rank", "(1 / 2)", "-1.5", "'0.5'"):
+        assert_error(aggregate("APPLY", f"@rank % {divisor}", "AS", "x"), "can crash the search module")
+        assert_error(aggregate("FILTER", f"'%' != '' && @rank %{divisor}"), "can crash the search module")
+    assert rows_of(aggregate("APPLY", 'format("%s%%", @rank % 2)', "AS", "x"))
+    with pytest.raises(Err, match="can crash the search module"):
+        prefixes_to_create(as_words(["FT.CREATE i FILTER @n%0.5 SCHEMA n NUMERIC"]))
 
 
 def test_reply_of_an_unexpected_shape_is_an_error():

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.options import COUNTED, take
+from azimuth.cluster.front.search.options import COUNTED, check_divisors, take
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 
@@ -138,6 +138,8 @@ def prefixes_to_create(args: Sequence[bytes]) -> list[bytes]:
         if option in _REFUSED_OPTIONS:
             raise Err(f"'ft.create' with {option.decode()} is refused: {_REFUSED_OPTIONS[option]}")
         arguments, at = take(args, at + 1, _CREATE_ARGUMENTS.get(option, 0), option)
+        if option == b"FILTER":
+            check_divisors(arguments[0])
         prefixes += arguments if option == b"PREFIX" else ()
     return prefixes or [b""]
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NamedTuple, Protocol
 
-from azimuth.cluster.errors import ReplyError, TryAgain
+from azimuth.cluster.errors import Err, ReplyError, TryAgain
 from azimuth.cluster.front.search.index_state import IndexState, read_state
 from azimuth.cluster.front.search.options import quoted
 from azimuth.cluster.node.search.messages import (
@@ -146,6 +146,8 @@ class FanOut:
         if (waiting := self._waiting.get(delay.number)) is not None:
             request, shard = waiting
             request.asked[shard].delay = delay.reason
+            if delay.is_final:
+                self._fail(request, Err(f"Shard {shard} {delay.reason}, which may have caused the failure"))
 
     def on_answer(self, answer: ShardAnswer) -> None:
         if (waiting := self._waiting.pop(answer.number, None)) is None:

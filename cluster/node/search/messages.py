@@ -43,6 +43,7 @@ class ShardDelay(NamedTuple):
 
     number: int
     reason: str
+    is_final: bool = False  # the query must not be sent again
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,7 +115,7 @@ class Search:
     def forget(self) -> None:
         """Drop the work of this node's engine, because it has stopped serving."""
         self.definitions.forget()
-        self._queries.forget()
+        self._queries.forget(has_engine_failed=self._context.raft.is_leader)
 
     def on_message(self, sender: NodeId, message: SearchMessage) -> None:
         try:

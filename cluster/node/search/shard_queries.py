@@ -54,8 +54,11 @@ class ShardQueries:
         self._held: dict[tuple[NodeId, int], _Held] = {}
         self._running: set[tuple[NodeId, int]] = set()
 
-    def forget(self) -> None:
-        """Drop all queries, because the engine has stopped serving. Their senders will repeat them."""
+    def forget(self, *, has_engine_failed: bool) -> None:
+        """Drop all queries, because the engine has stopped serving. Their senders will repeat them, except
+        those that were running when the engine failed: one of them might crash the next primary too."""
+        for sender, number in sorted(self._running) if has_engine_failed else ():
+            self._host.send(sender, ShardDelay(number, "lost its engine during this query", is_final=True))
         self._held.clear()
         self._running.clear()
 
