@@ -54,6 +54,7 @@ def fake_launcher(
             topology=topology,
             tls=None,
             engine_path=None,
+            modules=(),
             snapshots=SnapshotSettings(),
             limits=SimpleNamespace(command_bytes_max=command_bytes_max),
             plain=plain,
