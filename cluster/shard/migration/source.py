@@ -171,8 +171,10 @@ class Export:
                 keys = sum(len(self._keys.get(slot, ())) for slot in self.step)
                 slots = " ".join(map(str, ranges_of(self.step)))
                 self.give_up(
-                    f"slot {slots} ({keys} key{'' if keys == 1 else 's'}) was not copied within "
-                    f"{self._hold_us // 1000} ms, for which its clients waited"
+                    f"slot{'s' * (len(self.step) > 1)} {slots} ({keys} key{'s' * (keys != 1)}) could not be "
+                    f"copied within the {self._hold_us // 1000} ms for which clients may wait. A shard was "
+                    "slow or lost its primary, or the keys are large: try again, if necessary with a longer "
+                    "--pause-ms"
                 )
             case Phase.HOLD if self._settling is not None:
                 self._settling.look()
