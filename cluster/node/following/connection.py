@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from azimuth.cluster.node.following.link import CopyCommand, Link, LinkEvents
+from azimuth.cluster.node.following.link import CopyCommand, Link, LinkEvents, ServerState
 from azimuth.cluster.node.following.scope import Scope
 
 BUFFER_BYTES_MAX: Final = 4 << 20  # above this the link is paused, until half of it is applied
@@ -27,6 +27,7 @@ class Connection:
         self.replication_id = ""  # "" until the source has answered PSYNC
         self.copy_offset: int | None = None  # None unless the source sends a full copy
         self.copy_end: CopyEnd | None = None
+        self.server: ServerState | None = None  # the latest report
         self.read_bytes = self.total_bytes = 0  # of the copy
         self.stream_bytes = 0  # received so far
         self.broken_because = ""
@@ -89,6 +90,9 @@ class Connection:
     def on_continued(self, replication_id: str) -> None:
         self.replication_id = replication_id
         self._wake()
+
+    def on_server_state(self, state: ServerState) -> None:
+        self.server = state
 
     def on_stream(self, data: bytes) -> None:
         self.stream.extend(data[at : at + BATCH_BYTES] for at in range(0, len(data), BATCH_BYTES))

@@ -16,6 +16,16 @@ from typing import NamedTuple, Protocol
 from azimuth.cluster.node.following.record import Definition, Position, Source
 
 
+class ServerState(NamedTuple):
+    """The facts about a source's server that show whether it has lost its data."""
+
+    run_id: str  # changes with each restart
+    keys: int  # in all databases
+    loaded_keys: int | None = None  # how many keys the server started with; None if unknown
+    previous_id: str = ""  # the replication id that the server's stream branched off
+    previous_offset: int = 0  # the offset at which it branched off
+
+
 class CopyCommand(NamedTuple):
     """A command that recreates a key of the source's RDB file, or a part of one. Expiry times must be
     absolute, and keys that have already expired must be included."""
@@ -50,6 +60,11 @@ class LinkEvents(Protocol):
 
     def on_continued(self, replication_id: str) -> None:
         """Handle +CONTINUE. `replication_id` is the id in that reply, or the requested one if it has none."""
+        ...
+
+    def on_server_state(self, state: ServerState) -> None:
+        """Handle the state of the server that the link replicates from. A link reports it before
+        `on_copy_started` or `on_continued`, and then at intervals."""
         ...
 
     def on_stream(self, data: bytes) -> None:

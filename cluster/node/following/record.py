@@ -50,6 +50,8 @@ class Position(NamedTuple):
     database: int = 0  # selected in the source's stream at `offset`
     copies: int = 0  # the number of full copies that were begun
     copy_reason: str = ""  # why the last copy was needed; "" for the first
+    run_id: str = ""  # of the source's server; "" if unknown
+    source_keys: int = 0  # the key count that this server has last reported, for all its slots
     has_keys: bool = False  # the source has had keys since its last FLUSHALL
     libraries: tuple[bytes, ...] = ()  # the names of its function libraries; only on the first shard
 

@@ -4,8 +4,8 @@
 2. Before a copy changes any key, a position without a replication id is committed. A copy that is interrupted
    therefore starts again, on whichever node is primary then. Its last batch sets the source's position.
 3. Deleting a source's keys takes several batches, but it can be repeated. The position moves only afterwards.
-4. An empty copy with a new replication id or a lower offset does not replace data. That is how a source
-   without persistence comes back after a crash, and this shard may then have the only copy.
+4. A copy from a source that has lost its data replaces nothing (data_loss.py). The source's key count is
+   committed with the position for that decision.
 """
 
 from collections.abc import Collection, Generator, Iterator, Sequence
@@ -16,6 +16,7 @@ from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.following.applier import Applier
 from azimuth.cluster.node.following.command_filter import CommandFilter, missing_database, pack
 from azimuth.cluster.node.following.connection import Connection, CopyEnd
+from azimuth.cluster.node.following.data_loss import check_source_kept_data
 from azimuth.cluster.node.following.errors import CannotFollow, describe
 from azimuth.cluster.node.following.lag import Lag
 from azimuth.cluster.node.following.libraries import Libraries
@@ -158,6 +159,8 @@ class SourceFollower:
         while connection.stream or not connection.broken_because:
             if connection.stream:
                 yield from self._applier.exclusively(self._apply_stream(connection, parser))
+            elif self._with_server_state(self.position) != self.position:
+                yield from self._applier.exclusively(self._execute([], self.position))
             yield
 
     def _libraries(self) -> Libraries:
@@ -166,9 +169,15 @@ class SourceFollower:
 
     def _execute(self, commands: Sequence[tuple[int, bytes]], position: Position) -> Iterator[None]:
         """Execute `commands`, each in its database, and move to `position` in the same transaction."""
+        position = self._with_server_state(position)
         marker = pack(self._host.record.marker(self.number, position))
         yield from self._applier.execute([*with_selects(commands, self._scope.databases), marker])
         self.position = position
+
+    def _with_server_state(self, position: Position) -> Position:
+        """Return `position` with the run id and the key count that the source has last reported."""
+        server = self._connection.server if self._connection else None
+        return position._replace(run_id=server.run_id, source_keys=server.keys) if server else position
 
     # -- the stream ----------------------------------------------------------------------------------------
 
@@ -218,13 +227,9 @@ class SourceFollower:
 
     def _check_not_emptied(self, connection: Connection, offset: int) -> None:
         is_empty = connection.copy_end is not None and not connection.copy_end.has_keys
-        is_other_server = self.position.replication_id not in ("", connection.replication_id)
-        went_back = offset < self.position.offset  # an Azimuth that is created again may keep its id
-        if is_empty and (is_other_server or went_back) and self.position.has_keys:
-            raise CannotFollow(
-                "it has restarted without data. The data copied so far was kept: use it with `azimuth "
-                "replication promote --force`, or cancel the migration"
-            )
+        check_source_kept_data(
+            self.position, connection.replication_id, offset, connection.server, is_empty=is_empty
+        )
 
     def _begin_copy(self, connection: Connection, earlier_problem: str) -> Iterator[None]:
         old = self.position

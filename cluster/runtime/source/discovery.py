@@ -12,6 +12,7 @@ from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.errors import ConfigError, clipped, one_line
+from azimuth.cluster.node.following.link import ServerState
 from azimuth.cluster.runtime.source.config import Address, SourceConfig
 from azimuth.cluster.runtime.source.connection import CannotFollow, SourceConnection, SourceError, connect
 from azimuth.cluster.shard.routing.slots import parse_slot_range
@@ -70,6 +71,20 @@ class ServerInfo:
         """The number of keys in each database that has some."""
         found = re.findall(r"^db(\d{1,9}):keys=(\d{1,18})", self.text, re.M)
         return {int(database): int(count) for database, count in found if int(count)}
+
+    @property
+    def state(self) -> ServerState:
+        """The facts that show a following shard whether the server has lost its data."""
+        # Servers before Redis 7 do not count the loaded keys, and none counts those of an append-only file.
+        counts_loaded = self.field("rdb_last_load_keys_loaded") and self.field("aof_enabled") == "0"
+        loaded = self.number("rdb_last_load_keys_loaded") + self.number("rdb_last_load_keys_expired")
+        return ServerState(
+            run_id=clipped(self.field("run_id")),
+            keys=sum(self.keys.values()),
+            loaded_keys=loaded if counts_loaded and not self.is_azimuth else None,
+            previous_id=self.field("master_replid2"),
+            previous_offset=self.number("second_repl_offset") - 1,
+        )
 
     @property
     def modules(self) -> set[str]:

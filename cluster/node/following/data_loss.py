@@ -1,0 +1,47 @@
+"""Decides whether a source has lost its data, before its full copy replaces the data of this shard.
+
+A source that restarts without persistence asks for a full copy like one that has kept its data, and its
+clients write new keys within milliseconds. This shard may then have the only copy of the old keys.
+
+The rules use the key count of the whole source shard, which is committed with the position. All our shards
+therefore compare about the same numbers, however few of the keys each of them holds.
+"""
+
+from azimuth.cluster.node.following.errors import CannotFollow
+from azimuth.cluster.node.following.link import ServerState
+from azimuth.cluster.node.following.record import Position
+
+
+def check_source_kept_data(
+    old: Position, replication_id: str, offset: int, server: ServerState | None, *, is_empty: bool
+) -> None:
+    """Raise CannotFollow if a full copy must not replace the data that were copied up to `old`.
+
+    The copy is at `offset` of the stream `replication_id`, and `is_empty` if it has no key. It is refused if
+    its server lacks some of the applied writes, and has kept less than half of the keys.
+    """
+    if not (old.replication_id and old.has_keys):
+        return
+    if replication_id == old.replication_id and offset >= old.offset:  # a recreated Azimuth may keep its id
+        return
+    if is_empty:
+        raise _data_loss("it has restarted without data")
+    if server is None:
+        return
+    shares_history = old.replication_id == server.previous_id
+    if shares_history and old.offset <= server.previous_offset:
+        return
+    had = max(old.source_keys, 1)
+    # Keys that clients have written since a restart do not make up for the lost ones.
+    has_restarted = not shares_history and old.run_id not in ("", server.run_id)
+    if has_restarted and server.loaded_keys is not None and 2 * server.loaded_keys < had:
+        loaded = f"with {server.loaded_keys:,} of its {had:,} keys" if server.loaded_keys else "without data"
+        raise _data_loss(f"it has restarted {loaded}")
+    if 2 * server.keys < had:
+        raise _data_loss(
+            f"it has lost data in a restart or failover: its key count fell from {had:,} to {server.keys:,}"
+        )
+
+
+def _data_loss(cause: str) -> CannotFollow:
+    return CannotFollow(f"{cause}. The data copied so far were kept, and may be the only copy")

@@ -1,0 +1,73 @@
+"""A source that asks for a new full copy: the shard copies again, unless the source has lost its data."""
+
+import pytest
+
+from azimuth.cluster.node.following.record import State
+from azimuth.cluster.runtime.source.config import Address
+from azimuth.cluster.runtime.source.discovery import ServerInfo
+from tests.node.following.sources import ID, OTHER_ID, FollowingWorld
+
+SECOND = 1_000_000
+
+
+def server(keys, run_id="second", loaded=None, aof=0, branched_at=None):
+    """Return the state of a server from its reply to INFO."""
+    lines = [f"run_id:{run_id}", f"aof_enabled:{aof}", f"db0:keys={keys},expires=0"]
+    if loaded is not None:
+        lines.append(f"rdb_last_load_keys_loaded:{loaded}")
+    if branched_at is not None:
+        lines += [f"master_replid2:{ID}", f"second_repl_offset:{branched_at + 1}"]
+    return ServerInfo(Address("old", 6379), "\r\n".join(lines)).state
+
+
+def copy_again(state, replication_id=OTHER_ID):
+    """Return a cluster that has followed a source of 1,000 keys, failed over, and been sent a new copy."""
+    world = FollowingWorld().follow()
+    link = world.link()
+    link.events.on_server_state(server(1, "first"))
+    link.copy("old")
+    world.run_until(lambda: link.acknowledged == 100)
+    link.events.on_server_state(server(1000, "first"))
+    world.run(SECOND // 5)
+    world.fail_over()
+    link = world.link()
+    link.events.on_server_state(state)
+    link.copy("new", replication_id=replication_id, offset=5_000)
+    world.run(SECOND // 5)
+    return world
+
+
+@pytest.mark.parametrize(
+    ("state", "cause"),
+    [
+        (server(1, loaded=0), "restarted without data"),
+        (server(1000, loaded=0), "restarted without data"),
+        (server(1000, loaded=10), "restarted with 10 of its 1,000 keys"),
+        (server(1), "fell from 1,000 to 1"),
+        (server(1, loaded=0, aof=1), "fell from 1,000 to 1"),
+        (server(499, loaded=499, branched_at=50), "fell from 1,000 to 499"),
+        (server(1, "first"), "fell from 1,000 to 1"),
+    ],
+)
+def test_source_that_has_lost_its_data_and_taken_new_writes_does_not_erase_the_copy(state, cause):
+    world = copy_again(state)
+    assert world.status().state is State.STOPPED and cause in world.status().reason
+    assert world.ask("promote", "first", SECOND, force=True) == ""
+    assert world.call("KEYS", "*") == [b"old"]
+
+
+@pytest.mark.parametrize(
+    ("state", "replication_id"),
+    [
+        pytest.param(server(1, "first"), ID, id="keys deleted beyond the backlog"),
+        pytest.param(server(1, loaded=0, branched_at=100), OTHER_ID, id="failover with all applied writes"),
+        pytest.param(server(990, loaded=0, branched_at=50), OTHER_ID, id="failover without the last writes"),
+        pytest.param(server(990, loaded=990), OTHER_ID, id="restart from an RDB file"),
+        pytest.param(server(1000, loaded=0, aof=1), OTHER_ID, id="restart from an append-only file"),
+        pytest.param(server(1000, "first", loaded=0), OTHER_ID, id="new id after repl-backlog-ttl"),
+    ],
+)
+def test_source_that_has_kept_its_data_is_copied_again(state, replication_id):
+    world = copy_again(state, replication_id)
+    assert world.status().state is State.FOLLOWING
+    assert world.call("KEYS", "*") == [b"new"]
