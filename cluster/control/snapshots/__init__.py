@@ -10,7 +10,6 @@
     scratch_engine.py  a short-lived engine that loads one data file for inspection
     verify.py          verifies a snapshot without a cluster
     rdb_records.py     splits an RDB file into records; functions.py rewrites its libraries
-    module_data.py     reads the records that modules keep outside of keys
     restore/           loads snapshots and RDB files into a cluster
     imports/           checks and converts the RDB files of other servers before that
     salvage/           makes a snapshot from the data directories of nodes whose shard lost its majority

@@ -14,7 +14,7 @@ The 1 is the version of this format. If an index has no records, or its schema d
 hash, it was created or changed outside Azimuth. Its definition is then reconstructed from FT.INFO.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import msgpack
@@ -147,6 +147,31 @@ for _, name in ipairs(names_in(dictionaries)) do words[#words + 1] = {name, term
 return {indexes, targets, words}
 """
 )
+
+_DROP_ALL: Final = (
+    LUA_HELPERS
+    + _RECORDS
+    + b"""
+local function clear(dictionary)
+  for _, term in ipairs(terms(dictionary)) do redis.call('FT.DICTDEL', dictionary, term) end
+end
+for _, name in ipairs(redis.call('FT._LIST')) do
+  redis.call('FT.DROPINDEX', text(name))
+  clear(records_of(text(name)))
+end
+for _, term in ipairs(terms(dictionaries)) do
+  clear((term:sub(2):gsub('..', function(hex) return string.char(tonumber(hex, 16)) end)))
+end
+clear(dictionaries)
+clear(aliases)
+"""
+)
+COMMAND_TO_DROP_ALL: Final = (b"EVAL", _DROP_ALL, b"0")  # removes all definitions, and no keys
+
+
+def as_changed(words: Sequence[bytes]) -> Sequence[bytes]:
+    """Return the changing command in a result of `command_to_change`. Any other command stays unchanged."""
+    return words[6:] if tuple(words[:2]) == (b"EVAL", _CHANGE) else words
 
 
 def command_to_change(change: Change) -> Words:

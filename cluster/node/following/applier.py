@@ -22,6 +22,7 @@ from typing import Any, Final
 import hiredis
 
 from azimuth.cluster.front.commands.determinism import as_typed
+from azimuth.cluster.front.search.definition_store import as_changed
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.following.command_filter import pack
 from azimuth.cluster.node.following.errors import describe
@@ -206,8 +207,8 @@ class Applier:
             if isinstance(reply, hiredis.ReplyError):
                 reader = hiredis.Reader()
                 reader.feed(raw)
-                words = as_typed(reader.gets())
-                return f"the engine rejected {describe(words[0], self._keys_of(words) or [])}: {reply}"
+                words = as_changed(as_typed(reader.gets()))
+                return f"the engine rejected {describe(words[0], self._keys_of(list(words)) or [])}: {reply}"
         return ""
 
     def _on_closed(self) -> None:

@@ -4,12 +4,12 @@
 |---|---|
 | all keys are ours | kept |
 | no key is ours | skipped, because another shard applies it |
-| DEL, UNLINK, MSET, MSETEX, SMOVE with some of our keys | reduced to those keys |
+| DEL, UNLINK, MSET, MSETEX, SMOVE, JSON.MSET with some of our keys | reduced to those keys |
 | any other command with some of our keys | stops the migration |
 | a key outside the source's slots | stops the migration, because slots of the source have moved |
-| FUNCTION, PUBLISH | kept by the first shard, which passes them on to the others |
+| FUNCTION, PUBLISH, FT.CREATE and the like | kept by the first shard, which passes them on to the others |
 | PING, REPLCONF, SCRIPT | skipped, because they change no data |
-| a script, or a command that the engine does not know | stops the migration |
+| a script, an unknown command, or a module's command that is not deterministic | stops the migration |
 
 MULTI, EXEC, SELECT, FLUSHALL and FLUSHDB are handled by stream_parser.py.
 """
@@ -21,20 +21,24 @@ import hiredis
 
 from azimuth.cluster.errors import Err, ReplyError
 from azimuth.cluster.front.commands.determinism import as_script
-from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.node.following.errors import CannotFollow, describe
+from azimuth.cluster.node.following.indexes import CHANGING_NAMES, Indexes, records_definitions
 from azimuth.cluster.node.following.libraries import Libraries
 from azimuth.cluster.node.following.link import Links
 from azimuth.cluster.node.following.record import CHANNEL_PREFIX
 from azimuth.cluster.node.following.rewrites import REWRITES, Words
 from azimuth.cluster.node.following.scope import OTHER_SOURCE, OURS, Scope
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
+from azimuth.cluster.shard.archive.marks import CHANNEL_PREFIX as MARK_PREFIX
 from azimuth.cluster.shard.routing.slots import key_slot
 
 VALUE_BYTES_MAX: Final = 64 << 20  # the engine closes a connection that sends a longer argument
 _WITHOUT_EFFECT: Final = frozenset({b"ping", b"replconf", b"script"})
+# The channels of an Azimuth source that itself follows another server, or that archives its log
+_INTERNAL: Final = (CHANNEL_PREFIX, MARK_PREFIX.encode())
 _SCRIPTS: Final = frozenset({b"eval", b"evalsha", b"fcall"})
 # Their result may differ between our own engines. The other rules of determinism.py are about expired hash
 # fields, which count as present while the shard follows.
@@ -68,11 +72,20 @@ def _check_value_size(words: Sequence[bytes]) -> None:
 
 class CommandFilter:
     def __init__(
-        self, scope: Scope, table: CommandTable, links: Links, libraries: Libraries, *, publishes: bool
+        self,
+        scope: Scope,
+        table: CommandTable,
+        links: Links,
+        libraries: Libraries,
+        *,
+        publishes: bool,
+        indexes: Indexes | None = None,
     ) -> None:
         """Create the filter for one source. `publishes` is whether to keep its PUBLISH commands. Only one
-        source's are kept, because every shard of an Azimuth cluster has all of them."""
+        source's are kept, because every shard of an Azimuth cluster has all of them. `indexes` is None
+        unless this shard applies the source's index definitions."""
         self.libraries = libraries
+        self.indexes = indexes
         self.has_keys = False  # a command with keys was seen, whether ours or not
         self._scope = scope
         self._table = table
@@ -121,10 +134,8 @@ class CommandFilter:
             return self.libraries.apply(words) if self._scope.is_first_shard else []
         if name == b"publish":
             return [words] if self._publishes else []
-        if name == b"spublish":  # the source may itself follow another server, and then has markers
-            is_ours = (
-                len(words) == 3 and self._scope.owns(words[1]) and not words[1].startswith(CHANNEL_PREFIX)
-            )
+        if name == b"spublish":
+            is_ours = len(words) == 3 and self._scope.owns(words[1]) and not words[1].startswith(_INTERNAL)
             return [words] if is_ours else []
         if name in _SCRIPTS:
             count = int(words[2]) if len(words) > 2 and words[2].isdigit() else 0
@@ -137,6 +148,8 @@ class CommandFilter:
         return []
 
     def _select_keyless(self, spec: CommandSpec, words: Words, raw: bytes) -> Sequence[bytes]:
+        if words[0].lower() in CHANGING_NAMES and records_definitions(self._table):
+            return [pack(command) for command in self.indexes.apply(words)] if self.indexes else ()
         name = describe(words[0], [])
         if spec.name != "swapdb" and not spec.family:
             raise CannotFollow(f"{name} has no keys, and is not known to be safe to apply")
@@ -163,6 +176,9 @@ class CommandFilter:
                 pairs = _pairs(words[2:end], self._scope)
                 options = [word for word in words[end:] if word.lower() not in (b"nx", b"xx")]
                 return [words[0], b"%d" % (len(pairs) // 2), *pairs, *options]
+            case "json.mset":
+                triples = (words[at : at + 3] for at in range(1, len(words), 3))
+                return [words[0], *(word for triple in triples if owns(triple[0]) for word in triple)]
             case "smove":
                 return [b"SREM", words[1], words[3]] if owns(words[1]) else [b"SADD", words[2], words[3]]
             case _:
@@ -174,6 +190,8 @@ class CommandFilter:
     def _adapt(self, spec: CommandSpec, words: Words, raw: bytes) -> Sequence[bytes]:
         """Return the encoded commands for a module's command or one of `_ADAPTED`, whose keys are ours."""
         name = describe(words[0], spec.keys(words))
+        if spec.family and spec.disposition is Disposition.REFUSED:
+            raise CannotFollow(f"{name} cannot be applied: {spec.refusal}")
         if spec.name == "restore":
             try:
                 return [pack(command) for command in self._links.convert_restore(words)]

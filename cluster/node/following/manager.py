@@ -304,6 +304,7 @@ class Following:
         for number, old in enumerate(record.positions):
             yield from applier.execute([pack(record.marker(number, old._replace(replication_id="")))])
         yield from applier.execute([pack([b"FLUSHALL", b"ASYNC"])])
+        self.on_indexes_changed()
         if names:
             markers = [record.marker(number, Position(copies=1)) for number in range(len(record.positions))]
             deletions = [(b"FUNCTION", b"DELETE", name) for name in names]
@@ -511,6 +512,12 @@ class Following:
 
     def on_functions_changed(self) -> None:
         self._context.functions.review()
+
+    def new_index_stamp(self) -> bytes:
+        return self._clients.search.definitions.new_stamp()
+
+    def on_indexes_changed(self) -> None:
+        self._clients.search.definitions.review()
 
 
 def _why_behind(status: SourceStatus) -> str:

@@ -32,6 +32,9 @@ class Scope:
         self.has_slots = shared > 0
         self.is_only_source = self.has_slots and shared == len(ours)  # of this shard's keys
         self.has_all_slots = shared == SLOT_COUNT
+        # True for one source of the first shard. It is the only source whose FLUSHALL that engine may
+        # execute.
+        self.supplies_indexes = is_first_shard and self.kinds[min(ours, default=0)] != OTHER_SOURCE
 
     def owns(self, key: bytes) -> bool:
         """Return whether this shard gets `key` from this source."""

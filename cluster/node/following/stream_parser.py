@@ -12,6 +12,7 @@ import hiredis
 
 from azimuth.cluster.node.following.command_filter import CommandFilter, pack
 from azimuth.cluster.node.following.errors import CannotFollow, describe
+from azimuth.cluster.node.following.indexes import CHANGING_NAMES
 from azimuth.cluster.node.following.record import Position
 from azimuth.cluster.node.following.rewrites import Words
 from azimuth.cluster.node.following.scope import Scope
@@ -35,6 +36,7 @@ class Segment:
     cleared: list[int] = field(default_factory=list)
     commands: list[tuple[int, bytes]] = field(default_factory=list)  # encoded, each with its database
     changes_functions: bool = False
+    changes_indexes: bool = False  # also by a flush, which removes the engine's index definitions
 
 
 def with_selects(commands: Sequence[tuple[int, bytes]], databases: int) -> list[bytes]:
@@ -133,6 +135,8 @@ class StreamParser:
         if name in (b"function", b"publish", b"spublish", b"swapdb"):
             database = _ANY_DATABASE
             target.changes_functions |= name == b"function" and bool(commands)
+        elif name in CHANGING_NAMES:
+            database, target.changes_indexes = 0, True
         for command in commands:
             target.commands.append((database, command))
 
@@ -165,6 +169,7 @@ class StreamParser:
             self._segment.cleared = transaction.cleared
         self._segment.commands += transaction.commands
         self._segment.changes_functions |= transaction.changes_functions
+        self._segment.changes_indexes |= transaction.changes_indexes
 
     def _flush(self, name: bytes) -> None:
         """Add FLUSHALL or FLUSHDB to the open transaction. It may delete only the keys of this source."""
@@ -173,8 +178,14 @@ class StreamParser:
         databases = [each for each in range(scope.databases) if name == b"flushall" or each == self._database]
         if name == b"flushall":
             self._filter.has_keys = False
-        if not databases or not scope.has_slots:
-            return
+        if databases and scope.has_slots:
+            self._flush_keys(transaction, name, databases)
+        if self._filter.indexes is not None:  # the engine may not have been flushed
+            transaction.commands.append((0, pack(self._filter.indexes.drop_all())))
+        transaction.changes_indexes = True
+
+    def _flush_keys(self, transaction: Segment, name: bytes, databases: Sequence[int]) -> None:
+        scope = self._scope
         if scope.is_only_source:
             transaction.commands.append((databases[0], pack([name, b"ASYNC"])))
         else:  # the keys are deleted before the transaction, so its earlier writes must not be repeated

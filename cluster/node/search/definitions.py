@@ -20,6 +20,7 @@ from azimuth.cluster.shard.sequencer import OnReply, Sequencer, SequencerHost, T
 from azimuth.cluster.types import ShardId
 
 DROP_ALL: Final = (b"FLUSHALL",)  # as a request: remove all definitions, and no keys
+_REVIEW: Final = (b"REVIEW",)  # as a request: change nothing, and send the definitions to all shards
 DEFINITIONS_BYTES_MAX: Final = 16 << 20  # with several shards, where every change sends all of them
 _ADDING: Final = frozenset(b"FT.CREATE FT.ALTER FT.SYNUPDATE FT.DICTADD".split())
 
@@ -41,6 +42,31 @@ class ClusterDefinitions(Sequencer):
     ) -> None:
         super().__init__(host, shards, own, first_number)
         self._stamps = first_number
+        self._is_reviewing = self._reviews_again = False
+
+    def new_stamp(self) -> bytes:
+        """Return a stamp (`Index.stamp`) that no earlier change has had."""
+        self._stamps += 1
+        return b"%d.%d" % (self._host.served_term() or 0, self._stamps)
+
+    def forget(self) -> None:
+        super().forget()
+        self._is_reviewing = self._reviews_again = False
+
+    def review(self) -> None:
+        """Make the definitions of all shards equal to the first shard's, after a transaction has changed them
+        directly in this node's engine. Calls during a review are combined into one more review."""
+
+        def on_done(reply: bytes) -> None:
+            again, self._is_reviewing, self._reviews_again = self._reviews_again, False, False
+            if again:
+                self.review()
+
+        if self._is_reviewing:
+            self._reviews_again = True
+        elif len(self._shards) > 1 and self._host.can_record_definitions():
+            self._is_reviewing = True
+            self.ask(_REVIEW, on_done)
 
     def on_tick(self) -> None:
         if self._host.can_record_definitions():
@@ -72,7 +98,9 @@ class ClusterDefinitions(Sequencer):
     def _execute(self, task: Task, on_reply: OnReply) -> None:
         words = task.words
         size = sum(map(len, (*words, *self._change.words)))
-        if words == DROP_ALL:
+        if words == _REVIEW:
+            on_reply(OK)
+        elif words == DROP_ALL:
             self._change_to(Definitions(), lambda: self._is_first(task), on_reply)
         elif len(words) < 2 or words[0].lower().decode("ascii", "replace") not in SEARCH_WRITES:
             on_reply(Err("Not a command that changes index definitions").resp())
@@ -84,9 +112,7 @@ class ClusterDefinitions(Sequencer):
         elif not self._host.can_record_definitions():
             self._host.execute(words, on_reply)
         else:
-            self._stamps += 1
-            stamp = b"%d.%d" % (self._host.served_term() or 0, self._stamps)
-            self._host.execute(command_to_change(Change(words, stamp)), on_reply)
+            self._host.execute(command_to_change(Change(words, self.new_stamp())), on_reply)
 
     def _dump(self, on_reply: OnReply) -> None:
         # An ERR reply would end the retries, but a script's error may be temporary.

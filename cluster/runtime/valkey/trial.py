@@ -10,13 +10,14 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import hiredis
 
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.runtime.valkey.binary import (
     BACKLOG,
     GUARD,
@@ -35,6 +36,10 @@ IDENTIFY_TIMEOUT_S = 60.0  # nodes start on busy machines, and exit if this pass
 POLL_S = 0.005
 
 
+class _PathTooLong(EngineError):
+    """The temporary directory's path is too long for a Unix socket."""
+
+
 def try_engine(
     path: Path,
     timeout_s: float = TRIAL_TIMEOUT_S,
@@ -47,15 +52,24 @@ def try_engine(
     This takes about 0.1 s. Raises EngineError, with Valkey's reason, if Valkey does not answer. Without
     modules, the check is skipped if the temporary directory's path is too long for a Unix socket.
     """
+    try:
+        with trial_engine(path, timeout_s, modules) as socket_path:
+            return listed_modules(ask(socket_path, b"MODULE", b"LIST"), modules) if modules else ()
+    except _PathTooLong:
+        if modules:
+            raise
+        return ()
+
+
+@contextmanager
+def trial_engine(path: Path, timeout_s: float, modules: Sequence[ModuleFile]) -> Iterator[Path]:
+    """Start an empty engine in a temporary directory, and yield the path of its socket in that directory.
+    Raises EngineError if the engine does not answer within `timeout_s`."""
     with tempfile.TemporaryDirectory(prefix="azimuth-try-") as name, ExitStack() as cleanup:
         directory = Path(name)
         socket_path, log = directory / "engine.sock", directory / "engine.log"
         if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
-            if modules:
-                raise EngineError(
-                    f"the temporary directory {directory.parent} has too long a name: set TMPDIR"
-                )
-            return ()
+            raise _PathTooLong(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")
         with open(log, "wb") as output:
             process = subprocess.Popen(
                 guarded(command_line(path, directory, socket_path, MAXCLIENTS, BACKLOG, modules=modules)),
@@ -69,7 +83,7 @@ def try_engine(
                 raise EngineError(f"the engine cannot load a module: {reason}")
             with_modules = f" with {', '.join(str(module.path) for module in modules)}" if modules else ""
             raise EngineError(f"engine {str(path)!r}{with_modules}: {failure}")
-        return listed_modules(_ask(socket_path, b"MODULE LIST"), modules) if modules else ()
+        yield socket_path
 
 
 def identify_modules(engine: Path, modules: Sequence[ModuleFile]) -> tuple[InstalledModule, ...]:
@@ -77,20 +91,31 @@ def identify_modules(engine: Path, modules: Sequence[ModuleFile]) -> tuple[Insta
     return try_engine(engine, IDENTIFY_TIMEOUT_S, modules=modules) if modules else ()
 
 
-def _ask(socket_path: Path, command: bytes) -> object:
-    """Send an inline command to the engine and return its parsed reply. Raises EngineError if none comes."""
-    reader = hiredis.Reader()
+def ask(socket_path: Path, *words: bytes) -> object:
+    """Send a command to the engine and return its parsed reply. Raises EngineError if none comes."""
     try:
-        with socket.socket(socket.AF_UNIX) as link:
-            link.settimeout(TRIAL_TIMEOUT_S)
-            link.connect(str(socket_path))
-            link.sendall(command + b"\r\n")
-            while (reply := reader.gets()) is False:
-                if not (data := link.recv(1 << 16)):
-                    raise ConnectionResetError("it closed the connection")
-                reader.feed(data)
+        with connect(socket_path) as link:
+            link.sendall(encode_command(words))
+            return receive(link)
     except OSError as error:
-        raise EngineError(f"the engine does not answer {command.decode()}: {error}") from None
+        raise EngineError(f"the engine does not answer {words[0].decode()}: {error}") from None
+
+
+@contextmanager
+def connect(socket_path: Path) -> Iterator[socket.socket]:
+    with socket.socket(socket.AF_UNIX) as link:
+        link.settimeout(IDENTIFY_TIMEOUT_S)
+        link.connect(str(socket_path))
+        yield link
+
+
+def receive(link: socket.socket) -> object:
+    """Read one reply from the engine. Raises OSError if none comes."""
+    reader = hiredis.Reader()
+    while (reply := reader.gets()) is False:
+        if not (data := link.recv(1 << 16)):
+            raise ConnectionResetError("it closed the connection")
+        reader.feed(data)
     return reply
 
 

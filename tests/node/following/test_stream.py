@@ -74,6 +74,7 @@ def kept(parser, *commands):
         ("SCRIPT LOAD return", []),
         ("SPUBLISH b x", ["SPUBLISH b x"]),
         ("SPUBLISH azimuth.following.{b} x", []),
+        ("SPUBLISH azimuth.time.{b} x", []),
         ("FLUSHALL", ["flushall ASYNC"]),
     ],
 )

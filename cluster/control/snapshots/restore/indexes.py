@@ -7,35 +7,29 @@ so that the cluster records the names of those that were created outside Azimuth
 An index that the target already has is kept, if the source's index of that name has the same fields.
 """
 
-import os
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import redis
 
 from azimuth.cluster.control.snapshots.catalog import Report
-from azimuth.cluster.control.snapshots.data_files import DataFile, writer
-from azimuth.cluster.control.snapshots.module_data import read_items, read_module_data
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, Target, printable
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
-from azimuth.cluster.control.snapshots.store import open_new
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import NAME_BYTES_MAX, Definitions, Index
+from azimuth.cluster.front.search.definitions import Definitions, Index
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.rdb.encoding import RdbError
-from azimuth.cluster.rdb.parser import END, ModuleData
+from azimuth.cluster.rdb.module_data import read_module_data
+from azimuth.cluster.rdb.parser import ModuleData
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD
-from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+from azimuth.cluster.runtime.valkey.index_records import (
+    RECORD_TYPES,
+    TemporaryIndex,
+    UnreadableRecords,
+    load_index_records,
+)
 
-_INDEXES, _DICTIONARIES = "ft_index0", "scdtype00"  # RediSearch's types of records
-_TEMPORARY: Final = 0x200  # in the flags that follow an index's name in its record
 TERMS_AT_ONCE: Final = 5_000
 
 
@@ -74,7 +68,7 @@ class IndexRestore:
                 found = read_module_data(file.pieces())
         except RdbError as error:
             raise SnapshotInvalid(f"{source.label}: {error}") from None
-        records = [one for one in found if one.module_type in (_INDEXES, _DICTIONARIES)]
+        records = [one for one in found if one.module_type in RECORD_TYPES]
         if not records:
             return
         definitions, schemas = self._load(source.label, records)
@@ -91,30 +85,13 @@ class IndexRestore:
     def _load(self, label: str, records: Sequence[ModuleData]) -> tuple[Definitions, dict[bytes, object]]:
         """Load only the module's `records` into an engine. Returns its definitions, and each index's
         schema."""
-        items = [item for one in records for item in read_items(one.record)[0]]
-        # The module cannot list aliases and dictionaries, but their names are among the strings.
-        strings = {item.removesuffix(b"\0") for item in items if isinstance(item, bytes)}
-        command = command_to_read(sorted(name for name in strings if len(name) <= NAME_BYTES_MAX))
-        config = self._target.config
-        with TemporaryDirectory(prefix="azimuth-indexes-") as directory:
-            keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if config.encryption else None
-            file = DataFile(Path(directory, "indexes.rdb"), keys)
-            with open_new(file.path) as descriptor:
-                content = [COMMON_HEAD, *(one.record for one in records), bytes([END]), bytes(CHECKSUM_BYTES)]
-                writer(descriptor, keys)(b"".join(content))
-            binary, modules = find_engine(config.engine_path), self._target.module_files
-            with loaded(binary, file, label, modules=modules) as scratch:
-                definitions = read_definitions(scratch.client.execute_command(*command))
-                infos = {
-                    name: scratch.client.execute_command(b"FT.INFO", name) for name in definitions.indexes
-                }
-        for name, flags in pairwise(items):
-            is_temporary = isinstance(flags, int) and flags & _TEMPORARY
-            if is_temporary and isinstance(name, bytes) and name[:-1] in definitions.indexes:
-                raise SnapshotInvalid(
-                    f"{label}: the index {printable(name[:-1])} is TEMPORARY, which replicas cannot follow: "
-                    "drop it on the source, and save again"
-                )
+        binary = find_engine(self._target.config.engine_path)
+        try:
+            definitions, infos = load_index_records(binary, self._target.module_files, records)
+        except UnreadableRecords as error:
+            raise SnapshotInvalid(f"{label}: it has index definitions, and {error}") from None
+        except TemporaryIndex as error:
+            raise SnapshotInvalid(f"{label}: {error}: drop it on the source, and save again") from None
         return definitions, {name: _schema(info) for name, info in infos.items()}
 
     def finish(self) -> None:

@@ -34,13 +34,13 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.modules import configured_modules, files_of
 from azimuth.cluster.control.snapshots.catalog import Report, check_digest
 from azimuth.cluster.control.snapshots.data_files import PIECE_BYTES, DataFile, writer
-from azimuth.cluster.control.snapshots.module_data import read_module_data
 from azimuth.cluster.control.snapshots.rdb_records import Reader, RecordPart, Records, Unknown
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import open_new
 from azimuth.cluster.rdb.encoding import RdbError
+from azimuth.cluster.rdb.module_data import read_module_data
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME
 from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories
