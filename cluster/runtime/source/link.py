@@ -160,6 +160,8 @@ class SourceLink:
         connection, position = server.connection, self._position
         self._state.address = str(connection.address)
         try:
+            if server.info.field("loading") == "1":  # its key counts are not final yet
+                raise SourceError(f"{connection.address} is loading its data")
             self._check_may_replace_data(server.info)
             await connection.call("REPLCONF", "capa", "eof", "capa", "psync2")
             if server.info.is_cluster:
@@ -194,6 +196,7 @@ class SourceLink:
     async def _receive(self, server: Server, line: bytes) -> None:
         connection, rest = server.connection, b""
         self._state.is_waiting = True
+        self._live_events.on_server_state(server.info.state)
         line = line or await self._next_line(connection)
         if full := _FULL.fullmatch(line):
             offset = int(full[2])
@@ -291,7 +294,7 @@ class SourceLink:
             try:
                 with closing(await self._discovery.open(replicated.info.address)) as server:
                     while True:
-                        await self._poll_once(server.connection)
+                        await self._poll_once(server.connection, replicated.info)
             except CannotFollow:
                 raise
             except SourceError as error:
@@ -300,7 +303,7 @@ class SourceLink:
             self._offset_callbacks.clear()
             await asyncio.sleep(POLL_S)
 
-    async def _poll_once(self, connection: SourceConnection) -> None:
+    async def _poll_once(self, connection: SourceConnection, replicated: ServerInfo) -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(POLL_S):
                 await self._poll_wanted.wait()
@@ -310,6 +313,10 @@ class SourceLink:
         check_owner(server, self._slots)
         if self._received is not None and server.info.offset == self._received:
             self._alive_at = self._loop.time()
+        is_same_process = server.info.field("run_id") == replicated.field("run_id")
+        # The link may still be delivering the stream of a server that has since restarted or been emptied.
+        if is_same_process and server.info.continues(replicated.replication_id, self._received or 0):
+            self._live_events.on_server_state(server.info.state)
         for on_offset in callbacks:
             if not self._is_closed:
                 on_offset(server.info.replication_id, server.info.offset)

@@ -72,6 +72,7 @@ class ScriptedSource:
 class Events:
     def __init__(self):
         self.names, self.keys, self.stream, self.reason = [], [], b"", ""
+        self.server_states = []
 
     def wants(self, key):
         return key != b"foreign"
@@ -87,6 +88,9 @@ class Events:
 
     def on_continued(self, replication_id):
         self.names.append(("continued", replication_id))
+
+    def on_server_state(self, state):
+        self.server_states.append(state)
 
     def on_stream(self, data):
         self.stream += data
@@ -153,6 +157,21 @@ async def test_stream_continues_after_the_position(reply, expected):
         link.ask_offset(lambda *answer: answers.append(answer))
         await until(lambda: answers)
         assert answers == [(ID, 777)]
+
+
+async def test_key_count_is_reported_only_from_the_process_that_sends_the_stream():
+    def info(run_id, keys):
+        return encode_bulk(f"role:master\nmaster_replid:{ID}\nrun_id:{run_id}\ndb0:keys={keys}\n".encode())
+
+    source, answers = ScriptedSource([b"+CONTINUE\r\n"], INFO=info("first", 10)), []
+    async with linked(source, Position(ID, 500)) as (link, events):
+        await until(lambda: events.names)
+        for run_id, keys in (("first", 20), ("second", 1)):
+            source.replies["INFO"] = info(run_id, keys)
+            answers.clear()
+            link.ask_offset(lambda *answer: answers.append(answer))
+            await until(lambda: answers)
+        assert {state.keys for state in events.server_states} == {10, 20}
 
 
 async def test_paused_link_delivers_nothing_and_keeps_acknowledging(monkeypatch):
