@@ -11,7 +11,8 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.options import COUNTED, check_divisors, take
+from azimuth.cluster.front.search import definition_guards
+from azimuth.cluster.front.search.options import COUNTED, quoted, take
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 
@@ -132,16 +133,41 @@ def decode_definitions(data: bytes) -> Definitions:
 
 
 def prefixes_to_create(args: Sequence[bytes]) -> list[bytes]:
-    """Return the key prefixes of `FT.CREATE index …`. Raises Err if it has an option that is refused."""
-    prefixes, at = list[bytes](), 2
+    """Return the key prefixes of `FT.CREATE index …`. Raises Err if the definition is refused."""
+    definition_guards.check_no_null_bytes(args[2:])
+    prefixes, options, at = list[bytes](), set[bytes](), 2
     while at < len(args) and (option := args[at].upper()) != b"SCHEMA":
         if option in _REFUSED_OPTIONS:
             raise Err(f"'ft.create' with {option.decode()} is refused: {_REFUSED_OPTIONS[option]}")
         arguments, at = take(args, at + 1, _CREATE_ARGUMENTS.get(option, 0), option)
         if option == b"FILTER":
-            check_divisors(arguments[0])
+            definition_guards.check_filter(arguments[0])
+        elif option.endswith(b"_FIELD") and arguments:
+            definition_guards.check_path(arguments[0])
+        options.add(option)
         prefixes += arguments if option == b"PREFIX" else ()
+    definition_guards.check_options(options)
+    definition_guards.check_fields(args[at:])
     return prefixes or [b""]
+
+
+def check_definition(args: Sequence[bytes]) -> None:
+    """Raise Err if a command is an FT.CREATE or FT.ALTER that must not reach the log."""
+    if args[0].upper() == b"FT.CREATE":
+        prefixes_to_create(args)
+    elif args[0].upper() == b"FT.ALTER":
+        definition_guards.check_no_null_bytes(args[2:])
+        definition_guards.check_fields(args[2:])
+
+
+def find_refused_index(definitions: Definitions) -> str:
+    """Return the name of an index that a client could not create, with the reason, or "" if there is none."""
+    for change in Definitions().changes_to(definitions):
+        try:
+            check_definition(change.words)
+        except Err as error:
+            return f"the index {quoted(change.words[1])} is refused ({error.text})"
+    return ""
 
 
 def deletes_documents(args: Sequence[bytes]) -> bool:

@@ -28,6 +28,7 @@ from azimuth.cluster.front.search.aggregation import Result, plan_aggregate
 from azimuth.cluster.front.search.cursors import Cursors
 from azimuth.cluster.front.search.definitions import (
     Definitions,
+    check_definition,
     check_name,
     deletes_documents,
     prefixes_to_create,
@@ -305,6 +306,8 @@ class Search:
             raise write_refused(self._clients.write_refusal)
         if name == "ft.create":
             call.access.check(prefixes_to_create(args))
+        else:
+            check_definition(args)
         if deletes_documents(args):
             self._ask(call, ShardQuery(0, args[1], ()), partial(self._drop_with_documents, call), writes=True)
         elif name in _WITHOUT_INDEX or call.access.allows([b""]):

@@ -1,0 +1,129 @@
+"""Refuses index definitions that can crash RediSearch 2.10.
+
+The module accepts these definitions, and fails later: when it scans the existing keys, indexes a write, loads
+a snapshot or frees the index. The definition is in the log by then, so every engine of the shard fails, and
+fails again after each restart. Documents can arrive at any time, so a definition must be safe for all values.
+"""
+
+import re
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.options import check_divisors, quoted, whole_number
+
+FILTER_TOKENS_MAX: Final = 2_000  # the module evaluates and frees an expression recursively
+PATH_BYTES_MAX: Final = 4_096
+PATH_SEARCHES_MAX: Final = 4  # filters and `..`; the time that RedisJSON needs grows exponentially with them
+_PATH_SEARCH: Final = re.compile(rb"\[\s*+\?|\.\.")
+_HUGE_INDEX: Final = re.compile(rb"[\[,:]\s*+-?\d{19}")
+# Not among them: `split`, `format` and `geodistance` access invalid memory for some values, and
+# `matched_terms` needs a query.
+_FUNCTIONS: Final = (
+    b"abs ceil contains day dayofmonth dayofweek dayofyear exists exp floor hour log log2 lower minute month "
+    b"monthofyear parsetime sqrt startswith strlen substr timefmt to_number to_str upper year"
+).split()
+# Stricter than the module, which skips unknown characters and may read on after a backslash and a quote.
+_TOKEN: Final = re.compile(
+    rb"""\s*+(\d+(?:\.\d+)?(?:[eE]-?\d+)?|@(?:[\w\x80-\xff]|\\[ -/:-@\[-`{-~])++|[A-Za-z]\w*+"""
+    rb"""|"[^"\n]*+(?<!\\)"|'[^'\n]*+(?<!\\)'|[=!<>]=|&&|\|\||[-+*/%^<>!(),])"""
+)
+# With an M outside this range, the module keeps a null pointer as the graph. A huge DIM overflows its sizes.
+_VECTOR_RANGES: Final = {b"M": range(2, 4_097), b"DIM": range(1, 65_537)}
+
+
+def check_filter(expression: bytes) -> None:
+    """Raise Err if some document could crash an engine that evaluates the FILTER of an index."""
+    check_divisors(expression)
+    tokens = _split_tokens(expression.strip())
+    for at, token in enumerate(tokens):
+        if token[:1] == b"@":
+            check_path(token[1:].replace(b"\\", b""))
+        if not token[:1].isalpha() or tokens[at + 1 : at + 2] != [b"("]:
+            continue
+        if token.lower() not in _FUNCTIONS:
+            raise Err(
+                f"The function {quoted(token)} is refused in the FILTER of an index, because a document "
+                "could crash the search module: store its result in a field. The allowed functions are "
+                + b", ".join(_FUNCTIONS).decode()
+            )
+        if token.lower() == b"contains" and not _ends_with_string(tokens[at + 1 :]):
+            raise Err(
+                "The second argument of contains() must be a quoted string in the FILTER of an index, "
+                "because a value with a null byte can crash the search module"
+            )
+
+
+def _split_tokens(expression: bytes) -> list[bytes]:
+    tokens, at = list[bytes](), 0
+    while at < len(expression):
+        if (found := _TOKEN.match(expression, at)) is None:
+            raise Err(
+                f"Syntax error at offset {at} of the FILTER {quoted(expression)}. To put a quote into a "
+                "string, enclose the string in the other kind of quotes"
+            )
+        if len(tokens) == FILTER_TOKENS_MAX:
+            raise Err(
+                f"The FILTER has more than {FILTER_TOKENS_MAX:,} operands and operators, which can crash the "
+                "search module: store its result in a field"
+            )
+        tokens.append(found[1])
+        at = found.end()
+    return tokens
+
+
+def _ends_with_string(tokens: Sequence[bytes]) -> bool:
+    """Return whether the last argument in the parentheses that begin `tokens` is a string literal."""
+    depth = 0
+    for at, token in enumerate(tokens):
+        depth += (token == b"(") - (token == b")")
+        if depth == 0:
+            return tokens[at - 1][:1] in (b'"', b"'") and tokens[at - 2] == b","
+    return False
+
+
+def check_options(names: Collection[bytes]) -> None:
+    """Raise Err if the options of FT.CREATE, given in upper case, can crash an engine together."""
+    if b"NOFIELDS" in names and b"MAXTEXTFIELDS" in names:
+        raise Err("NOFIELDS together with MAXTEXTFIELDS can crash the search module: omit MAXTEXTFIELDS")
+
+
+def check_no_null_bytes(words: Sequence[bytes]) -> None:
+    """Raise Err if a word has a null byte. The module ignores the rest of such a word, so it would read
+    another definition than the one that was checked."""
+    if any(b"\0" in word for word in words):
+        raise Err("An index definition must not contain a null byte")
+
+
+def check_path(path: bytes) -> None:
+    """Raise Err if the name of a field can crash or block RedisJSON when it is read as a JSON path."""
+    if len(path) > PATH_BYTES_MAX:
+        problem = f"is longer than {PATH_BYTES_MAX:,} bytes"
+    elif path.decode("utf-8", "ignore").encode() != path:
+        problem = "is not valid UTF-8"
+    elif _HUGE_INDEX.search(path):
+        problem = "has an array index of more than 18 digits"
+    elif len(_PATH_SEARCH.findall(path)) > PATH_SEARCHES_MAX:
+        problem = f"has more than {PATH_SEARCHES_MAX} filters or '..'"
+    else:
+        return
+    raise Err(f"The field {quoted(path)} {problem}, which can crash the search module")
+
+
+def check_fields(words: Sequence[bytes]) -> None:
+    """Raise Err if one of the fields that follow SCHEMA can crash an engine."""
+    for word in words:
+        check_path(word)  # FT.ALTER does not show whether the index is on JSON
+    upper = [word.upper() for word in words]
+    for at in range(len(words) - 2):
+        if upper[at] == b"VECTOR" and upper[at + 1] in (b"FLAT", b"HNSW"):
+            _check_vector(upper[at + 3 : at + 3 + whole_number(words[at + 2], b"VECTOR")])
+
+
+def _check_vector(parameters: Sequence[bytes]) -> None:
+    for name, value in zip(parameters[::2], parameters[1::2], strict=False):
+        if (allowed := _VECTOR_RANGES.get(name)) and whole_number(value, name) not in allowed:
+            raise Err(
+                f"{name.decode()} must be between {allowed[0]} and {allowed[-1]}, because other values can "
+                "crash the search module"
+            )
