@@ -94,6 +94,8 @@ def wait_until_caught_up(target: Target, watchdog: Watchdog, lag_ms_max: int = 0
                 source = target.source()
                 goals = goals_of(source)
                 report = describe(primaries, goals, source_problem(source))
+            elif report["caught_up"]:  # the nodes ask the server that they follow, which may be a replica
+                report = describe(primaries, goals)
             is_close = not lag_ms_max or (report["lag_ms"] or 0) <= lag_ms_max
             if is_close and has_reached(sources, goals):
                 return describe(primaries, goals)

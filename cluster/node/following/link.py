@@ -17,13 +17,14 @@ from azimuth.cluster.node.following.record import Definition, Position, Source
 
 
 class ServerState(NamedTuple):
-    """The facts about a source's server that show whether it has lost its data."""
+    """The facts about a source's server that show whether it has lost its data, or lacks new writes."""
 
     run_id: str  # changes with each restart
     keys: int  # in all databases
     loaded_keys: int | None = None  # how many keys the server started with; None if unknown
     previous_id: str = ""  # the replication id that the server's stream branched off
     previous_offset: int = 0  # the offset at which it branched off
+    problem: str = ""  # why the server does not receive the source's writes
 
 
 class CopyCommand(NamedTuple):

@@ -97,11 +97,12 @@ class SourceFollower:
 
     def status(self) -> SourceStatus:
         committed, connection = self._host.record.positions[self.number], self._connection
+        server = connection.server if connection else None
         status = SourceStatus.of(self.source, committed)._replace(
             phase=self._phase,
             source_offset=self.lag.source_offset,
             lag_ms=self.lag.lag_ms,
-            problem=self._applier.problem or self._problem,
+            problem=self._applier.problem or self._problem or (server.problem if server else ""),
         )
         if self._phase is not Phase.COPYING or connection is None:
             return status

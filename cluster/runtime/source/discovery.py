@@ -74,7 +74,7 @@ class ServerInfo:
 
     @property
     def state(self) -> ServerState:
-        """The facts that show a following shard whether the server has lost its data."""
+        """The facts that show a following shard whether the server has lost its data, or lacks new writes."""
         # Servers before Redis 7 do not count the loaded keys, and none counts those of an append-only file.
         counts_loaded = self.field("rdb_last_load_keys_loaded") and self.field("aof_enabled") == "0"
         loaded = self.number("rdb_last_load_keys_loaded") + self.number("rdb_last_load_keys_expired")
@@ -84,6 +84,17 @@ class ServerInfo:
             loaded_keys=loaded if counts_loaded and not self.is_azimuth else None,
             previous_id=self.field("master_replid2"),
             previous_offset=self.number("second_repl_offset") - 1,
+            problem=self._replication_problem(),
+        )
+
+    def _replication_problem(self) -> str:
+        """Return a message if this server is a replica that has no link to its primary, or ""."""
+        if self.field("master_link_status") != "down":
+            return ""
+        return (
+            f"{self.address} is a replica whose link to {clipped(one_line(str(self.primary)))} is down "
+            "(master_link_status:down), so new writes do not arrive. Repair that link, or run `azimuth "
+            "replication start` with the primary's address"
         )
 
     @property

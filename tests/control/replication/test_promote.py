@@ -42,6 +42,7 @@ class ScriptedTarget:
             has_copy=self.has_copy,
             replication_id=ID,
             offset=self.offsets[shard],
+            source_offset=self.offsets[shard],  # as from a replica, which may be behind its primary
             phase="streaming",
         )
         status = admin_pb2.ReplicationStatus(
@@ -110,6 +111,13 @@ def test_source_is_unpaused_if_the_shards_do_not_catch_up(target):
         run(target, pause_s=600)
     assert caught.value.__notes__ == ["Nothing was promoted, and the source takes writes"]
     assert not target.is_paused
+
+
+def test_shard_that_has_reached_only_a_lagging_replica_is_not_called_caught_up(target):
+    target.is_stuck = True
+    target.write()
+    with pytest.raises(AzimuthError, match=r"no progress .*: 30 bytes behind"):
+        run(target, pause_s=600)
 
 
 def test_offsets_of_another_stream_are_not_compared(target):

@@ -71,3 +71,14 @@ def test_source_that_has_kept_its_data_is_copied_again(state, replication_id):
     world = copy_again(state, replication_id)
     assert world.status().state is State.FOLLOWING
     assert world.call("KEYS", "*") == [b"new"]
+
+
+def test_replica_without_a_link_to_its_primary_is_reported_until_the_link_is_back():
+    world = FollowingWorld().follow()
+    link = world.link()
+    link.copy("k")
+    for status in ("down", "up"):
+        info = f"role:slave\nmaster_host:main\nmaster_port:6379\nmaster_link_status:{status}\n"
+        link.events.on_server_state(ServerInfo(Address("old", 6379), info).state)
+        problem = world.status().sources[0].problem
+        assert ("old:6379 is a replica whose link to main:6379 is down" in problem) == (status == "down")
