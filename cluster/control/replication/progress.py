@@ -38,7 +38,7 @@ class Watchdog:
     """A timeout that restarts whenever the migration gets closer to its source than it has been."""
 
     def __init__(self, timeout_s: float, on_progress: Progress) -> None:
-        self._timeout_s = timeout_s
+        self._timeout_s = timeout_s * slowness()
         self._on_progress = on_progress
         self._progress_at = time.monotonic()
         self._least_lag: int | None = None
@@ -64,8 +64,8 @@ class Watchdog:
         if is_closer or report["state"] == "copying":
             self._least_lag = lag
         self._copied_bytes = copied_bytes
-        if time.monotonic() - self._progress_at > self._timeout_s * slowness():
-            raise AzimuthError(f"no progress for {self._timeout_s:g} s; {text}")
+        if time.monotonic() - self._progress_at > self._timeout_s:
+            raise AzimuthError(f"no progress for {self._timeout_s:.0f} s; {text}")
 
     def _check_copies(self, report: Report) -> None:
         """Raise AzimuthError if a copy starts again and again, which looks like progress."""

@@ -23,9 +23,11 @@ from azimuth.cluster.control.replication.report import (
     Report,
     describe,
     goals_of,
+    has_complete_copy,
     has_reached,
     lag_text,
     omission_warnings,
+    options_after_stop,
     source_problem,
     summary,
 )
@@ -112,11 +114,9 @@ def _check_promotable(report: Report, *, force: bool) -> None:
     states = {shard["state"] for shard in report["shards"]}
     if report["state"] == "none" or states & {"none", "cancelled"}:
         raise ConfigError(f"nothing to promote ({summary(report)})")
-    sources = [source for shard in report["shards"] for source in shard["sources"]]
-    has_copy = all(source["offset"] is not None for source in sources)
+    has_copy = has_complete_copy(report)
     if report["state"] == "stopped" and not (force and has_copy):
-        way_out = FORCE if has_copy else "`azimuth replication cancel` gives up"
-        raise ConfigError(f"the migration has stopped in {report['reason']}; {way_out}")
+        raise ConfigError(f"the migration has stopped in {report['reason']}. {options_after_stop(report)}")
     if force and not has_copy:
         raise ConfigError(
             "the copy is incomplete, so even --force cannot promote: wait for it, or keep the partial data "

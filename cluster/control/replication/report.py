@@ -186,7 +186,26 @@ def summary(report: Report) -> str:
         return f"following {source}: {lag_text(report)}"
     if state in ("promoted", "cancelled"):
         return f"{state}: the cluster no longer follows {source}, and takes writes"
-    return f"{state}: {report['reason']}" if source is None else f"{state} ({source}): {report['reason']}"
+    reason = f"{report['reason']}. {options_after_stop(report)}" if state == "stopped" else report["reason"]
+    return f"{state}: {reason}" if source is None else f"{state} ({source}): {reason}"
+
+
+def has_complete_copy(report: Report) -> bool:
+    return all(source["offset"] is not None for shard in report["shards"] for source in shard["sources"])
+
+
+def options_after_stop(report: Report) -> str:
+    """Describe what an operator can do about a migration that has stopped."""
+    if not has_complete_copy(report):
+        return (
+            "Remove the cause, and `azimuth replication start` copies again; `azimuth replication cancel` "
+            "gives up"
+        )
+    return (
+        "`azimuth replication start` only retries from the same offset. To copy everything again, remove the "
+        "cause, delete the copied data with `azimuth replication cancel --discard`, and start again. To keep "
+        "the copied data without the source's later writes, run `azimuth replication promote --force`"
+    )
 
 
 def omission_warnings(report: Report) -> list[str]:

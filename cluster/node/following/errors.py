@@ -7,6 +7,13 @@ from azimuth.cluster.errors import AzimuthError
 
 _KEYS_SHOWN: Final = 5
 _KEY_BYTES_SHOWN: Final = 100
+# Options that Redis 8 has added to older commands. Other arguments are never shown, as they may be values.
+_NEWER_OPTIONS: Final = {
+    b"BITOP": (b"DIFF", b"DIFF1", b"ANDOR", b"ONE"),
+    b"SET": (b"IFNE", b"IFDEQ", b"IFDNE"),
+    b"XADD": (b"KEEPREF", b"DELREF", b"ACKED", b"IDMP", b"IDMPAUTO"),
+    b"XTRIM": (b"KEEPREF", b"DELREF", b"ACKED"),
+}
 
 
 class CannotFollow(AzimuthError):
@@ -19,3 +26,11 @@ def describe(name: bytes, keys: Sequence[bytes]) -> str:
     if len(keys) > _KEYS_SHOWN:
         shown.append(f"and {len(keys) - _KEYS_SHOWN} more keys")
     return " ".join([repr(name[:_KEY_BYTES_SHOWN].upper())[2:-1], *shown])
+
+
+def name_newer_option(words: Sequence[bytes]) -> str:
+    """Return the end of a message about the rejected command `words`. It names an option that the engine may
+    lack, and is empty if the command has none."""
+    options = _NEWER_OPTIONS.get(words[0].upper(), ())
+    found = next((word.upper() for word in words[1:] if word.upper() in options), None)
+    return f" (Valkey may lack the option {found.decode()} of Redis 8)" if found else ""

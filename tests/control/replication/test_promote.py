@@ -5,6 +5,7 @@ import pytest
 from azimuth.cluster.control.replication import promote as promote_module
 from azimuth.cluster.control.replication.progress import COPIES_MAX, Watchdog, read_report
 from azimuth.cluster.control.replication.promote import promote, promote_by_force
+from azimuth.cluster.control.replication.report import summary
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb import admin_pb2
 
@@ -163,3 +164,13 @@ def test_waiting_ends_if_the_copy_keeps_starting_again(target):
     source["copies"] += 1
     with pytest.raises(AzimuthError, match="client-output-buffer-limit"):
         watchdog.check(report)
+
+
+@pytest.mark.parametrize("has_copy", [False, True])
+def test_stopped_migration_names_the_commands_that_can_follow(target, has_copy):
+    target.states["0002"], target.has_copy = "stopped", has_copy
+    with pytest.raises(AzimuthError) as caught:
+        run(target)
+    for text in (summary(read_report(target)), str(caught.value)):
+        assert "`azimuth replication start`" in text
+        assert ("cancel --discard" in text, "promote --force" in text) == (has_copy, has_copy)
