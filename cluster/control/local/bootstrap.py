@@ -72,6 +72,12 @@ def why_majority_lost(shard: ShardSpec, answers: Answers) -> FormationProblem | 
     )
 
 
+def has_log_entries(shard: ShardSpec, answers: Answers) -> bool:
+    """Return whether a voter of `shard` reports log entries, which proves that the shard is not forming."""
+    counters = [answers[node].counters for node in _voters(shard) if node in answers]
+    return any(each.get("bootstrap_phase") == BootstrapPhase.NONE for each in counters)
+
+
 def why_not_recovering(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
     """Return why nodes of a serving `shard` cannot finish their recovery from a lost disk, or None.
 

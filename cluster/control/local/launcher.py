@@ -24,7 +24,7 @@ import psutil
 
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.load_progress import LoadDeadline
-from azimuth.cluster.control.local.bootstrap import why_majority_lost, why_not_formed
+from azimuth.cluster.control.local.bootstrap import has_log_entries, why_majority_lost, why_not_formed
 from azimuth.cluster.control.local.cluster_directory import (
     CONFIG_NAME,
     LOCK_NAME,
@@ -295,6 +295,7 @@ class Launcher(ClusterDirectory):
         wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
         timeout_s *= slowness()
         deadline = LoadDeadline(timeout_s)
+        lost_before: set[ShardId] = set()
         with self.admin() as admin:
             while True:
                 ended = self._ended(wanted)
@@ -315,10 +316,16 @@ class Launcher(ClusterDirectory):
                     raise ShardLost(losses[0])
                 missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
                 deadline.observe(answer for answer in answers.values() if answer.shard in waiting)
-                if deadline.has_passed:
-                    for shard in waiting:
-                        if lost := why_majority_lost(self.topology.shard(shard), answers):
+                lost_now = set()
+                for spec in map(self.topology.shard, waiting):
+                    if lost := why_majority_lost(spec, answers):
+                        # The nodes answer at different moments, so one round of answers is no proof.
+                        if deadline.has_passed or spec.id in lost_before:
                             raise ShardLost(lost.text)
+                        if has_log_entries(spec, answers):
+                            lost_now.add(spec.id)
+                lost_before = lost_now
+                if deadline.has_passed:
                     raise LaunchError(f"after {timeout_s:.0f} s still waiting for {', '.join(missing)}")
                 if on_progress is not None:
                     shards = len(self.topology.shards)

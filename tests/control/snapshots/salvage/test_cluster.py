@@ -53,7 +53,7 @@ def test_surviving_copy_and_serving_shard_become_a_new_cluster(clusters, tmp_pat
     launcher.start(lost)
     wait_until(lambda: "`azimuth snapshot salvage" in old.overview()["reason"], "status points to salvage")
     with pytest.raises(ShardLost, match="azimuth snapshot salvage"):  # the error of `azimuth up`
-        launcher.wait_serving(None, 0.1)
+        launcher.wait_serving(None, 3600)  # it must not wait for the timeout
     done = snapshot("salvage", "rescued")
     assert [(it["shard"], it["node"]) for it in done["shards"]] == [("0001", None), ("0002", "0002-002")]
     assert done["encrypted"] and sum(it["keys"] for it in done["shards"]) == len(KEYS)
