@@ -41,17 +41,23 @@ class _Flush(NamedTuple):
     end: int  # the offset after it
     began_ms: int
     before_ms: int  # the time of the last time mark before it; 0 without a log archive
+    is_replicated: bool  # the shard followed another server, so no client could write
 
 
 class FlushLog:
     """The observer of the flushes that this node commits as primary."""
 
     def __init__(
-        self, context: NodeContext, native_path: Callable[[], NativePath | None], wall_ms: Callable[[], int]
+        self,
+        context: NodeContext,
+        native_path: Callable[[], NativePath | None],
+        wall_ms: Callable[[], int],
+        is_following: Callable[[], bool] = lambda: False,
     ) -> None:
         self._context = context
         self._native_path = native_path
         self._wall_ms = wall_ms
+        self._is_following = is_following
         self._marks = MarkFormat(context.topology.cluster_id)
         self._callers: deque[_Caller] = deque(maxlen=CALLERS_MAX)
         self._pending: list[_Flush] = []
@@ -82,7 +88,7 @@ class FlushLog:
                     min(self._wall_ms(), next_second_mark_ms(before_ms)) if before_ms else self._wall_ms()
                 )
                 end = decode_header(payload)[0] + position - HEADER_BYTES
-                self._pending.append(_Flush(command, end, began_ms, before_ms))
+                self._pending.append(_Flush(command, end, began_ms, before_ms, self._is_following()))
             mark_ms = marks[-1].time_ms if marks else mark_ms
         if self._pending and not was_pending:
             self._context.host.call_later(CALLER_WAIT_US, self.write_pending)
@@ -103,7 +109,7 @@ class FlushLog:
                 self._last = (flush.command, user), flush.began_ms
                 self._context.log.info(
                     "flushed", command=flush.command, user=user, address=address, began_ms=flush.began_ms,
-                    before_ms=flush.before_ms,
+                    before_ms=flush.before_ms, replicated=flush.is_replicated,
                 )  # fmt: skip
         if not self._context.is_primary:
             self._callers.clear()

@@ -38,6 +38,8 @@ def archive_message(line: Mapping[str, Any]) -> str:
 def _flush_message(line: Mapping[str, Any]) -> str:
     what = "all keys" if line["command"] == "FLUSHALL" else "the keys of a database"
     who = f"user {one_line(line['user'])}" if line["user"] else "no known client"
+    if line.get("replicated") and not line["user"]:
+        who = "`azimuth replication` (a flush on the source, a new full copy or `cancel --discard`)"
     who += f" at {line['address']}" if line["address"] else ""
     message = f"{line['command']} by {who} deleted {what} of shard {line['shard']}"
     if not line["before_ms"]:
