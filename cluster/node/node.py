@@ -157,7 +157,12 @@ class Node(NodeContext):
             NodeParts(self, files, self.clients.wall_ms, lambda: self.modules.in_use),
             self.clients.lanes.execute,
         )
-        self._flushes = FlushLog(self, lambda: self.clients.native_path, self.clients.wall_ms)
+        self._flushes = FlushLog(
+            self,
+            lambda: self.clients.native_path,
+            self.clients.wall_ms,
+            lambda: self.following.record.is_active,
+        )
         self.clients.cross_shard.on_executed = self._flushes.on_executed
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
