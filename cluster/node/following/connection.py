@@ -4,6 +4,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from azimuth.cluster.front.search.definitions import Definitions
 from azimuth.cluster.node.following.link import CopyCommand, Link, LinkEvents, ServerState
 from azimuth.cluster.node.following.scope import Scope
 
@@ -16,6 +17,8 @@ class CopyEnd(NamedTuple):
     libraries: Sequence[bytes]
     database: int
     has_keys: bool
+    indexes: Definitions | None
+    omissions: Sequence[str]
 
 
 class Connection:
@@ -34,7 +37,7 @@ class Connection:
         self.failed_because = ""
         self.copied: deque[tuple[CopyCommand, int]] = deque()  # each with its size
         self.stream: deque[bytes] = deque()
-        self.wants = scope.owns
+        self.wants, self.wants_indexes = scope.owns, scope.supplies_indexes
         self._wake = wake
         self._buffered_bytes = 0
         self._is_paused = False
@@ -83,8 +86,16 @@ class Connection:
         self._count(sum(sizes))
         self._wake()
 
-    def on_copy_finished(self, libraries: Sequence[bytes], database: int, *, has_keys: bool) -> None:
-        self.copy_end = CopyEnd(libraries, database, has_keys)
+    def on_copy_finished(
+        self,
+        libraries: Sequence[bytes],
+        database: int,
+        *,
+        has_keys: bool,
+        indexes: Definitions | None = None,
+        omissions: Sequence[str] = (),
+    ) -> None:
+        self.copy_end = CopyEnd(libraries, database, has_keys, indexes, omissions)
         self._wake()
 
     def on_continued(self, replication_id: str) -> None:

@@ -13,6 +13,7 @@ a method of `Links` or `Link`, and none follows `close`. No text in an event may
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
+from azimuth.cluster.front.search.definitions import Definitions
 from azimuth.cluster.node.following.record import Definition, Position, Source
 
 
@@ -37,6 +38,8 @@ class CopyCommand(NamedTuple):
 
 
 class LinkEvents(Protocol):
+    wants_indexes: bool  # whether the node needs the index definitions of the RDB file
+
     def wants(self, key: bytes) -> bool:
         """Return whether the node needs `key` of the RDB file. The link may skip other keys without
         converting them."""
@@ -51,11 +54,20 @@ class LinkEvents(Protocol):
         `commands` may be empty, and should not exceed about a megabyte unless it is a single command."""
         ...
 
-    def on_copy_finished(self, libraries: Sequence[bytes], database: int, *, has_keys: bool) -> None:
+    def on_copy_finished(
+        self,
+        libraries: Sequence[bytes],
+        database: int,
+        *,
+        has_keys: bool,
+        indexes: Definitions | None = None,
+        omissions: Sequence[str] = (),
+    ) -> None:
         """Handle the end of the RDB file, after its checksum was verified.
 
         `libraries` holds the code of its function libraries. `database` is its field `repl-stream-db`, or 0.
-        `has_keys` is whether the file had any key, wanted or not.
+        `has_keys` is whether the file had any key, wanted or not. `indexes` are its index definitions, if it
+        has some and they are wanted. `omissions` describe the data that were left out.
         """
         ...
 

@@ -54,6 +54,7 @@ class Position(NamedTuple):
     source_keys: int = 0  # the key count that this server has last reported, for all its slots
     has_keys: bool = False  # the source has had keys since its last FLUSHALL
     libraries: tuple[bytes, ...] = ()  # the names of its function libraries; only on the first shard
+    omissions: tuple[str, ...] = ()  # descriptions of the data that the last copy has left out
 
 
 class State(Enum):

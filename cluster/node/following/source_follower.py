@@ -13,11 +13,13 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.search.definition_store import command_to_read
 from azimuth.cluster.node.following.applier import Applier
 from azimuth.cluster.node.following.command_filter import CommandFilter, missing_database, pack
 from azimuth.cluster.node.following.connection import Connection, CopyEnd
 from azimuth.cluster.node.following.data_loss import check_source_kept_data
 from azimuth.cluster.node.following.errors import CannotFollow, describe
+from azimuth.cluster.node.following.indexes import Indexes, records_definitions
 from azimuth.cluster.node.following.lag import Lag
 from azimuth.cluster.node.following.libraries import Libraries
 from azimuth.cluster.node.following.link import Links
@@ -42,6 +44,8 @@ class FollowerHost(Protocol):
     def libraries_of_other_sources(self, number: int) -> Collection[bytes]: ...
     def edit_library(self, code: bytes) -> bytes: ...
     def on_functions_changed(self) -> None: ...
+    def new_index_stamp(self) -> bytes: ...
+    def on_indexes_changed(self) -> None: ...
 
 
 class SourceFollower:
@@ -68,6 +72,8 @@ class SourceFollower:
         self._links = links
         self._table = table
         self._log = log
+        applies_indexes = scope.supplies_indexes and records_definitions(table)
+        self._indexes = Indexes(host.new_index_stamp) if applies_indexes else None
         self._connection: Connection | None = None
         self._phase = Phase.CONNECTING
         self._problem = ""
@@ -154,7 +160,12 @@ class SourceFollower:
         self._phase = Phase.STREAMING
         publishes = self._scope.is_first_shard and self.number == 0
         command_filter = CommandFilter(
-            self._scope, self._table, self._links, self._libraries(), publishes=publishes
+            self._scope,
+            self._table,
+            self._links,
+            self._libraries(),
+            publishes=publishes,
+            indexes=self._indexes,
         )
         parser = StreamParser(self.position, self._scope, command_filter)
         while connection.stream or not connection.broken_because:
@@ -188,6 +199,8 @@ class SourceFollower:
             yield from self._execute(segment.commands, segment.position)
             if segment.changes_functions:
                 self._host.on_functions_changed()
+            if segment.changes_indexes:
+                self._host.on_indexes_changed()
 
     def _delete_keys(self, databases: Sequence[int]) -> Iterator[None]:
         """Delete the keys that came from this source in `databases`, and keep those of other sources."""
@@ -250,6 +263,10 @@ class SourceFollower:
             yield from self._applier.execute([pack([b"FLUSHALL", b"ASYNC"])])
         elif old.copies and self._scope.has_slots:
             yield from self._delete_keys(range(self._scope.databases))
+        if old.copies:
+            if self._indexes is not None:
+                yield from self._applier.execute([pack(self._indexes.drop_all())])
+            self._host.on_indexes_changed()
 
     def _apply_copied(self, connection: Connection) -> Iterator[None]:
         commands, databases = [], self._scope.databases
@@ -265,14 +282,23 @@ class SourceFollower:
     def _finish_copy(self, replication_id: str, offset: int, end: CopyEnd) -> Iterator[None]:
         libraries = self._libraries()
         commands = libraries.replace(end.libraries) if self._scope.is_first_shard else []
+        changes, omissions = list[Sequence[bytes]](), tuple(end.omissions)
+        if end.indexes and self._indexes is None:
+            omissions += ("the search indexes, because this cluster's engines have no search module",)
+        elif end.indexes and self._indexes is not None:
+            read = with_selects([(0, pack(command_to_read()))], self._scope.databases)
+            changes = self._indexes.add(end.indexes, (yield from self._applier.execute(read))[-1])
         position = self.position._replace(
             replication_id=replication_id,
             offset=offset,
             database=end.database,
             has_keys=end.has_keys,
             libraries=libraries.names,
+            omissions=omissions,
         )
-        yield from self._execute([(0, pack(words)) for words in commands], position)
+        yield from self._execute([(0, pack(words)) for words in (*commands, *changes)], position)
         if commands:
             self._host.on_functions_changed()
+        if changes:
+            self._host.on_indexes_changed()
         self._log.info("following_copied", source=self.source.name, offset=offset)
