@@ -327,6 +327,22 @@ def test_lost_source_needs_force(sharded):
         assert client.incr("{a}") == 2
 
 
+def test_source_that_restarts_without_data_and_takes_writes_does_not_erase_the_copy(sharded):
+    keys = [f"key:{number}" for number in range(20)]
+    with source_server(valkey_binary()) as old, source_server(valkey_binary()) as new:
+        old.client.mset(dict.fromkeys(keys, "old"))
+        new.client.mset(dict.fromkeys(keys, "new"))
+        sharded.succeed("start", old.url, "--wait")
+        old.process.kill()
+        old.process.wait()
+        new.client.config_set("port", old.port)  # its keys exist before the links can reconnect
+        assert "restarted without data" in sharded.wait_for("stopped")["reason"]
+        assert "cancel --discard" in sharded.fail("status", "--wait")
+        sharded.succeed("promote", "--force")
+    with sharded.cluster.client() as client:
+        assert {client.get(key) for key in keys} == {"old"}
+
+
 def test_command_across_shards_stops_the_migration_visibly(sharded):
     assert key_slot(b"b") < 8192 <= key_slot(b"a")
     with source_server(valkey_binary()) as server:
@@ -345,6 +361,7 @@ def test_command_across_shards_stops_the_migration_visibly(sharded):
         )
         assert sharded.succeed("cancel", "--discard")["state"] == "cancelled"
         assert [client.dbsize() for client in sharded.primary_clients()] == [0, 0]
+        wait_until(lambda: "FLUSHALL by `azimuth replication`" in sharded.events(), "the flush is attributed")
         sharded.succeed("start", server.url)
         sharded.promote_and_compare(server)
 
