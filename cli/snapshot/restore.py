@@ -158,7 +158,7 @@ def restore(
         return
     found = load_set(source, name)
     if wanted is not None and wanted.shards is None:
-        wanted = replace(wanted, shards=len(found.pieces))
+        wanted = replace(wanted, shards=1 if wanted.plain else len(found.pieces))
     needed = needed_by(piece.snapshot for piece in found.pieces)
     if wanted is not None and needed and not wanted.modules:
         wanted = replace(wanted, modules=modules_in(current))
