@@ -26,6 +26,7 @@ class SourceStatus(NamedTuple):
     offset: int  # committed in this shard
     copies: int  # the number of full copies that were begun
     copy_reason: str  # why the last copy was needed; "" for the first
+    omissions: tuple[str, ...]  # descriptions of the data that the last copy has left out
     # Only the primary knows the remaining fields.
     source_offset: int | None = None  # the highest offset that the source is known to have reached
     lag_ms: int | None = None  # the age of the oldest known write that is not committed here; 0 if none
@@ -45,6 +46,7 @@ class SourceStatus(NamedTuple):
             offset=committed.offset,
             copies=committed.copies,
             copy_reason=committed.copy_reason,
+            omissions=committed.omissions,
         )
 
 

@@ -98,6 +98,7 @@ class ReplicationAdmin:
             offset=source.offset,
             copies=source.copies,
             copy_reason=source.copy_reason,
+            omissions=source.omissions,
         )
         if not is_live:
             return progress
@@ -113,7 +114,6 @@ class ReplicationAdmin:
                 copy_ms=source.copy_ms,
                 problem="" if link.is_waiting else source.problem,
                 refused=link.was_refused,
-                omissions=link.omissions,
             )
         )
         return progress

@@ -16,7 +16,7 @@ Rules:
 
 import asyncio
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -58,7 +58,6 @@ class LinkState:
     address: str = ""
     is_waiting: bool = False  # the source has accepted PSYNC, and is preparing its snapshot
     copied_fraction: float = 0.0
-    omissions: Sequence[str] = ()  # the data that the last copy has left out
     was_refused: bool = False  # the last attempt ended with SourceRefused
 
 
@@ -240,8 +239,14 @@ class SourceLink:
             fraction = read_bytes / size if size else decoder.keys / max(keys_total, 1)
             self._state.copied_fraction = min(fraction, 1.0)
         decoder.finish()
-        self._state.omissions = decoder.omissions
-        self._live_events.on_copy_finished(decoder.libraries, decoder.database, has_keys=decoder.keys > 0)
+        indexes = await asyncio.to_thread(decoder.read_indexes) if decoder.index_records else None
+        self._live_events.on_copy_finished(
+            decoder.libraries,
+            decoder.database,
+            has_keys=decoder.keys > 0,
+            indexes=indexes,
+            omissions=decoder.omissions,
+        )
         return held
 
     async def _next_line(self, connection: SourceConnection) -> bytes:

@@ -2,6 +2,8 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange, Topology, redis_shard_id
@@ -14,6 +16,8 @@ from azimuth.cluster.runtime.source.config import SourceConfig, decode_config
 from azimuth.cluster.runtime.source.copy import CopyDecoder
 from azimuth.cluster.runtime.source.discovery import Discovery, Slots
 from azimuth.cluster.runtime.source.link import LinkState, SourceLink
+from azimuth.cluster.runtime.valkey.index_records import load_index_records
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.types import Slot
 
 PAYLOAD_TRAILER_BYTES: Final = 10  # RDB version and checksum
@@ -37,9 +41,13 @@ class SourceLinks:
     """The factory of a node's links. It keeps what outlives a link: the source's addresses, and each source
     shard's `LinkState`."""
 
-    def __init__(self, topology: Callable[[], Topology]) -> None:
+    def __init__(
+        self, topology: Callable[[], Topology], binary: Path = Path(), modules: Sequence[ModuleFile] = ()
+    ) -> None:
+        """`binary` and `modules` are those of the node's engine, and read the source's index definitions."""
         self.states: dict[str, LinkState] = defaultdict(LinkState)  # by the source shard's name
         self._topology = topology
+        self._load_indexes = partial(load_index_records, binary, modules)
         self._connection = b""
         self._discovery: Discovery | None = None
 
@@ -65,7 +73,7 @@ class SourceLinks:
             position,
             events,
             self.states[source.name],
-            lambda: CopyDecoder(events.wants, ANY_TYPE),
+            lambda: CopyDecoder(events.wants, ANY_TYPE, self._load_indexes if events.wants_indexes else None),
         )
 
     def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:

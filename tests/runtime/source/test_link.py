@@ -83,7 +83,7 @@ class Events:
     def on_copy_commands(self, commands, read_bytes):
         self.keys += [command.key for command in commands]
 
-    def on_copy_finished(self, libraries, database, *, has_keys):
+    def on_copy_finished(self, libraries, database, **details):
         self.names.append("copied")
 
     def on_continued(self, replication_id):
