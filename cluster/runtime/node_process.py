@@ -348,7 +348,9 @@ class NodeProcess:
         self.settings = LiveSettings(config, self.node, self.engine)
         memory.start(self.node.clients.parameters.memory, self.loop)
         self.snapshots.follow(self.node)
-        links = self.node.following.links = SourceLinks(lambda: self.topology)
+        links = self.node.following.links = SourceLinks(
+            lambda: self.topology, self._binary, [one.file for one in self.modules]
+        )
         self.replication = ReplicationAdmin(self.node, links)
         self.archive = ProcessArchive(self.node, self.settings, self._config_path.parent, self.keys)
         if self.engine is not None:
