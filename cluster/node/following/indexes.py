@@ -25,9 +25,9 @@ from azimuth.cluster.front.search.definitions import (
     RESERVED,
     Change,
     Definitions,
+    check_definition,
     check_name,
     deletes_documents,
-    prefixes_to_create,
 )
 from azimuth.cluster.node.following.errors import CannotFollow, describe
 from azimuth.cluster.node.following.rewrites import Words
@@ -82,11 +82,11 @@ class Indexes:
 
 
 def _check(name: str, words: Sequence[bytes]) -> None:
-    """Raise Err if a change would make this cluster's engines differ, or cannot be recorded."""
+    """Raise Err if a change would make this cluster's engines differ or crash, or cannot be recorded."""
     if name in ("ft.create", "ft.alter", "ft.synupdate") and skips_initial_scan(words):
         raise Err(f"SKIPINITIALSCAN is refused: {SKIPS_SCAN}")
-    if name == "ft.create":
-        prefixes_to_create(words)
+    if name in ("ft.create", "ft.alter"):
+        check_definition(words)
     elif name.startswith("ft.dict"):
         check_name(words[1], "dictionary")
     elif name in ("ft.aliasadd", "ft.aliasupdate"):

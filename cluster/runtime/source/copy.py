@@ -13,7 +13,7 @@ from azimuth.cluster.runtime.source.connection import CannotFollow, SourceError
 from azimuth.cluster.runtime.valkey.index_records import (
     RECORD_TYPES,
     LoadedIndexes,
-    TemporaryIndex,
+    RefusedIndex,
     UnreadableRecords,
     has_definitions,
 )
@@ -93,7 +93,7 @@ class CopyDecoder:
         except UnreadableRecords as error:
             self._omissions.add(f"the search indexes, because {error}")
             return Definitions()
-        except TemporaryIndex as error:
+        except RefusedIndex as error:
             raise CannotFollow(
                 f"{error}. Drop it on the source, then run `azimuth replication start` again"
             ) from None

@@ -17,7 +17,7 @@ import hiredis
 
 from azimuth.cluster.errors import AzimuthError, EngineError
 from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import NAME_BYTES_MAX, Definitions
+from azimuth.cluster.front.search.definitions import NAME_BYTES_MAX, Definitions, find_refused_index
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.rdb.module_data import read_items
 from azimuth.cluster.rdb.parser import END, ModuleData
@@ -40,8 +40,8 @@ class UnreadableRecords(AzimuthError):
     """The modules do not load the records, for example because a newer version has written them."""
 
 
-class TemporaryIndex(AzimuthError):
-    """An index has the option TEMPORARY, with which each engine would drop it at another time."""
+class RefusedIndex(AzimuthError):
+    """A client could not create the index, because it is TEMPORARY or can crash the search module."""
 
 
 class LoadedIndexes(NamedTuple):
@@ -58,7 +58,7 @@ def load_index_records(
     binary: Path, modules: Sequence[ModuleFile], records: Sequence[ModuleData]
 ) -> LoadedIndexes:
     """Return the definitions in `records`, whose types are among `RECORD_TYPES`. This starts an engine, and
-    blocks for about 0.2 s. Raises UnreadableRecords, TemporaryIndex, or EngineError if the engine fails."""
+    blocks for about 0.2 s. Raises UnreadableRecords, RefusedIndex, or EngineError if the engine fails."""
     items = [item for one in records for item in read_items(one.record)[0]]
     # The module cannot list aliases and dictionaries, but their names are among the strings.
     strings = {item.removesuffix(b"\0") for item in items if isinstance(item, bytes)}
@@ -73,7 +73,9 @@ def load_index_records(
         infos = {name: ask(socket_path, b"FT.INFO", name) for name in definitions.indexes}
     for name, flags in pairwise(items):
         if isinstance(flags, int) and flags & _TEMPORARY and isinstance(name, bytes) and name[:-1] in infos:
-            raise TemporaryIndex(f"the index {quoted(name[:-1])} is TEMPORARY, which replicas cannot follow")
+            raise RefusedIndex(f"the index {quoted(name[:-1])} is TEMPORARY, which replicas cannot follow")
+    if refusal := find_refused_index(definitions):
+        raise RefusedIndex(refusal)
     return LoadedIndexes(definitions, infos)
 
 

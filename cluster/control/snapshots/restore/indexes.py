@@ -25,7 +25,7 @@ from azimuth.cluster.rdb.parser import ModuleData
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.index_records import (
     RECORD_TYPES,
-    TemporaryIndex,
+    RefusedIndex,
     UnreadableRecords,
     load_index_records,
 )
@@ -90,7 +90,7 @@ class IndexRestore:
             definitions, infos = load_index_records(binary, self._target.module_files, records)
         except UnreadableRecords as error:
             raise SnapshotInvalid(f"{label}: it has index definitions, and {error}") from None
-        except TemporaryIndex as error:
+        except RefusedIndex as error:
             raise SnapshotInvalid(f"{label}: {error}: drop it on the source, and save again") from None
         return definitions, {name: _schema(info) for name, info in infos.items()}
 
