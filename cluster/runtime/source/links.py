@@ -41,9 +41,7 @@ class SourceLinks:
     """The factory of a node's links. It keeps what outlives a link: the source's addresses, and each source
     shard's `LinkState`."""
 
-    def __init__(
-        self, topology: Callable[[], Topology], binary: Path = Path(), modules: Sequence[ModuleFile] = ()
-    ) -> None:
+    def __init__(self, topology: Callable[[], Topology], binary: Path, modules: Sequence[ModuleFile]) -> None:
         """`binary` and `modules` are those of the node's engine, and read the source's index definitions."""
         self.states: dict[str, LinkState] = defaultdict(LinkState)  # by the source shard's name
         self._topology = topology
