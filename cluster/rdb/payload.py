@@ -4,6 +4,7 @@ from collections.abc import Container, Generator
 from itertools import islice
 from typing import Final
 
+from azimuth.cluster.rdb import bloom
 from azimuth.cluster.rdb.buffer import Buffer
 from azimuth.cluster.rdb.encoding import (
     COMMON_VERSION,
@@ -55,6 +56,8 @@ def convert_payload(payload: bytes, module_types: Container[str] | None = None) 
     name = payload_module_type(payload)
     if name and module_types is not None and name not in module_types:
         raise RdbError(module_refusal(name))
+    if name and bloom.has_expansion_1(payload[1 : bloom.HEADER_BYTES_MAX]):
+        raise RdbError(bloom.EXPANSION_1_REFUSAL)
     steps = conversion(payload)
     try:
         while True:

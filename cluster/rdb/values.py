@@ -18,7 +18,7 @@ from enum import Enum, IntEnum, auto
 from functools import partial
 from typing import Final, NamedTuple
 
-from azimuth.cluster.rdb import packed
+from azimuth.cluster.rdb import bloom, packed
 from azimuth.cluster.rdb.buffer import Buffer, Reading
 from azimuth.cluster.rdb.encoding import (
     TIME_BYTES,
@@ -224,8 +224,14 @@ class ValueReader:
         module_id = yield from self._buffer.read(read_length)
         if (name := module_type_name(module_id)) not in self._module_types:
             self.refusal = module_refusal(name)
-        yield Section(Kind.BYTES, encode_length(module_id))
-        yield from self.module_data()
+        header = encode_length(module_id)
+        yield Section(Kind.BYTES, header)
+        for section in self.module_data():
+            if section is not None and len(header) < bloom.HEADER_BYTES_MAX and not self.refusal:
+                header += section.data[: bloom.HEADER_BYTES_MAX]
+                if bloom.has_expansion_1(header):
+                    self.refusal = bloom.EXPANSION_1_REFUSAL
+            yield section
 
     def module_data(self) -> Sections:
         """Copy the tagged numbers and strings that a module has saved, up to and including their end tag."""

@@ -21,6 +21,7 @@ from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.engine.module_writes import random_float
+from tests.engine.test_module_guards import COMMON, CRASHING, DOCUMENT, HUGE_INDEXES, OVERSIZED
 from tests.support.modules import ALL, BLOOM, JSON, needs_modules
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import REDIS_ERRORS
@@ -219,6 +220,29 @@ def test_read_waits_for_an_uncommitted_write_to_any_of_its_keys(make_cluster, mo
     assert select.select([reader._socket for reader in readers], [], [], 0)[0] == []
     cluster.launcher.resume(followers)
     assert [reader.read() for reader in readers] == [b"1", [5], 0]
+
+
+@needs_modules
+@pytest.mark.parametrize("path", ["1", "0"], ids=["native", "python"])
+def test_commands_that_would_crash_a_module_get_an_error(make_cluster, monkeypatch, path):
+    monkeypatch.setenv("AZIMUTH_NATIVE", path)
+    cluster = make_cluster(plain=True, modules=(JSON, BLOOM), election_timeout_ms=(5_000, 6_000))
+    errors = dict.fromkeys(CRASHING, "can crash") | dict.fromkeys(HUGE_INDEXES, "18 digits")
+    errors |= {text.replace(" k ", " f "): "limit" for text, error in OVERSIZED.items() if "limit" in error}
+    with cluster.node_client(cluster.primary()) as client:
+        client.execute_command("JSON.SET", "k", "$", DOCUMENT)
+        for command, error in errors.items():
+            for words in (command.split(), ["EVAL", "return redis.call(unpack(ARGV))", 0, *command.split()]):
+                with pytest.raises(redis.ResponseError, match=error):
+                    client.execute_command(*words)
+            transaction = client.pipeline().execute_command(*command.split()).exists("k")
+            refusal, exists = transaction.execute(raise_on_error=False)
+            assert error in str(refusal) and exists == 1
+        assert client.json().get("k") == json.loads(DOCUMENT) and client.dbsize() == 1
+        for command in COMMON:
+            client.execute_command("JSON.SET", "k", "$", DOCUMENT)
+            assert len(client.pipeline().execute_command(*command.split()).execute()) == 1
+    assert mismatches(cluster) == []
 
 
 def fill(client):

@@ -6,8 +6,8 @@ import random
 from tests.support.modules import BLOOM, JSON
 
 LOAD_MODULES = ("--loadmodule", JSON, "--loadmodule", BLOOM)
-# RedisJSON crashes if an update invalidates a later match. So no path matches both an array and its element,
-# and JSON.MSET names each key once.
+# Commands that would crash RedisJSON are in test_module_guards.py. So no path matches both an array and its
+# element, and JSON.MSET names each key once.
 PATHS = [
     "$", ".", "$.a", ".a", "a", "$.b", "$.*", "$..n", "..n", "$.a[0]", "$.a[*]", "$.a[0,1]", "$.a[0,0]",
     "$.a[-1]", "$.a[1:]", "$.b.n", "$.b.*", "$.b.new", "$.c", "$.c.*", "$.a[?(@>1)]", "$['a','b']", "$.none",
@@ -76,6 +76,8 @@ def filter_command(rng: random.Random) -> list[str]:
             "EXPANSION", rng.choice("01")],
         [rng.choice(["CF.ADD", "CF.ADDNX", "CF.DEL", "CF.DEL"]), cuckoo, items[0]],
         [rng.choice(["CF.INSERT", "CF.INSERTNX"]), cuckoo, "CAPACITY", "4", "ITEMS", *items],
+        [rng.choice(["CF.INSERT", "CF.INSERTNX"]), cuckoo, "CAPACITY", "10000000", "NOCREATE",
+            "ITEMS", *items],
         ["CF.COMPACT", cuckoo],
         ["CMS.INITBYDIM", sketch, "8", rng.choice("223")],
         ["CMS.INITBYPROB", sketch, "0.25", "0.25"],

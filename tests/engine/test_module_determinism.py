@@ -22,7 +22,7 @@ DEEP = "[" * 100 + "]" * 100
 # Each changes the primary of a stock pair, but not its replica.
 DIVERGING = [
     "JSON.ARRINSERT k $['a','b'] 2 0", "JSON.NUMINCRBY k $.n[*] 1e308", "JSON.NUMMULTBY k $.n[0,1] 2",
-    "json.numpowby k ..n[:] 0.5e1", "JSON.ARRTRIM k $..* 1 0", "JSON.ARRPOP k $..* 0",
+    "json.numpowby k ..n[:] 0.5e1",
 ]  # fmt: skip
 
 
@@ -130,6 +130,9 @@ def test_bloom_filter_cannot_grow_until_it_no_longer_loads(pair, way):
     for key in (b"stock", b"a"):
         restore = front.table.lookup([b"RESTORE", b"k", b"0", pair.primary.call(b"DUMP", key)])
         assert ("expansion 1 is refused" in restore.refusal) == (key == b"stock")
+        for name in (b"RESTORE", b"restore-asking") if way != "direct" else ():
+            reply = front(way, [name, b"k", b"0", pair.primary.call(b"DUMP", key), b"REPLACE"])
+            assert "expansion 1 is refused" in str(reply) if key == b"stock" else reply == b"OK"
     assert "bad expansion" in str(front(way, f"BF.RESERVE d 0.01 1 EXPANSION {2**32 + 1}"))
     many = header[:8] + (1000).to_bytes(4, "little") + header[12:20] + header[20:] * 1000
     assert "sub-filters" in str(front(way, [b"BF.LOADCHUNK", b"d", cursor, many]))

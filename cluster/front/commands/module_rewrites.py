@@ -7,6 +7,8 @@
 | JSON.ARRPOP … FORMAT | a replica rejects the option, because the stream is RESP2 | refuses it |
 | CF.LOADCHUNK | only the header is logged | logs the filter |
 | BF.RESERVE, BF.INSERT, BF.LOADCHUNK | with expansion 1, a filter may not load again | uses 2 |
+| JSON commands with certain paths | the module crashes | refuses them (json_guards.py) |
+| commands that create a filter or sketch | any size is allocated | checks the size (filter_guards.py) |
 
 determinism.py runs the Lua, for clients' commands and for calls in scripts, and describes its conventions.
 This module also generates the Lua that refuses commands in scripts.
@@ -14,11 +16,11 @@ This module also generates the Lua that refuses commands in scripts.
 
 import json
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
-from itertools import pairwise, takewhile
 from typing import Final, NamedTuple
 
+from azimuth.cluster.front.commands import filter_guards, json_guards
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_elements
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import encode_array, encode_command, encode_integer, encode_null
@@ -26,12 +28,24 @@ from azimuth.cluster.front.protocol.resp import encode_array, encode_command, en
 _MATCHES_SEVERAL: Final = re.compile(rb"[*,:?]|\.\.")  # as in _PARTIAL_UPDATE, and in translation.c
 _NUMERIC: Final = ("json.numincrby", "json.nummultby", "json.numpowby")
 PARTIAL_UPDATES: Final = ("json.arrinsert", "json.arrpop", "json.arrtrim", *_NUMERIC)
-_BOOLEANS: Final = {b":0\r\n": b"#f\r\n", b":1\r\n": b"#t\r\n"}
+JSON_SETS: Final = ("json.set", "json.merge", "json.mset")
+IN_PLACE_UPDATES: Final = tuple(
+    f"json.{name}" for name in ("arrappend", "clear", "del", "forget", "strappend", "toggle")
+)
+JSON_READS: Final = tuple(
+    f"json.{name}"
+    for name in ("arrindex", "arrlen", "debug", "get", "objkeys", "objlen", "resp", "strlen", "type")
+)
+FILTER_INSERTS: Final = ("bf.insert", "cf.insert", "cf.insertnx")
+_BOOLEANS: Final = {b":-1\r\n": b"#f\r\n", b":0\r\n": b"#f\r\n", b":1\r\n": b"#t\r\n"}
 _INVALID: Final = b"\xff"  # neither a JSON path, nor a number, nor an option
 
 # One call for each key, so that the engine also tracks each key for client-side caching.
-_EACH_KEY: Final = b"""
+_EACH_KEY: Final = (
+    json_guards.HUGE_INDEX
+    + b"""
 rewrites['json.mget'] = function(run, words)
+  if huge_index(words[#words]) then return nil, huge_index(words[#words]) end
   if #words < 4 then return run(unpack(words)) end
   local replies = {}
   for at = 2, #words - 1 do
@@ -42,6 +56,7 @@ rewrites['json.mget'] = function(run, words)
   return replies
 end
 """
+)
 _MERGE_SOURCES: Final = b"""
 rewrites['cms.merge'] = function(run, words)
   if is_refused(words, 4) then return run(unpack(words)) end
@@ -57,16 +72,21 @@ rewrites['cms.merge'] = function(run, words)
 end
 """
 # A sum can overflow only if the increment is at least half the distance between the two largest doubles.
-_PARTIAL_UPDATE: Final = b"""
+_PARTIAL_UPDATE: Final = (
+    json_guards.PATH_CHECKS
+    + b"""
 rewrites['json.arrpop'] = function(run, words)
   local name, key, path = words[1]:lower(), words[2], tostring(words[3])
   if name == 'json.arrpop' and path:lower() == 'format' and words[4] then
     return nil, "ERR 'json.arrpop' with FORMAT is refused: replicas would not execute it; omit the option"
   end
+  local unsafe = not is_refused(words, 3) and unsafe_path(words, key, path)
+  if unsafe then return nil, unsafe end
   local is_safe = not (path:find('[*,:?]') or path:find('..', 1, true))
     or name == 'json.numincrby' and math.abs(tonumber(words[4]) or 0) < 1e290
   if is_safe or is_refused(words, 3) then return run(unpack(words)) end
   local refusal = lacks(words, {'json.get', key}, {'json.set', key, '$', ''})
+    or name:find('arr') and nested_matches(words, key, path, 'array')
   if refusal then return nil, refusal end
   local reply = redis.pcall(unpack(words))
   if type(reply) ~= 'table' or not reply.err then return reply end
@@ -81,6 +101,7 @@ for name in ('arrinsert arrtrim numincrby nummultby numpowby'):gmatch('%a+') do
   rewrites['json.' .. name] = rewrites['json.arrpop']
 end
 """
+)
 _CUCKOO_CHUNK: Final = b"""
 rewrites['cf.loadchunk'] = function(run, words)
   if is_refused(words, 4, 4) or tostring(words[3]) == '1' then return run(unpack(words)) end
@@ -94,34 +115,6 @@ rewrites['cf.loadchunk'] = function(run, words)
   local expiry = ('%.0f'):format(math.max(0, redis.call('pexpiretime', key)))
   redis.call('restore', key, expiry, redis.call('dump', key), 'replace', 'absttl')
   return reply
-end
-"""
-# RedisBloom cannot load a filter with 1,000 sub-filters. If each is twice as large as the one before, fewer
-# than 64 fit into memory. The module keeps the low 32 bits of an expansion, and recognizes the options of
-# BF.INSERT by their first letters. A header holds the number of sub-filters at byte 9 and the expansion at
-# 17.
-_BLOOM_EXPANSION: Final = b"""
-rewrites['bf.reserve'] = function(run, words)
-  local is_insert = words[1]:lower() == 'bf.insert'
-  for at = is_insert and 3 or 2, #words - 1 do
-    local word, number = tostring(words[at]):lower(), tonumber(words[at + 1]) or 0
-    if is_insert and word:find('^i') then break end
-    if word == 'expansion' or is_insert and word:find('^e') and not word:find('^er') then
-      if number >= 2 ^ 32 then return nil, 'ERR bad expansion' end
-      if tostring(words[at + 1]) == '1' then words[at + 1] = 2 end
-    end
-  end
-  return run(unpack(words))
-end
-rewrites['bf.insert'] = rewrites['bf.reserve']
-rewrites['bf.loadchunk'] = function(run, words)
-  local header = tostring(words[4])
-  if tostring(words[3]) == '1' and #header >= 20 then
-    local filters, _, expansion = struct.unpack('<I4I4I4', header, 9)
-    if filters < 1 or filters > 900 then return nil, 'ERR A Bloom filter must have 1 to 900 sub-filters' end
-    if expansion < 2 then words[4] = header:sub(1, 16) .. struct.pack('<I4', 2) .. header:sub(21) end
-  end
-  return run(unpack(words))
 end
 """
 # The engine's user decides whether an unknown command is allowed, so a script needs no new edit if that
@@ -146,9 +139,11 @@ _SEARCH_IN_SCRIPT: Final = (
 
 
 def _may_fail_halfway(args: Sequence[bytes]) -> bool:
-    """Return whether a JSON update may change one match and then fail at another, or has the option
-    FORMAT."""
+    """Return whether a JSON update may change one match and then fail at another, may have an unsafe
+    path, or has the option FORMAT."""
     name, path = args[0].lower(), b"".join(args[2:3])
+    if json_guards.may_have_unsafe_path(args):
+        return True
     if name == b"json.numincrby":
         try:
             if abs(float(b"".join(args[3:4]))) < 1e290:
@@ -156,15 +151,6 @@ def _may_fail_halfway(args: Sequence[bytes]) -> bool:
         except ValueError:
             return False
     return bool(_MATCHES_SEVERAL.search(path)) or (name == b"json.arrpop" and path.lower() == b"format")
-
-
-def _has_unsafe_expansion(args: Sequence[bytes]) -> bool:
-    """Return whether BF.INSERT may have an expansion of 1 or of more than 32 bits."""
-    options = takewhile(lambda word: word[:1] not in (b"i", b"I"), args[2:])
-    return any(
-        word[:1] in (b"e", b"E") and word[1:2] not in (b"r", b"R") and (number == b"1" or len(number) > 9)
-        for word, number in pairwise(options)
-    )
 
 
 class ModuleRule(NamedTuple):
@@ -183,9 +169,22 @@ RULES: Final = {
         ModuleRule(_PARTIAL_UPDATE, _may_fail_halfway, "json.numpowby"),
     ),
     "cf.loadchunk": ModuleRule(_CUCKOO_CHUNK, marker="cf.debug"),
-    "bf.reserve": ModuleRule(_BLOOM_EXPANSION, marker="bf.debug"),
-    "bf.insert": ModuleRule(_BLOOM_EXPANSION, _has_unsafe_expansion, "bf.debug"),
-    "bf.loadchunk": ModuleRule(_BLOOM_EXPANSION, marker="bf.debug"),
+    **dict.fromkeys(
+        JSON_SETS, ModuleRule(json_guards.SET_VALUES, json_guards.may_set_nested_values, "json.numpowby")
+    ),
+    **dict.fromkeys(
+        IN_PLACE_UPDATES,
+        ModuleRule(json_guards.IN_PLACE_UPDATES, json_guards.may_have_unsafe_path, "json.numpowby"),
+    ),
+    **dict.fromkeys(JSON_READS, ModuleRule(json_guards.READS, json_guards.reads_huge_index, "json.numpowby")),
+    **dict.fromkeys(("bf.reserve", "cf.reserve"), ModuleRule(filter_guards.NEW_FILTER, marker="bf.debug")),
+    **dict.fromkeys(
+        FILTER_INSERTS, ModuleRule(filter_guards.NEW_FILTER, filter_guards.has_unusual_options, "bf.debug")
+    ),
+    **dict.fromkeys(
+        ("cms.initbydim", "cms.initbyprob"), ModuleRule(filter_guards.NEW_SKETCH, marker="bf.debug")
+    ),
+    "bf.loadchunk": ModuleRule(filter_guards.BLOOM_HEADER, marker="bf.debug"),
 }
 
 
@@ -204,7 +203,7 @@ def for_protocol(args: Sequence[bytes], protocol: int) -> tuple[Sequence[bytes],
     """Prepare a replaced command for a client's protocol. Returns the arguments for the Lua, and a function
     that converts its reply, which is that of RESP2, or None."""
     name = args[0].lower().decode()
-    if protocol == 3 and name == "bf.insert":
+    if protocol == 3 and name in ("bf.insert", "cf.insert"):
         return args, partial(change_elements, change=lambda place, one: _BOOLEANS.get(one, one))
     if protocol == 3 and name in _NUMERIC:  # in RESP3 a legacy path also returns all matches
         root = b"" if args[2][:1] == b"$" else b"$" if args[2][:1] == b"." else b"$."
@@ -230,6 +229,10 @@ def probes(args: Sequence[bytes]) -> list[bytes]:
     a transaction queues them."""
     if args[0].lower() == b"json.mget":
         return [encode_command([args[0], key, b"$.azimuth"]) for key in dict.fromkeys(args[1:-1])]
+    if args[0].lower() == b"json.mset":
+        return [encode_command([args[0], key, _INVALID, b""]) for key in dict.fromkeys(args[1::3])]
+    if args[0].lower() == b"json.debug":
+        return [encode_command(args[:3])]
     return [encode_command([*args[:2], _INVALID, *(word[:16] for word in args[3:8])])]
 
 
@@ -240,7 +243,12 @@ def is_checked_in_scripts(spec: CommandSpec | None) -> bool:
     return spec.is_unknown or spec.is_about_index or spec.disposition is Disposition.REFUSED
 
 
-def refusals_in_scripts(names: Iterable[str], table: CommandTable) -> set[bytes]:
+def may_restore_bloom_filter(name: str, table: CommandTable) -> bool:
+    """Return whether the command `name` restores a payload, in an engine with RedisBloom."""
+    return name in ("restore", "restore-asking") and "bf.debug" in table.specs
+
+
+def refusals_in_scripts(names: Collection[str], table: CommandTable) -> set[bytes]:
     """Return the pieces of Lua that refuse calls of those commands in `names` that scripts may not call."""
     by_error: dict[tuple[bytes, str], list[str]] = {}
     for spec in (table.specs[name] for name in sorted(names) if is_checked_in_scripts(table.specs.get(name))):
@@ -252,7 +260,8 @@ def refusals_in_scripts(names: Iterable[str], table: CommandTable) -> set[bytes]
             error = b"false", spec.refusal.removeprefix(f"'{spec.name}'")
         if re.fullmatch(r"[\w.:-]+", spec.name):  # the engine's user lacks any other name
             by_error.setdefault(error, []).append(spec.name)
-    return {
+    restores = {filter_guards.RESTORED_BLOOM for name in names if may_restore_bloom_filter(name, table)}
+    return restores | {
         _REFUSE % (" ".join(refused).encode(), condition, text.encode())
         for (condition, text), refused in by_error.items()
     }

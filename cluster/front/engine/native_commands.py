@@ -31,7 +31,9 @@ _REPLACED: Final = {
     "hdel": Rule.HDEL,
     **dict.fromkeys(("cms.merge", "json.mget"), Rule.LUA),
     **dict.fromkeys(module_rewrites.PARTIAL_UPDATES, Rule.JSON_PATH),
-    "bf.insert": Rule.BLOOM_INSERT,
+    **dict.fromkeys((*module_rewrites.JSON_SETS, *module_rewrites.IN_PLACE_UPDATES), Rule.JSON_UPDATE),
+    **dict.fromkeys(module_rewrites.JSON_READS, Rule.JSON_READ),
+    **dict.fromkeys(module_rewrites.FILTER_INSERTS, Rule.NEW_FILTER),
 }
 # With one of these words, a command may be nondeterministic, use other slots, or be refused.
 _PYTHON_OPTIONS: Final = {

@@ -44,6 +44,7 @@ from azimuth.cluster.front.protocol import module_commands
 from azimuth.cluster.front.protocol.key_spec import KeySpec
 from azimuth.cluster.front.protocol.lua import COMMENT_OR_STRING
 from azimuth.cluster.front.protocol.resp import strict_integer
+from azimuth.cluster.rdb.bloom import EXPANSION_1_REFUSAL
 from azimuth.cluster.shard.routing.slots import key_slot, tag_prefix
 from azimuth.cluster.types import Slot
 
@@ -453,8 +454,7 @@ def _with_variant(spec: CommandSpec) -> CommandSpec:
             variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
             return replace(spec, variant=variant, varies=module_commands.skips_initial_scan)
         case "restore" | "restore-asking":
-            refusal = f"a Bloom filter with expansion 1 is refused: {module_commands.GROWS_LINEARLY}"
-            variant = replace(spec, disposition=Disposition.REFUSED, refusal=refusal)
+            variant = replace(spec, disposition=Disposition.REFUSED, refusal=EXPANSION_1_REFUSAL)
             return replace(spec, variant=variant, varies=module_commands.restores_expansion_1)
         case "xread" | "xreadgroup":
             return replace(spec, variant=replace(spec, disposition=Disposition.BLOCKING), varies=_has_block)

@@ -10,12 +10,11 @@ Three tables, by lower-case command name. A container's name covers its subcomma
 Any other command of a module is unknown, and refused until the operator allows it.
 """
 
-import base64
-import re
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.protocol.key_spec import KeySpec, counted_keys, key_range
+from azimuth.cluster.rdb import bloom
 
 # By the prefix of a command's name. These are the names of the ACL categories in Redis 8 and Valkey.
 _FAMILIES: Final = {
@@ -89,17 +88,6 @@ SKIPS_SCAN: Final = (
     "an engine that loads a snapshot indexes the old keys after all, so replicas would find other documents; "
     "omit the option, or index a new prefix"
 )
-GROWS_LINEARLY: Final = (
-    "RedisBloom cannot load it again once it has 1,000 sub-filters, which would stop snapshots; copy it with "
-    "BF.SCANDUMP and BF.LOADCHUNK, which raises the expansion to 2"
-)
-# A DUMP payload has the module type with its version, and then the filter's items, sub-filters, options and
-# expansion. Each is an opcode and a number in RDB's length encoding.
-_EXPANSION_1: Final = re.compile(
-    rb"\x07\x81%b(?:\x02(?:[\x00-\x3f]|[\x40-\x7f].|\x80.{4}|\x81.{8})){3}\x02\x01"
-    % re.escape(base64.urlsafe_b64decode("MBbloom--AQ=")),
-    re.DOTALL,
-)
 
 
 class Correction(NamedTuple):
@@ -153,7 +141,7 @@ def refusal(name: str) -> str:
 
 def restores_expansion_1(args: Sequence[bytes]) -> bool:
     """Return whether the payload of RESTORE is a RedisBloom filter with the expansion 1."""
-    return _EXPANSION_1.match(args[3]) is not None
+    return args[3][:1] == b"\x07" and bloom.has_expansion_1(args[3][1 : bloom.HEADER_BYTES_MAX])
 
 
 def skips_initial_scan(args: Sequence[bytes]) -> bool:

@@ -14,6 +14,8 @@
 #include "front.h"
 
 enum { EFFECT_BYTES_MAX = 48 << 20, CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
+enum { COMPARED_KEYS_MAX = 256 }; /* the search for a repeated key takes quadratic time */
+enum { HUGE_NUMBER_DIGITS = 19 };
 
 /* Append the request's arguments from position `first` up to, but not including, `end`. */
 static void append_arguments(Buffer *out, const Request *request, int first, int end) {
@@ -81,12 +83,61 @@ static bool has_letter(Slice word, size_t at, char lower) {
     return word.size > at && (word.data[at] | 0x20) == lower;
 }
 
-/* Return whether BF.INSERT may have an expansion of 1 or of more than 32 bits. */
-static bool has_unsafe_expansion(const Request *request) {
+/* Return whether a JSON path may have an array index that does not fit into 64 bits. */
+static bool has_huge_number(Slice path) {
+    size_t digits = 0;
+    for (size_t at = 0; at < path.size && digits < HUGE_NUMBER_DIGITS; at++)
+        digits = path.data[at] >= '0' && path.data[at] <= '9' ? digits + 1 : 0;
+    return digits == HUGE_NUMBER_DIGITS;
+}
+
+static bool reads_huge_number(const Request *request) {
+    for (int at = 2; at < request->count; at++)
+        if (has_huge_number(request->args[at]))
+            return true;
+    return false;
+}
+
+/* Return whether commands/json_guards.py may have to check a JSON update. Only JSON.MSET has several keys. */
+static bool may_be_unsafe_update(const Request *request) {
+    const Slice *args = request->args;
+    int end = slice_is(args[0], "json.mset") || request->count < 3 ? request->count : 3;
+    if (end > 1 + 3 * COMPARED_KEYS_MAX)
+        return true;
+    for (int key = 1; key + 1 < end; key += 3) {
+        Slice path = args[key + 1];
+        if (has_huge_number(path))
+            return true;
+        for (size_t at = 0; at < path.size; at++)
+            if (path.data[at] == '?' || (at > 0 && path.data[at] == '.' && path.data[at - 1] == '.'))
+                return true;
+        for (int other = 1; other < key; other += 3)
+            if (args[other].size == args[key].size && memcmp(args[other].data, args[key].data, args[key].size) == 0)
+                return true;
+    }
+    return false;
+}
+
+static bool is_plain_decimal(Slice number) {
+    for (size_t at = 0; at < number.size; at++)
+        if (number.data[at] != '.' && (number.data[at] < '0' || number.data[at] > '9'))
+            return false;
+    return true;
+}
+
+static bool is_unusual_option(Slice option, Slice number) {
+    if (has_letter(option, 0, 'e') && has_letter(option, 1, 'r'))
+        return number.size > 10 || !is_plain_decimal(number);
+    if (has_letter(option, 0, 'e'))
+        return slice_is(number, "1") || number.size > 1;
+    return has_letter(option, 0, 'c') && number.size > 7;
+}
+
+/* Return whether BF.INSERT, CF.INSERT or CF.INSERTNX has options that commands/filter_guards.py must check. */
+static bool has_unusual_options(const Request *request) {
     const Slice *args = request->args;
     for (int at = 2; at + 1 < request->count && !has_letter(args[at], 0, 'i'); at++)
-        if (has_letter(args[at], 0, 'e') && !has_letter(args[at], 1, 'r') &&
-            (slice_is(args[at + 1], "1") || args[at + 1].size > 9))
+        if (is_unusual_option(args[at], args[at + 1]))
             return true;
     return false;
 }
@@ -234,11 +285,15 @@ HandoffReason check_translation(Front *front, Request *request) {
     case RULE_SPOP:
         return request->count == 2 || slice_is(args[2], "1") ? REASON_NONE : REASON_EFFECTS;
     case RULE_JSON_PATH:
-        if (request->count > 2 && (may_match_several(args[2]) || slice_is(args[2], "format")))
+        if (request->count > 2 && (may_match_several(args[2]) || has_huge_number(args[2]) || slice_is(args[2], "format")))
             return REASON_ARGUMENTS;
         return REASON_NONE;
-    case RULE_BLOOM_INSERT:
-        return has_unsafe_expansion(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_JSON_READ:
+        return reads_huge_number(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_JSON_UPDATE:
+        return may_be_unsafe_update(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_NEW_FILTER:
+        return has_unusual_options(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_RESTORE:
         return is_plain_restore(request) ? REASON_NONE : REASON_ARGUMENTS;
     case RULE_SCAN:

@@ -40,7 +40,9 @@ typedef enum {
     RULE_SCAN,     /* the first argument is a cursor */
     RULE_KEY_SCAN, /* the second argument is a cursor */
     RULE_JSON_PATH,    /* left to Python if its path may have several matches */
-    RULE_BLOOM_INSERT, /* left to Python if it has an unusual expansion */
+    RULE_JSON_UPDATE,  /* left to Python if it repeats a key, or a path has `..`, a filter or a huge number */
+    RULE_JSON_READ,    /* left to Python if an argument has a huge number */
+    RULE_NEW_FILTER,   /* left to Python if it has unusual options */
     RULE_RESTORE,
 } CommandRule;
 

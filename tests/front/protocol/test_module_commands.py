@@ -21,6 +21,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from tests.engine.module_writes import random_command
 from tests.engine.test_determinism import WAYS, Front
 from tests.engine.test_module_determinism import raw_reply
+from tests.engine.test_module_guards import COMMON, CRASHING, HUGE_INDEXES, OVERSIZED
 from tests.native.test_translation import SERVED_SLOT, run_in_c, run_in_python
 from tests.support.modules import ALL, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -135,6 +136,8 @@ def test_c_sends_the_engine_what_python_would(table):
     tag = next(b"{%d}" % number for number in range(1 << 20) if key_slot(b"%d" % number) == SERVED_SLOT)
     special = ["JSON.ARRPOP {m} format EXPAND", "BF.INSERT {m} Ex 1 ITEMS a", "JSON.MGET {m} other $"]
     special += ["BF.INSERT {m} E 4294967297 I a", "CMS.MERGE {m} 1 other", "TOPK.ADD {m} a", "TS.ADD {m} 1 1"]
+    guarded_commands = (*CRASHING, *HUGE_INDEXES, *COMMON, *OVERSIZED)
+    special += [command.replace(" k ", " {m} ").replace(" k ", " {m} ") for command in guarded_commands]
     for typed in [*map(words_of, special), *(random_command(rng) for _ in range(1500))]:
         args = [word.replace(b"{m}", tag) for word in typed]
         if in_c := run_in_c(core, args):
@@ -163,7 +166,7 @@ def test_script_cannot_reach_keys_of_other_shards(engine, table, call):
 
 
 def test_script_that_uses_only_declared_keys_is_not_edited(table):
-    script = b"redis.call('JSON.SET', KEYS[1], '$', ARGV[1]) return redis.call('bf.add', KEYS[2], 1)"
+    script = b"redis.call('BF.ADD', KEYS[1], ARGV[1]) return redis.call('bf.add', KEYS[2], 1)"
     assert guarded(script, table) == script
 
 
