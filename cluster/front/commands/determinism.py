@@ -353,6 +353,8 @@ def safe_arity(name: str, table: CommandTable) -> int | None:
     """
     if module_rewrites.is_checked_in_scripts(table.specs.get(name)):
         return 0
+    if module_rewrites.may_restore_bloom_filter(name, table):
+        return 0
     rule = _rule(name, table)
     return None if rule is None else rule.safe_arity
 

@@ -3,7 +3,7 @@
 from functools import partial
 
 from azimuth.cluster.errors import Err, ReadOnly
-from azimuth.cluster.front.commands import read_only
+from azimuth.cluster.front.commands import module_rewrites, read_only
 from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.commands.slot_scan import SlotScan
@@ -92,6 +92,8 @@ class Sender:
             return True
         reads_one_key = spec.key_at > 0 and spec.is_read and spec.name not in CURSOR_AT
         is_lone_read = reads_one_key and not dedicated and not self._replies
+        if is_lone_read and spec.family and self._host.table is not None:
+            is_lone_read = not module_rewrites.is_replaced(command.args, spec, self._host.table)
         has_effects = spec.is_write or spec.full_name in command_sets.HAS_SIDE_EFFECTS
         self._replies.add(Effect.WRITE if has_effects else Effect.READ)
         if is_lone_read:
