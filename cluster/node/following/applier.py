@@ -25,7 +25,7 @@ from azimuth.cluster.front.commands.determinism import as_typed
 from azimuth.cluster.front.search.definition_store import as_changed
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.following.command_filter import pack
-from azimuth.cluster.node.following.errors import describe
+from azimuth.cluster.node.following.errors import describe, name_newer_option
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Offset
@@ -208,7 +208,8 @@ class Applier:
                 reader = hiredis.Reader()
                 reader.feed(raw)
                 words = as_changed(as_typed(reader.gets()))
-                return f"the engine rejected {describe(words[0], self._keys_of(list(words)) or [])}: {reply}"
+                command = describe(words[0], self._keys_of(list(words)) or [])
+                return f"the engine rejected {command}: {reply}{name_newer_option(words)}"
         return ""
 
     def _on_closed(self) -> None:
