@@ -391,6 +391,8 @@ def test_flushall_on_any_shard_drops_the_indexes_of_all(secured, key):
 @pytest.mark.parametrize(
     ("command", "error"),
     [
+        ("FT.CREATE t FILTER @a%@b SCHEMA a TAG", "can crash the search module"),
+        ("FT.ALTER t SCHEMA ADD v VECTOR HNSW 8 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2 M 1", "M must be"),
         ("FT.CREATE t TEMPORARY 9 SCHEMA a TAG", "TEMPORARY is refused"),
         ("FT.CONFIG SET ON_TIMEOUT RETURN", "argument of the module"),
         ("FT.DICTDUMP azimuth:1:aliases", "hold the index definitions"),

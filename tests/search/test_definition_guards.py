@@ -15,7 +15,7 @@ HNSW = "v VECTOR HNSW 8 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
 SAFE_FILTERS = [
     "@a % 2 == 0 && @a / @b > -1.5e-3",
     "!exists(@a) || startswith(@__key, 'split(\"%\")')",
-    'contains(lower(@a), "") + strlen(to_str(@b))',
+    'contains(lower(@a), "") + strlen(upper(@b))',
     "substr(@a, @b, @b) == timefmt(@a, @b) || year(parsetime(@a, @b)) > to_number(@b)",
     r"@first\-name != NULL",
     "+".join("1" * (FILTER_TOKENS_MAX // 2)),
@@ -34,6 +34,7 @@ def with_filter(expression: str) -> list[bytes]:
         ("split(@a)", "function 'split'"),
         ("1 && FORMAT (@a)", "function 'FORMAT'"),
         ("geodistance(@a, @b) < 5", "function 'geodistance'"),
+        ("to_str(lower(@a)) == 'x'", "function 'to_str'"),
         ("contains(@a, @b)", "second argument"),
         ("contains(substr(@a, 0, 'x'), lower(@b))", "second argument"),
         ("split#(@a)", "Syntax error"),

@@ -17,11 +17,11 @@ PATH_BYTES_MAX: Final = 4_096
 PATH_SEARCHES_MAX: Final = 4  # filters and `..`; the time that RedisJSON needs grows exponentially with them
 _PATH_SEARCH: Final = re.compile(rb"\[\s*+\?|\.\.")
 _HUGE_INDEX: Final = re.compile(rb"[\[,:]\s*+-?\d{19}")
-# Not among them: `split`, `format` and `geodistance` access invalid memory for some values, and
-# `matched_terms` needs a query.
+# Not among them: `geodistance` reads past its arguments, `to_str` can return freed memory, `split` and
+# `format` are suspected of corrupting memory, and `matched_terms` needs a query.
 _FUNCTIONS: Final = (
     b"abs ceil contains day dayofmonth dayofweek dayofyear exists exp floor hour log log2 lower minute month "
-    b"monthofyear parsetime sqrt startswith strlen substr timefmt to_number to_str upper year"
+    b"monthofyear parsetime sqrt startswith strlen substr timefmt to_number upper year"
 ).split()
 # Stricter than the module, which skips unknown characters and may read on after a backslash and a quote.
 _TOKEN: Final = re.compile(
