@@ -86,7 +86,8 @@ def test_option_that_only_redis_8_has_stops_the_migration_and_undoes_its_transac
         sharded.succeed("start", server.url, "--wait")
         transaction = server.client.pipeline().incr("b")
         transaction.execute_command("BITOP", "DIFF", "{b}y", "{b}x", "b").execute()
-        assert "BITOP '{b}y' '{b}x' 'b'" in sharded.wait_for("stopped")["reason"]
+        reason = sharded.wait_for("stopped")["reason"]
+        assert "BITOP '{b}y' '{b}x' 'b'" in reason and "option DIFF" in reason
         sharded.succeed("promote", "--force")
         assert sharded.primary_client().get("b") == b"1"
 
