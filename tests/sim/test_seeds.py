@@ -3,6 +3,7 @@
 `make test` runs 100 seeds and ten files. `make nightly-pure` extends that to 300 seeds and all files.
 """
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -46,8 +47,12 @@ def quick_first() -> list[object]:
 @pytest.mark.apart
 @pytest.mark.parametrize("seed", quick_first())
 def test_random_run_has_no_violations(seed: int) -> None:
-    outcome = Simulation(swarm.draw_config(seed)).run()
+    config = swarm.draw_config(seed)
+    outcome = Simulation(config).run()
     assert outcome.violations == [], f"azimuth sim run --seed {seed}"
+    if not outcome.acked:  # faults can keep the only engine of a shard down for a whole short run
+        outcome = Simulation(replace(config, duration_us=3 * config.duration_us)).run()
+        assert outcome.violations == [], f"seed {seed}, with three times its duration"
     assert outcome.acked > 0, "a run without acknowledged operations proves nothing"
 
 
