@@ -8,6 +8,7 @@
     commands.py   a whole file as commands that re-create its keys
     large_values.py  the commands for a value that is too large for one RESTORE
     payload.py    the payloads of DUMP and RESTORE
+    bloom.py      the Bloom filters that are refused
     module_data.py  the records that modules keep outside of keys
 
 Redis and Valkey share the format up to version 11. After that Redis counts on from 12 and Valkey from 80, and
