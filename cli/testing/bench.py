@@ -77,6 +77,7 @@ def bench(
     bullmq              BullMQ jobs; needs Node.js and `npm install bullmq ioredis`
     rq                  RQ jobs; needs `pip install rq`
     workloads           all of the above
+
     \b
     set-latency    P2   SET on one connection; also beside etcd, if it is installed
     failover       P6   the write gap when the primary's zone is killed, and at a planned failover
@@ -88,10 +89,12 @@ def bench(
     tls            P12  SET with and without TLS
     following           writes of a stock Valkey that `azimuth replication` keeps up with
     archiving           SET with and without the log archive of --archive-days
+
     \b
     json-set            JSON.SET on 50 connections; needs --module
     knn                 latency and recall of a vector search on 3 shards, beside one engine; needs --module
     modules             both; the default with --module
+
     \b
     Examples:
         azimuth bench

@@ -77,6 +77,7 @@ def test_help_contains_an_example(path: tuple[str, ...]) -> None:
     assert f"azimuth {' '.join(path)}".strip() in result.output.replace("cli", "azimuth", 1)
     assert "Example" in result.output or not path
     assert "azimuth " in result.output.partition("Options:")[0]
+    assert "\b" not in result.output and "u0008" not in result.output  # a paragraph marker out of place
 
 
 def test_subprocess_gives_the_same_output_and_exit_code() -> None:

@@ -109,7 +109,9 @@ class S3Repository:
                 Bucket=self._bucket, Prefix=self._prefix + prefix, Delimiter="/"
             )
             keys = [
-                each["Prefix"][len(self._prefix) :] for page in pages for each in page.get("CommonPrefixes", [])
+                each["Prefix"][len(self._prefix) :]
+                for page in pages
+                for each in page.get("CommonPrefixes", [])
             ]
             keys += [key for key, _ in self._uploads(prefix)]
         paths = (key[len(prefix) :].partition("/") for key in keys)

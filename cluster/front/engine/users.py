@@ -189,7 +189,9 @@ class EngineUsers:
         def answered(reply: bytes) -> None:
             on_done(_text(reply) if reply[:1] == b"-" else "")
 
-        self._send(["ACL", "SETUSER", _PROBE, "reset", *acl_rules.rules_for_engine(access, self._table)], answered)
+        self._send(
+            ["ACL", "SETUSER", _PROBE, "reset", *acl_rules.rules_for_engine(access, self._table)], answered
+        )
         self._send(["ACL", "DELUSER", _PROBE], lambda reply: None)
 
     def may(self, user: str, spec: CommandSpec) -> bool | None:

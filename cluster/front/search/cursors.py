@@ -40,13 +40,22 @@ class Cursors:
         self._number = now_us()  # so that a restarted node does not use a number again
 
     def open(
-        self, option: Option, result: Result, *, user: str, prefixes: Sequence[bytes], size: int, protocol: int
+        self,
+        option: Option,
+        result: Result,
+        *,
+        user: str,
+        prefixes: Sequence[bytes],
+        size: int,
+        protocol: int,
     ) -> bytes:
         """Store `result` and return its first page. `option` is the query's WITHCURSOR, and `size` the bytes
         of the shards' replies. Raises Err if the node holds too many cursors."""
         given = {name: whole_number(word, name) for name, (word,) in option.clauses.items()}
         idle_ms = min(given.get(b"MAXIDLE") or IDLE_MS_MAX, IDLE_MS_MAX)
-        cursor = _Cursor(user, prefixes, result, size, given.get(b"COUNT") or DEFAULT_PAGE_ROWS, idle_ms * 1000)
+        cursor = _Cursor(
+            user, prefixes, result, size, given.get(b"COUNT") or DEFAULT_PAGE_ROWS, idle_ms * 1000
+        )
         if len(result.rows) > cursor.page_rows:
             self.remove_expired()
             held = sum(one.size for one in self._open.values())

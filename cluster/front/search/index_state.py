@@ -29,7 +29,10 @@ local function stamp_of(name)
 end
 """
 # ARGV: the index, followed by an FT.SEARCH … NOCONTENT or by nothing.
-_CHECK: Final = LUA_HELPERS + _STAMP + b"""
+_CHECK: Final = (
+    LUA_HELPERS
+    + _STAMP
+    + b"""
 local info = describe(ARGV[1])
 if not info then return '' end
 local policy = redis.pcall('FT.CONFIG', 'GET', 'ON_TIMEOUT')
@@ -52,14 +55,22 @@ local name, prefixes = text(info.index_name), {}
 for at, prefix in ipairs(as_map(info.index_definition).prefixes or {}) do prefixes[at] = text(prefix) end
 local percent = is_filling and math.floor(100 * (tonumber(text(info.percent_indexed)) or 0)) or 100
 return cmsgpack.pack({name, stamp_of(name), prefixes, is_filling, percent})
-""" % EXPIRY_ROUNDS_MAX
-# ARGV: the index and its stamp. Returns '' if no documents are left, and otherwise a hash of the deleted keys.
-_DELETE: Final = LUA_HELPERS + _STAMP + b"""
+"""
+    % EXPIRY_ROUNDS_MAX
+)
+# ARGV: the index and its stamp. Returns '' if no documents are left, and otherwise a hash of the deleted
+# keys.
+_DELETE: Final = (
+    LUA_HELPERS
+    + _STAMP
+    + b"""
 if stamp_of(ARGV[1]) ~= ARGV[2] then return redis.error_reply('TRYAGAIN The index was changed meanwhile') end
 local found = redis.call('FT.SEARCH', ARGV[1], '*', 'NOCONTENT', 'WITHOUTCOUNT', 'TIMEOUT', 0, 'LIMIT', 0, %d)
 if #found > 1 then redis.call('UNLINK', unpack(found, 2)) end
 return #found > %d and redis.sha1hex(table.concat(found, ' ', 2)) or ''
-""" % (DELETED_AT_ONCE, DELETED_AT_ONCE)
+"""
+    % (DELETED_AT_ONCE, DELETED_AT_ONCE)
+)
 
 
 class IndexState(NamedTuple):

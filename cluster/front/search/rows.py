@@ -53,7 +53,9 @@ def display(value: Value) -> bytes | list[Any] | None:
     return b"%d" % value if value.is_integer() and abs(value) < 2**63 else b"%.12g" % value
 
 
-def sort_by(items: list[Item], value_of: Callable[[Item], Value | Missing], *, descending: bool) -> list[Item]:
+def sort_by(
+    items: list[Item], value_of: Callable[[Item], Value | Missing], *, descending: bool
+) -> list[Item]:
     """Return `items` in the engine's order of their values. Equal items keep their order."""
     values = [value_of(item) for item in items]
     has_numbers = any(isinstance(value, float) for value in values)

@@ -17,7 +17,7 @@ def command_name(text: str) -> str:
     name = "|".join(text.lower().split())
     if not _NAME.fullmatch(name):
         raise ConfigError(
-            f"{shown(text)} is not the name of a command; write each one in full, such as VADD or XINFO|STREAM"
+            f"{shown(text)} is not the name of a command; write each in full, such as VADD or XINFO|STREAM"
         )
     return name
 
