@@ -37,7 +37,7 @@ class Connection:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self._socket.settimeout(ANSWERED_WITHIN_S)
         self._socket.connect(path)
-        self._reader = hiredis.Reader()
+        self._reader = hiredis.Reader(notEnoughData=...)  # False is a reply in RESP3
 
     def __enter__(self) -> "Connection":
         return self
@@ -66,7 +66,7 @@ class Connection:
     def call(self, *args: bytes) -> object:
         """Send one command and return its reply; an error reply is returned, not raised."""
         self.send(encode_command(args))
-        while (reply := self._reader.gets()) is False:
+        while (reply := self._reader.gets()) is ...:
             chunk = self._socket.recv(65536)
             if not chunk:
                 raise ConnectionError("the engine closed the connection")
