@@ -26,7 +26,7 @@ READ_BYTES = 256 << 10
 
 
 class LogPositionGone(AzimuthError):
-    """This node's log does not continue a reader's position. The consumer has to start from a snapshot."""
+    """Raised if the log lacks the entries after a reader's position. Restart from a snapshot."""
 
 
 class DataReplaced(LogPositionGone):

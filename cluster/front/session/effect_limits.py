@@ -11,9 +11,10 @@ the exceptions:
 | SPOP with a count | the members that it removed | estimates their size first, and refuses too much |
 | HEXPIRE and the like | later, one HDEL for up to 1,024 expired fields | refuses long field names |
 
-The native path applies the same limits (cluster/native/c/translation.c).
+The native path applies the same limits (cluster/native/c/translation.c). Field names are also checked in
+scripts (front/commands/script_limits.py) and in the payloads of RESTORE (cluster/rdb/values.py).
 
-Left out: scripts and transactions, whose effects are known only afterwards (shard/batcher.py).
+Left out: the other effects of scripts and transactions, which are known only afterwards (shard/batcher.py).
 """
 
 from collections.abc import Callable
