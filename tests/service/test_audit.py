@@ -18,7 +18,7 @@ from tests.cli.test_cli import azimuth
 from tests.service.conftest import client_of, serving
 from tests.service.console.test_routes import ask
 from tests.service.test_guards import ask as get
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_until, written_text
 
 PASSWORD = "correct-horse-battery"
 
@@ -74,7 +74,7 @@ def test_job_keeps_its_requesting_user_across_a_restart(
         service.close()
     service = Service(root)
     try:
-        wait_until(lambda: (directory / "audit.jsonl").exists(), "it is done")
+        wait_until(lambda: written_text(directory / "audit.jsonl").endswith("\n"), "the job is logged")
         (line,) = lines(directory)
     finally:
         service.close()

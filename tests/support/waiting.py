@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from azimuth.cluster.control.slowness import slowness
 
@@ -14,3 +15,14 @@ def wait_until(true: Callable[[], bool], what: str, timeout_s: float = DEADLINE_
     while not true():
         assert time.monotonic() < deadline, f"timed out after {timeout_s:.0f} s waiting until {what}"
         time.sleep(0.02)
+
+
+def written_text(path: Path) -> str:
+    """Return what has been written to `path` so far, or "" if it does not exist yet.
+
+    Wait for this instead of `path.exists()` before reading a file: a new file is empty at first.
+    """
+    try:
+        return path.read_text(encoding="utf-8", errors="replace")
+    except FileNotFoundError:
+        return ""

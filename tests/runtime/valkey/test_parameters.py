@@ -1,5 +1,6 @@
 """Test the validation of `[engine.parameters]`."""
 
+import socket
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -59,11 +60,16 @@ FORMS = ["0", "1", "-1", "-6", "65", "501", "1001", "2147483649", "9223372036854
 FORMS += ["1b", "2k", "3KB", "4m", "5Mb", "6g", "7gb", "1tb", "YES", "No", "true", "ALLKEYS-lru"]
 
 
+def accepts_connections(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0
+
+
 def test_value_is_accepted_exactly_if_the_engine_accepts_it(tmp_path: Path) -> None:
     command = [find_engine(None), "--port", "0", "--unixsocket", "socket", "--save", ""]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as process:
         try:
-            wait_until((tmp_path / "socket").exists, "the engine listens")
+            wait_until(lambda: accepts_connections(tmp_path / "socket"), "the engine listens")
             engine = redis.Redis(unix_socket_path=str(tmp_path / "socket"), decode_responses=True)
             for name in complete({}).keys() - {"activedefrag", "notify-keyspace-events"}:
                 for form in FORMS:

@@ -17,7 +17,7 @@ from azimuth.cluster.service.console.scenarios import Scenarios
 from azimuth.cluster.service.guards import TOKEN_HEADER
 from azimuth.cluster.service.service import Service
 from tests.service.conftest import serving
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_until, written_text
 
 SHOP = "/console/clusters/shop"
 SESSION = "0123456789abcdef" * 2
@@ -164,7 +164,7 @@ def test_run_is_done_only_after_its_report_is_written(
     monkeypatch.setattr(Scenarios, "known", lambda self: [{"name": "az_loss"}])
     runs = Scenarios(tmp_path)
     directory = tmp_path / runs.begin("az_loss")
-    wait_until((directory / "az_loss.json").exists, "there is a result")
+    wait_until(lambda: written_text(directory / "az_loss.json").endswith("\n"), "there is a result")
     assert runs.runs()[0]["state"] == "running"
     (directory / "go").touch()
     wait_until(lambda: runs.runs()[0]["state"] == "done", "it is over")
