@@ -520,7 +520,8 @@ class Node(NodeContext):
 
     def _process_ready(self, ready: Ready) -> None:
         """Carry out a Ready: send its messages, start its write and apply its committed entries."""
-        self.clients.update_native_path()
+        if ready.messages:
+            self.clients.update_native_path()  # a message may give up the lease
         send = self.host.send
         for to, message in ready.messages:
             send(to, message)
@@ -540,18 +541,18 @@ class Node(NodeContext):
             return
         slots_changed, following = False, self.following.record
         for entry in committed:
-            if entry.kind is EntryKind.SLOTS:
+            if entry.kind is EntryKind.EFFECTS:
+                self.following.on_effects_entry(entry.payload)
+            elif entry.kind is EntryKind.SLOTS:
                 self.moves.learn(entry.payload)
                 slots_changed = True
-            if entry.kind is EntryKind.CONTROL:
+            elif entry.kind is EntryKind.CONTROL:
                 self._learn_access(entry.payload)
                 if self.raft.is_leader:  # the other shards need not wait for gossip
                     for peer in self.peers:
                         self.host.send(peer, AccessRecord(entry.payload))
             elif entry.kind is EntryKind.MEMBERSHIP:
                 self._settle_members(entry)
-            elif entry.kind is EntryKind.EFFECTS:
-                self.following.on_effects_entry(entry.payload)
             elif entry.kind is EntryKind.NOOP and entry.payload.startswith(FOLLOWING_PREFIX):
                 self.following.on_record_entry(entry.payload)
             elif entry.kind is EntryKind.NOOP and entry.payload:

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_core import Flag, NativeCommand
+from azimuth.cluster.front.engine.native_core import Flag, NativeCommand, Policy
 from azimuth.cluster.front.engine.native_log import (
     EffectStream,
     HandedOffLink,
@@ -213,6 +213,19 @@ def test_follower_reports_every_commit_when_python_asks() -> None:
     assert not core.log_needs_fetch()
     core.receive_for_log(0, framed(2, append(12, (), commit=11)), 3)
     assert core.log_needs_fetch()
+
+
+def test_follower_without_clients_leaves_its_commits_for_the_next_tick() -> None:
+    core = follower()
+    core.set_policy(Policy(has_clients=False))
+    core.receive_for_log(0, framed(1, append(11, entries(11, 1), commit=11)), 1)
+    core.turn_log(False, 1)
+    core.turn_log(True, 2)
+    assert not core.log_needs_fetch()
+    core.set_policy(Policy(has_clients=True))
+    core.turn_log(False, 3)
+    assert core.log_needs_fetch()
+    assert core.fetch_log(False, 4).commit_index == 11
 
 
 def test_commit_is_reported_only_after_its_entry_is_durable() -> None:

@@ -33,6 +33,19 @@ def test_reads_stay_in_c(world) -> None:
     assert fallbacks(replica) == {"control": 1}
 
 
+def test_first_client_makes_a_replica_fetch_its_commits(world, monkeypatch) -> None:
+    """C must know of the client before the fetch, or a commit right after it would wait for a tick."""
+    replica = world.followers()[0]
+    policy = replica.node.clients.native_path.core._front.policy
+    assert not policy.has_clients
+    fetches = []
+    monkeypatch.setattr(replica.node, "refresh", lambda: fetches.append(policy.has_clients))
+    monkeypatch.setattr(replica.node, "on_tick", lambda *_: None)
+    world.client(replica)
+    world.run(1_000)
+    assert fetches == [True]
+
+
 def test_read_without_readonly_is_redirected(world) -> None:
     reader = reader_at(world, world.followers()[0])
     reader.call("GET", "k")

@@ -61,7 +61,7 @@ class NativeScript(NamedTuple):
 
 
 class Policy(NamedTuple):
-    """The node's state that decides which commands C may take."""
+    """The node's state that decides which commands C may take, and when C wakes Python."""
 
     holds_commands: bool = False  # all commands go to Python
     holds_writes: bool = False  # writes go to Python, which refuses them
@@ -71,6 +71,7 @@ class Policy(NamedTuple):
     has_memory_limit: bool = False  # `maxmemory` is set
     checks_slots: bool = True  # False in a plain cluster
     has_other_shards: bool = False  # C must look for keys of other shards that scripts write
+    has_clients: bool = True  # otherwise a replica feeds its engine only at ticks, which costs less CPU
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
     cursor_mark: int = 0  # front/engine/cursors.py
 

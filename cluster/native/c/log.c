@@ -307,7 +307,7 @@ bool log_needs_boundary(Log *log, int64_t now_us) {
 }
 
 bool log_has_commits(const Log *log) {
-    return !log->leads && log->committed > log->fetched && log->stable > log->fetched;
+    return !log->leads && log->has_clients && log->committed > log->fetched && log->stable > log->fetched;
 }
 
 /* Return whether complete effects wait only for the end of the entry interval. */

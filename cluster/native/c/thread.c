@@ -250,6 +250,7 @@ void thread_turn_log(DataThread *thread, int64_t now_us) {
     Log *log = &thread->log;
     if (log->stops != NULL)
         return;
+    log->has_clients = thread->front.policy.has_clients;
     if (log->leads) {
         log_boundary(log, thread->front.boundary);
         log->last_write = thread->front.writes_submitted;

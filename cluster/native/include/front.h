@@ -30,10 +30,10 @@ enum {
     BACKLOG_BYTES_MAX = 64 << 20 /* of unsent commands or unreleased replies; beyond it, commands go to Python */
 };
 
-/* The node's state that decides which commands C may take. Python sets it; see `Policy` in native_core.py. */
+/* The node's state that C must follow. Python sets it; see `Policy` in native_core.py. */
 typedef struct {
     bool holds_commands, holds_scripts, holds_publishers, may_be_busy, has_memory_limit, checks_slots, has_other_shards;
-    bool holds_writes;
+    bool holds_writes, has_clients;
     int64_t slow_us;
     char cursor_mark[CURSOR_MARK_DIGITS + 1];
 } Policy;

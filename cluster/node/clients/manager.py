@@ -169,9 +169,17 @@ class Clients:
         limit = self._context.settings.command_bytes_max
         session = Session(self._first_number + self.totals.sessions_opened, self, transport, address, limit)
         self.sessions[session.id] = session
+        if len(self.sessions) == 1 and not self.is_primary:
+            self.call_soon(self._feed_pending_commits)
         if self._dismisses:
             session.pipeline.dismiss()
         return session
+
+    def _feed_pending_commits(self) -> None:
+        """Bring a replica's engine up to date for its first client. Without clients, it is fed only at
+        ticks."""
+        self.update_native_path()  # first, so that C reports every commit after this refresh
+        self._context.refresh()
 
     def crowded(self, host: str, arriving: int = 0, arriving_from_there: int = 0) -> str:
         """Check the connection limits for a new client from `host`. Returns an error message, or "" if the
@@ -759,6 +767,7 @@ class Clients:
             has_memory_limit=self._memory_check() is not None,
             checks_slots=self.cluster_enabled,
             has_other_shards=len(context.topology.shards) > 1,
+            has_clients=bool(self.sessions),
             slow_us=self.lanes.slow_clients.slow_us(),
             cursor_mark=self.engine_mark,
         )

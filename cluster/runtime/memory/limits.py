@@ -5,6 +5,7 @@ the file system's root as an argument, for tests.
 """
 
 import os
+import re
 import resource
 import sys
 from collections.abc import Iterable, Iterator
@@ -142,7 +143,8 @@ def prefer_for_oom_kill(pid: int) -> None:
 
 def oom_kills() -> int:
     """Return how many processes the kernel has killed for lack of memory, on the host or in any cgroup."""
-    return _fields(ROOT / "proc/vmstat").get("oom_kill", 0)
+    found = re.search(r"\noom_kill (\d+)", _text(ROOT / "proc/vmstat"))
+    return int(found[1]) if found else 0
 
 
 def _text(path: Path) -> str:
