@@ -16,7 +16,7 @@ import pytest
 from azimuth.cli.audit import is_audited, leaves
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.local.up import UpOptions, plan
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
 from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
@@ -35,7 +35,7 @@ def audit_lines(directory: Path) -> list[dict[str, Any]]:
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     """Return the directory of a cluster that has never run."""
-    save(plan(UpOptions(shards=1, port=7001)), tmp_path / "cluster.toml")
+    save(plan(UpOptions(shards=1, port=free_base_port(1, 2, DEFAULT_AZS))), tmp_path / "cluster.toml")
     return tmp_path
 
 

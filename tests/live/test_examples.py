@@ -3,7 +3,6 @@
 import importlib
 import os
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.example import ADDRESS, ExampleResult, constants, names, opened, run_example
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.support.programs import AZIMUTH
@@ -37,10 +37,10 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[bool, red
     off."""
     found, processes = {}, []
     for plain, options in STOCK.items():
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1] % 20_000 + 20_000  # the cluster bus port is 10,000 higher
+        port, bus_port = free_ports(2)
         where = tmp_path_factory.mktemp("stock")
         argv = [str(find_engine(None)), "--port", str(port), "--dir", str(where), "--save", "", *options]
+        argv += ["--bind", "127.0.0.1", "--cluster-port", str(bus_port)]
         processes.append(subprocess.Popen(argv, stdout=subprocess.DEVNULL))
         client = found[plain] = redis.Redis(port=port, retry=None)
         wait_until(lambda client=client: answers(client), "a stock Valkey answers")

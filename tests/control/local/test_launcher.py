@@ -249,21 +249,38 @@ def test_every_taken_port_is_named_before_anything_is_made(
     assert not make_launcher().directory.exists()
 
 
-def end_a_connection_from(port: int) -> None:
-    """Leave `port` in TIME_WAIT, as a closed outgoing connection does."""
+def bind_to_a_base_port(client: socket.socket) -> int:
+    """Bind `client` to the first port of a free range for a one-shard cluster, and return that port.
+
+    `free_base_port` probes with SO_REUSEADDR, so it also returns ports that an earlier node has left in
+    TIME_WAIT. A socket without that option cannot bind them, so they are skipped.
+    """
+    while True:
+        port = free_base_port(1, 2, AZS)
+        try:
+            client.bind(("127.0.0.1", port))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+        else:
+            return port
+
+
+def base_port_in_time_wait() -> int:
+    """Leave a cluster's first port in TIME_WAIT, as a closed outgoing connection does, and return it."""
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as client:
-        client.bind(("127.0.0.1", port))
+        port = bind_to_a_base_port(client)
         client.connect(server.getsockname())
         other, _ = server.accept()
         client.close()
         assert other.recv(1) == b""
         other.close()
+    return port
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others do not tell which process holds a port")
-def test_port_in_time_wait_is_waited_for(options: UpOptions, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert options.port is not None
-    end_a_connection_from(options.port)
+def test_port_in_time_wait_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    options = UpOptions(shards=1, port=base_port_in_time_wait())
     said: list[str] = []
 
     def on_progress(text: str) -> None:
@@ -418,9 +435,7 @@ def test_concurrent_port_probes_do_not_interfere() -> None:
         thread.join()
     assert len(answers) == 10_000
     assert all(answers)
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", port))
-        listener.listen()
+    with socket.create_server(("127.0.0.1", port)):  # sets SO_REUSEADDR, as the probes do
         assert not port_is_free("127.0.0.1", port)
 
 

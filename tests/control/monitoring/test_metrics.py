@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port
 from azimuth.cluster.control.local.up import plan as plan_cluster
 from azimuth.cluster.control.monitoring import poller
 from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, NodeSample, calls_in, measure
@@ -223,7 +223,8 @@ def test_replica_lag_is_the_age_of_the_first_unapplied_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This also holds while the replica's engine is rebuilt, which restarts at offset 0."""
-    save(plan_cluster(UpOptions(shards=1, port=7001)), tmp_path / "cluster.toml")
+    port = free_base_port(1, 2, DEFAULT_AZS)
+    save(plan_cluster(UpOptions(shards=1, port=port)), tmp_path / "cluster.toml")
     clock = iter(range(1000))
     monkeypatch.setattr(poller, "time", SimpleNamespace(monotonic=lambda: next(clock), sleep=lambda _: None))
     monkeypatch.setattr(

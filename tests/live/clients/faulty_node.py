@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import IO, Any
 
 import hiredis
+import pytest
 
 from azimuth.cluster.live.clients.oplog import read_log
 from azimuth.cluster.sim.workloads.history import Op
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 # A fake node's response to a command: reply bytes, None to close the connection, or b"" to send nothing.
 Behaviour = Callable[[list[bytes]], bytes | None]
@@ -104,6 +105,42 @@ def in_turn(*answers: bytes | None) -> Behaviour:
     """Return a behaviour that gives `answers` in order, one per command, and then repeats the last."""
     left = list(answers)
     return lambda command: left.pop(0) if len(left) > 1 else left[0]
+
+
+def shorten_reply_timeout(monkeypatch: pytest.MonkeyPatch, node: FakeNode, word: bytes) -> list[float | None]:
+    """Make a client time out quickly when it reads the reply to a command that contains `word`.
+
+    The short timeout starts once `node` has recorded the command. Connecting and all other commands keep the
+    client's own timeout, which can therefore be long enough for a busy machine. Returns a list that receives
+    the client's own timeout for each such command.
+    """
+    senders: list[socket.socket] = []
+    timeouts: list[float | None] = []
+    sendall = socket.socket.sendall
+
+    def send(sender: socket.socket, data: bytes) -> None:
+        sendall(sender, data)
+        if word in bytes(data):
+            senders.append(sender)
+
+    def with_short_timeout(receive: Callable[..., Any]) -> Callable[..., Any]:
+        def call(receiver: socket.socket, *arguments: Any) -> Any:
+            if receiver in senders:
+                senders.remove(receiver)
+                timeouts.append(receiver.gettimeout())
+                wait_until(
+                    lambda: sum(word in command for command in node.seen) >= len(timeouts),
+                    "the node has recorded the command",
+                )
+                receiver.settimeout(0.01)
+            return receive(receiver, *arguments)
+
+        return call
+
+    monkeypatch.setattr(socket.socket, "sendall", send)
+    for name in ("recv", "recv_into"):
+        monkeypatch.setattr(socket.socket, name, with_short_timeout(getattr(socket.socket, name)))
+    return timeouts
 
 
 def job(**changes: object) -> dict[str, Any]:

@@ -17,11 +17,10 @@ from azimuth.cluster.sim.workloads.base import Request
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
 from tests.e2e.conftest import wait_until
-from tests.live.clients.faulty_node import FakeNode, in_turn
+from tests.live.clients.faulty_node import FakeNode, in_turn, shorten_reply_timeout
 
 SHARD = ShardId("0001")
-TIMEOUT_S = 20.0  # for operations that should not time out
-SHORT_S = 0.3  # for operations that should time out
+TIMEOUT_S = 20.0
 
 
 class AnonymousCaller:
@@ -42,15 +41,15 @@ MakeCaller = Callable[..., AnonymousCaller]
 
 @pytest.fixture(params=["raw", "cluster"])
 def caller(request: pytest.FixtureRequest) -> Iterator[MakeCaller]:
-    """A factory `caller(address, …, timeout_s=…)` for clients. The test runs once with each kind of
+    """A factory `caller(address, …)` for clients. The test runs once with each kind of
     client."""
     with ExitStack() as stack:
 
-        def make(*addresses: tuple[str, int], timeout_s: float = TIMEOUT_S) -> AnonymousCaller:
+        def make(*addresses: tuple[str, int]) -> AnonymousCaller:
             made: Caller = (
-                RawClient(addresses, timeout_s, random.Random(1))
+                RawClient(addresses, TIMEOUT_S, random.Random(1))
                 if request.param == "raw"
-                else StockClient(addresses, timeout_s)
+                else StockClient(addresses, TIMEOUT_S)
             )
             stack.callback(made.close)
             return AnonymousCaller(made)
@@ -99,7 +98,9 @@ def test_unexpected_error_is_in_doubt_and_reported(caller: MakeCaller, node: Fak
     assert len(node.seen) == 1
 
 
-def test_a_timeout_is_in_doubt_and_a_late_reply_is_dropped(caller: MakeCaller, node: FakeNode) -> None:
+def test_a_timeout_is_in_doubt_and_a_late_reply_is_dropped(
+    caller: MakeCaller, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     release = threading.Event()
 
     def slow(command: list[bytes]) -> bytes:
@@ -109,17 +110,16 @@ def test_a_timeout_is_in_doubt_and_a_late_reply_is_dropped(caller: MakeCaller, n
         return b":2\r\n"
 
     node.behaviour = slow
-    client = caller(node.address, timeout_s=SHORT_S)
+    client = caller(node.address)
+    timeouts = shorten_reply_timeout(monkeypatch, node, b"v1")
     assert client.call(PUSH) == Answer(Result.DOUBT)
+    (timeout_s,) = timeouts
+    assert timeout_s is not None and 0 < timeout_s <= TIMEOUT_S
     release.set()
     other = replace(PUSH, argument="v2", commands=(("RPUSH", "k", "v2"),))
-    answers = [client.call(other)]
-    # On a busy machine this operation may time out too.
-    while answers[-1].result is Result.DOUBT and len(answers) < 50:
-        answers.append(client.call(other))
-    assert answers[-1] == Answer(Result.OK, 2)
+    assert client.call(other) == Answer(Result.OK, 2)
     assert sum(command[2] == b"v1" for command in node.seen) == 1
-    assert sum(command[2] == b"v2" for command in node.seen) == len(answers)
+    assert sum(command[2] == b"v2" for command in node.seen) == 1
 
 
 QUEUED = b"+QUEUED\r\n"

@@ -10,15 +10,16 @@ import redis
 
 from azimuth.cluster.live.clients.demo_check import Outcome
 from azimuth.cluster.live.clients.redis_py import classify, connect
-from tests.live.clients.faulty_node import FakeNode, in_turn
+from tests.live.clients.faulty_node import FakeNode, in_turn, shorten_reply_timeout
+from tests.support.waiting import DEADLINE_S
 
 
 def serving(answer: bytes | None) -> closing[FakeNode]:
     return closing(FakeNode(in_turn(answer)))
 
 
-def increment(server: FakeNode, timeout_s: float = 5.0) -> Exception:
-    client = connect([("127.0.0.1", server.port)], timeout_s)
+def increment(server: FakeNode) -> Exception:
+    client = connect([("127.0.0.1", server.port)], DEADLINE_S)
     try:
         with pytest.raises(Exception) as caught:
             client.incr("n")
@@ -35,9 +36,11 @@ def test_a_connection_lost_after_sending_is_in_doubt_and_never_sent_again() -> N
         assert server.count("INCRBY") == 1
 
 
-def test_a_timeout_is_in_doubt_and_never_sent_again() -> None:
+def test_a_timeout_is_in_doubt_and_never_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
     with serving(b"") as server:
-        error = increment(server, timeout_s=0.2)
+        timeouts = shorten_reply_timeout(monkeypatch, server, b"INCRBY")
+        error = increment(server)
+        assert timeouts == [DEADLINE_S]
         assert classify(error) is Outcome.IN_DOUBT
         assert server.count("INCRBY") == 1
 

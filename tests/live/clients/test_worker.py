@@ -239,6 +239,20 @@ def test_a_worker_that_cannot_write_its_log_sends_nothing_more(node: FakeNode, t
     assert len(begun) >= len(node.seen)
 
 
+def wait_for_each_client(worker: Worker) -> None:
+    """Wait until each of the worker's two clients has logged 40 operations.
+
+    The worker's totals are not enough, because one client can reach them while the other is delayed.
+    """
+
+    def has_enough() -> bool:
+        clients = [op.client for op in read_history([worker.log])]
+        return min(clients.count(0), clients.count(1)) >= 40
+
+    wait_until(lambda: worker.totals["acked"] > 0, "the worker has created its log")
+    wait_until(has_enough, "each client has logged 40 operations")
+
+
 def test_client_can_be_restricted_to_one_shard(
     node: FakeNode, start_worker: StartWorker, tmp_path: Path
 ) -> None:
@@ -246,11 +260,7 @@ def test_client_can_be_restricted_to_one_shard(
     task = fake_job(node, tmp_path / "log", shards={"0001": [[0, 8000]], "0002": [[8001, 16383]]})
     task["clients"][0]["shards"] = ["0002"]
     worker = start_worker(task)
-
-    def both() -> bool:
-        return worker.totals["acked"] > 60 and set(read_log([worker.log])[1].values()) == {"0001", "0002"}
-
-    wait_until(both, "both shards are worked on")
+    wait_for_each_client(worker)
     assert worker.finish() == 0
     history, shards = read_log([worker.log])
     assert {shards[op.number] for op in history if op.client == 0} == {"0002"}
@@ -262,7 +272,7 @@ def test_client_can_be_restricted_to_reads(node: FakeNode, start_worker: StartWo
     task = fake_job(node, tmp_path / "log")
     task["clients"][0]["reads_only"] = True
     worker = start_worker(task)
-    wait_until(lambda: worker.totals["acked"] > 60, "some are acknowledged")
+    wait_for_each_client(worker)
     assert worker.finish() == 0
     history, _ = read_log([worker.log])
     assert {op.command for op in history if op.client == 0} == {"SMEMBERS"}

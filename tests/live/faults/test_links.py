@@ -274,7 +274,7 @@ def test_a_slow_link_delays_one_way_and_keeps_the_order(peers: Peers) -> None:
     also()
     b.sendall(b"back")
     assert receive(a, 4) == b"back"
-    peers.links.slow([(A, B)], 300)
+    peers.links.slow([(A, B)], 3_600_000)  # holds the data until the link is healed
     a.sendall(b"slow")
     peers.wait_held(A, B, 4)
     peers.links.heal()

@@ -2,6 +2,7 @@
 
 import ast
 import errno
+import itertools
 import json
 import os
 import random
@@ -21,6 +22,7 @@ import azimuth.cluster.runtime.system.directory
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.live.faults import shim_control
 from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
@@ -119,7 +121,9 @@ def test_stall_blocks_writes_and_syncs_until_it_ends(shim: Shim, tmp_path: Path,
     os.close(directory)
 
 
-def test_a_stall_ends_by_itself(shim: Shim, tmp_path: Path) -> None:
+def test_a_stall_ends_by_itself(shim: Shim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clock advances by 10 ms at each reading, so the stall cannot end before the sync starts."""
+    monkeypatch.setattr(shim_control, "_real_monotonic_ns", itertools.count(step=10_000_000).__next__)
     log = create(tmp_path / "data" / "log")
     shim.control.disk_stall(50)
     os.fsync(log)
@@ -234,11 +238,11 @@ def test_the_clock_never_goes_back_when_its_change_comes_late(shim: Shim) -> Non
     """The thread that changes the clock can be delayed between reading it and publishing the change."""
     with shim.control._clock_change() as (now_ns, ahead_ns, _):
         pass
-    shim.control.clock_jump(1000)
+    shim.control.clock_jump(HOUR_MS)  # the clock stands still until real time has made up for this jump
     seen = time.clock_gettime_ns(BOOTTIME)
     shim.control._put_clock(now_ns, ahead_ns, 0)
     assert time.clock_gettime_ns(BOOTTIME) == seen
-    shim.control.clock_jump(1000)
+    shim.control.clock_jump(HOUR_MS)
     assert time.clock_gettime_ns(BOOTTIME) > seen
 
 

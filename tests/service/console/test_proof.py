@@ -13,18 +13,18 @@ import pytest
 import redis
 
 from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, VERIFIABLE_S, is_proof_key
+from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.clients.demo_check import Op, Outcome
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import proof_worker
 from azimuth.cluster.service.console.proof_worker import Round, Tally
-from tests.support.programs import free_port
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
 @pytest.fixture(scope="module", params=[pytest.param("one server", marks=pytest.mark.nightly), "a cluster"])
 def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Iterator[Any]:
     """Yield a client of a stock Valkey, whose data the tests can tamper with."""
-    port, bus, tmp_path = free_port(), free_port(), tmp_path_factory.mktemp("valkey")
+    (port, bus), tmp_path = free_ports(2), tmp_path_factory.mktemp("valkey")
     alone = ["--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     cluster = ["--cluster-enabled", "yes", "--cluster-port", str(bus), "--cluster-announce-ip", "127.0.0.1"]
     is_cluster = request.param == "a cluster"
@@ -36,7 +36,7 @@ def server(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequ
         wait_until(lambda: answers(client), "the server answers")
         if is_cluster:
             client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16_383)
-            wait_until(lambda: "ok" in str(client.execute_command("CLUSTER INFO")), "it serves")
+            wait_until(lambda: client.execute_command("CLUSTER INFO")["cluster_state"] == "ok", "it serves")
         yield client
     finally:
         client.close()
@@ -105,7 +105,8 @@ def test_healthy_server_loses_nothing_and_keys_are_removed(valkey: Any) -> None:
     with proving(valkey) as (reports, _):
         report = until(reports, "checked")
         assert (report["lost"], report["duplicated"], report["ghosts"]) == (0, 0, 0)
-        assert report["latency_ms"][0] > 0
+        # A report has latencies only if a write was acknowledged since the previous report.
+        wait_until(lambda: (next(reports)["latency_ms"][0] or 0) > 0, "a report has a positive latency")
         wait_until(lambda: valkey.dbsize() > 0, "there is something to remove")
     assert valkey.keys() == []
 
