@@ -16,7 +16,7 @@ from rq import Queue, SimpleWorker
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.types import NodeId
 from tests.control.snapshots.test_round_trip import azimuth, port_of, refusal
-from tests.e2e.conftest import RunningCluster, wait_until
+from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
 from tests.e2e.raw import Connection
 from tests.e2e.test_plain import plain_client
 from tests.e2e.test_snapshots import KIB, NODES, VALUE_BYTES, SmallLogs
@@ -32,7 +32,9 @@ def test_cache_and_queue_in_separate_databases_survive_a_zone_loss(
     cluster = make_cluster(plain=True)
     leader = cluster.primary()
     address = next(address for address in cluster.addresses if address != cluster.address(leader))
-    nothing, cache, jobs = (plain_client(cluster, address, db=database) for database in range(3))
+    nothing, cache, jobs = (
+        plain_client(cluster, address, db=database, socket_timeout=DEADLINE_S) for database in range(3)
+    )
     cache.set("rq:queues", "RQ has a set of that name")
     queue = Queue(connection=jobs)
     before = queue.enqueue(operator.add, 1, 2)

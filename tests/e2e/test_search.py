@@ -92,7 +92,8 @@ def running(request):
 def secured(running):
     with ExitStack() as clients:
         secured = Secured(running, clients)
-        secured.client().flushall()
+        # A node answers READONLY if it has stopped being a primary since the client read the slot map.
+        running.try_until_acked(secured.client(), "FLUSHALL")
         yield secured
 
 

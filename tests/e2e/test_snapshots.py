@@ -98,7 +98,7 @@ class SmallLogs(Cluster):
                 left -= 200
 
     def events(self, node: NodeId, name: str) -> list[dict[str, Any]]:
-        lines = (self.data(node) / "node.log").read_text().splitlines()
+        lines = (self.data(node) / "node.log").read_text().split("\n")[:-1]  # without an unfinished line
         found = [json.loads(line) for line in lines if line.startswith("{")]
         return [event for event in found if event["event"] == name]
 

@@ -28,7 +28,7 @@ MakeCluster = Callable[..., RunningCluster]
 
 
 def events(cluster: RunningCluster, node: NodeId, name: str) -> list[dict[str, object]]:
-    lines = cluster.launcher.log_path(node).read_text().splitlines()
+    lines = cluster.launcher.log_path(node).read_text().split("\n")[:-1]  # without an unfinished line
     return [
         line
         for line in map(json.loads, filter(lambda text: text.startswith("{"), lines))

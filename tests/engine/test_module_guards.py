@@ -73,7 +73,7 @@ def server():
 @pytest.fixture
 def front(server):
     with server.connect() as engine:
-        engine.call(b"FLUSHALL")
+        engine.call(b"FLUSHALL", b"SYNC")  # otherwise the last test's filters may still count as used memory
         yield Front(engine)
 
 

@@ -30,15 +30,17 @@ def test_forked_node_has_its_own_session_directory_log_and_command_line(tmp_path
             slow = server.spawn(SpawnRequest(SLEEP, str(tmp_path), logs[0]))
             server.spawn(SpawnRequest(FAIL, str(tmp_path), logs[1]))
         process = psutil.Process(slow)
+
+        def standard_files() -> list[str]:
+            return [os.readlink(f"/proc/{slow}/fd/{number}") for number in (0, 1, 2)]
+
         try:
+            # The server returns the pid before the child has run. The child redirects its files last.
+            wait_until(lambda: standard_files()[1] == os.devnull, "the child has set itself up")
             assert command_line(process) == SLEEP
             assert process.cwd() == str(tmp_path)
             assert os.getsid(slow) == slow
-            assert [os.readlink(f"/proc/{slow}/fd/{number}") for number in (0, 1, 2)] == [
-                os.devnull,
-                os.devnull,
-                str(tmp_path / "a.log"),
-            ]
+            assert standard_files() == [os.devnull, os.devnull, str(tmp_path / "a.log")]
             wait_until(lambda: "ZeroDivisionError" in (tmp_path / "b.log").read_text(), "it has failed")
         finally:
             process.send_signal(signal.SIGKILL)

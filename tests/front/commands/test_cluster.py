@@ -12,10 +12,10 @@ from redis._parsers import helpers
 from azimuth.cluster.az.topology import SlotRange, Topology, plan_topology, redis_node_id, redis_shard_id
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands import cluster
+from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId, Slot, Term
-from tests.support.programs import free_port
 from tests.support.stock_engine import Connection, stock_engine, valkey_binary
 
 parse_cluster_info: Callable[[Any], dict[str, str]] = helpers.parse_cluster_info
@@ -234,7 +234,7 @@ def test_several_ranges_and_single_slots() -> None:
 @pytest.fixture(scope="module")
 def clustered() -> Iterator[Connection]:
     """Yield a connection to a real one-node Valkey cluster that owns every slot."""
-    bus = str(free_port())
+    port, bus = map(str, free_ports(2))
     options = [
         "--availability-zone",
         "az-a",
@@ -243,7 +243,7 @@ def clustered() -> Iterator[Connection]:
         "--bind",
         "127.0.0.1",
         "--port",
-        str(free_port()),
+        port,
         "--cluster-port",
         bus,
     ]

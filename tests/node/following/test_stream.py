@@ -159,7 +159,7 @@ def test_segments_end_between_transactions_wherever_the_stream_is_split(table, s
 # A source that lacks a command or an option answers with an error, and then has nothing to replicate.
 SHORT_MS = 150
 BEFORE_EXPIRY = f"""
-SET extended 5 PX {SHORT_MS}; INCR extended; PEXPIRE extended 600000; SET expires 5 PX {SHORT_MS}
+MULTI; SET extended 5 PX {SHORT_MS}; INCR extended; PEXPIRE extended 600000; EXEC; SET expires 5 PX {SHORT_MS}
 SETEX s1 600 v; GETEX s1 PERSIST; INCRBYFLOAT f 0.1; SET s2 v; SET s2 w IFEQ v; SET s2 x IFNE v; SET s3 v
 DELEX s3 IFEQ v; MSETNX m1 1 m2 2; MSETEX 2 m3 1 m4 2 NX EX 600; GETDEL m1; COPY m2 m5 DB 1; MOVE m2 2
 HSET h a 1 b 2 c 3 d 4 e 5; HPEXPIRE h {SHORT_MS} FIELDS 3 a b c; HINCRBY h a 1; HINCRBYFLOAT h b 0.5
@@ -191,6 +191,13 @@ def run(connection, text):
     for command in text.replace("; ", "\n").split("\n"):
         if command:
             connection.call(*command.encode().split())
+
+
+def run_pipelined(server, text):
+    """Send all commands in one write, so that no key expires while the server waits for the next command."""
+    with server.connect() as connection:
+        connection.send(encoded(*filter(None, text.replace("; ", "\n").split("\n")), "QUIT"))
+        connection.receive_all()
 
 
 def content(connection):
@@ -237,7 +244,7 @@ def test_stream_of_a_real_server_gives_the_same_data_when_it_is_applied_late(eng
     ):
         replica.send(encoded("PSYNC ? -1"))
         wait_for(lambda: b"state=online" in client.call(b"INFO", b"replication"))
-        run(client, BEFORE_EXPIRY + f"SET last 1 PX {SHORT_MS + 1}")
+        run_pipelined(source, BEFORE_EXPIRY + f"SET last 1 PX {SHORT_MS + 1}")
         wait_for(lambda: not client.call(b"EXISTS", b"last"))
         run(client, AFTER_EXPIRY)
         expected = content(client)

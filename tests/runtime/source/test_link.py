@@ -199,6 +199,7 @@ async def test_silent_link_breaks_only_if_the_source_has_more(monkeypatch):
 
         await poll()
         heard_at = link._alive_at
+        await until(lambda: asyncio.get_running_loop().time() > heard_at)  # uvloop counts whole milliseconds
         await poll()
         assert link._alive_at > heard_at, "an idle source counts as alive"
         source.offset = 600

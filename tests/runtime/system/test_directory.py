@@ -3,7 +3,9 @@
 import errno
 import os
 import resource
+import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,17 +18,24 @@ LARGE = 20 << 20
 
 
 @pytest.fixture
-def gone(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Record the sizes of the files that are freed gradually."""
+def gone(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
+    """Record the sizes of the files that are freed gradually.
+
+    Wait afterwards until these files are closed, because a later test counts the free descriptors.
+    """
     found: list[int] = []
+    threads: list[threading.Thread] = []
     original = files.give_back
 
     def give_back(descriptor: int) -> None:
+        threads.append(threading.current_thread())
         found.append(os.fstat(descriptor).st_size)
         original(descriptor)
 
     monkeypatch.setattr(files, "give_back", give_back)
-    return found
+    yield found
+    for thread in threads:
+        thread.join()
 
 
 def large_file(path: Path) -> Path:

@@ -112,10 +112,11 @@ async def test_kill_ends_the_process_and_is_reaped(make_valkey: Maker, guard: st
 
 
 async def test_a_stopped_process_is_killed_as_hung(make_valkey: Maker) -> None:
-    engine, recorder = await make_valkey(hung_after_s=0.2, ping_interval_s=0.02)
+    engine, recorder = await make_valkey(ping_interval_s=0.02)
     pid = valkey(engine).pid
     assert pid is not None
     os.kill(pid, signal.SIGSTOP)
+    valkey(engine).hung_after_s = 0.2  # not earlier: a slow start must not count as a hang
     _, reason = await recorder.until_event("died")
     assert str(reason).startswith("hung")
     await valkey(engine).wait_ended()
@@ -123,7 +124,8 @@ async def test_a_stopped_process_is_killed_as_hung(make_valkey: Maker) -> None:
 
 
 async def test_a_process_that_answers_is_not_hung(make_valkey: Maker) -> None:
-    engine, recorder, client = await new_primary(make_valkey, hung_after_s=1.0, ping_interval_s=0.005)
+    engine, recorder, client = await new_primary(make_valkey, ping_interval_s=0.005)
+    valkey(engine).hung_after_s = 1.0
     for n in range(200):
         assert await client.call("SET", "k", n) == b"OK"
         await asyncio.sleep(0)

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -344,31 +345,44 @@ async def test_node_detects_a_damaged_snapshot_by_its_crc32c(make_valkey: Maker,
 # ---------------------------------------------------------------- large ones
 
 
+@pytest.fixture
+def memory_path() -> Iterator[Path]:
+    """Yield a directory on a memory file system, if there is one.
+
+    An engine uses no CPU while it waits for fsync, so a busy disk would exceed a short `hung_after_s`.
+    """
+    parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+    with tempfile.TemporaryDirectory(prefix="azt-", dir=parent, ignore_cleanup_errors=True) as name:
+        yield Path(name)
+
+
 @pytest.mark.parametrize("kind", REAL)
-async def test_long_digest_dump_or_load_is_not_treated_as_a_hang(make: Maker, kind: str) -> None:
-    first, offset = await populated(make, MANY, 100, ping_interval_s=0.02)
-    begun = time.monotonic()
-    before = await digest_of(first)
-    # Make the timeout shorter than a digest takes, whatever the speed of this machine.
-    first.hung_after_s = (time.monotonic() - begun) / 2
-    assert await digest_of(first) == before
-    assert await dumped(first, "one") == ""
-    second, recorder = await make(ping_interval_s=0.02)
-    assert isinstance(second, ValkeyEngine)
-    second.hung_after_s = first.hung_after_s
-    await recorder.until_event("feed_requested", None)
-    second.feed_full(Offset(offset), "one")
-    await until_offset(second, recorder, offset)
-    assert await digest_of(second) == before
-    assert recorder.log == [("feed_drained",)]
+async def test_long_digest_dump_or_load_is_not_treated_as_a_hang(memory_path: Path, kind: str) -> None:
+    async with engines(kind, memory_path) as make:
+        first, offset = await populated(make, MANY, 100, ping_interval_s=0.02)
+        begun = time.monotonic()
+        before = await digest_of(first)
+        # Make the timeout shorter than a digest takes, whatever the speed of this machine.
+        first.hung_after_s = (time.monotonic() - begun) / 2
+        assert await digest_of(first) == before
+        assert await dumped(first, "one") == ""
+        second, recorder = await make(ping_interval_s=0.02)
+        assert isinstance(second, ValkeyEngine)
+        await recorder.until_event("feed_requested", None)
+        second.hung_after_s = first.hung_after_s
+        second.feed_full(Offset(offset), "one")
+        await until_offset(second, recorder, offset)
+        assert await digest_of(second) == before
+        assert recorder.log == [("feed_drained",)]
 
 
 async def test_an_engine_that_hangs_in_a_dump_is_killed(make_valkey: Maker) -> None:
-    engine, recorder, client = await new_primary(make_valkey, hung_after_s=0.3, ping_interval_s=0.02)
+    engine, recorder, client = await new_primary(make_valkey, ping_interval_s=0.02)
     await client.call("PING")
     assert isinstance(engine, ValkeyEngine) and engine.pid is not None
     answers: list[str] = []
     os.kill(engine.pid, signal.SIGSTOP)
+    engine.hung_after_s = 0.3  # not earlier: a slow start must not count as a hang
     engine._incarnation._long_commands += 1  # type: ignore[union-attr]  # as if a SAVE had just been sent
     engine.dump("one", answers.append)
     _, reason = await recorder.until_event("died")
@@ -386,8 +400,10 @@ async def test_engine_waiting_for_a_slow_disk_is_not_treated_as_hung(make_valkey
 
     first, offset = await populated(make_valkey, 3000, 1000)
     assert await dumped(first, "one") == ""
-    second, recorder = await make_valkey(hung_after_s=0.2, ping_interval_s=0.02)
+    second, recorder = await make_valkey(ping_interval_s=0.02)
+    assert isinstance(second, ValkeyEngine)
     await recorder.until_event("feed_requested", None)
+    second.hung_after_s = 0.2
     with sending(slowly):
         second.feed_full(Offset(offset), "one")
         await until_offset(second, recorder, offset)
