@@ -13,13 +13,9 @@ from types import FrameType
 
 import pytest
 import uvloop
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
 
 from azimuth.cluster.control.slowness import VARIABLE, measured, slowness
-
-# Machines that run tests are slow and shared: how long an example takes says nothing.
-settings.register_profile("azimuth", deadline=None, print_blob=True)
-settings.load_profile("azimuth")
 
 # All waiting times, also those of processes that tests start, are multiplied by this. It is measured once a
 # run: workers of xdist inherit it. The least is for two workers that each run a cluster.
@@ -49,11 +45,28 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """SIGTERM ends a run, or a worker of xdist, as Ctrl-C does: fixtures are torn down, and with them go the
-    processes that tests have started.
+    _configure_hypothesis(has_seed=config.getoption("hypothesis_seed") is not None)
+    _handle_signals()
 
-    What the parent process ignores (`nohup`, a script's `&`) it goes on ignoring, but processes that
-    tests start do not: they are to end by it."""
+
+def _configure_hypothesis(*, has_seed: bool) -> None:
+    """Make property tests use fixed examples, unless `--hypothesis-seed` asks for others. Also switch off the
+    time limits, which fail on a busy machine."""
+    settings.register_profile(
+        "azimuth",
+        derandomize=not has_seed,
+        deadline=None,
+        suppress_health_check=[HealthCheck.too_slow],
+        print_blob=True,
+    )
+    settings.load_profile("azimuth")
+
+
+def _handle_signals() -> None:
+    """Make SIGTERM end a run or an xdist worker like Ctrl-C, so that fixtures stop their processes.
+
+    Signals that the parent process ignores (`nohup`, a script's `&`) stay ignored here, but not in the
+    processes that tests start."""
     if threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _interrupt)
         for number in (signal.SIGINT, signal.SIGHUP):

@@ -5,6 +5,7 @@ import os
 import subprocess
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -94,8 +95,9 @@ def test_users_can_log_in_on_every_node_with_only_their_permissions(make_cluster
         client.set(f"app:{{{tag_of(cluster)}}}", "x")
 
     assert SECRET not in command_lines(cluster)
-    files = (path for path in files_below(cluster.launcher.directory))
-    assert [path for path in files if SECRET.encode() in path.read_bytes()] == []
+    for path in files_below(cluster.launcher.directory):
+        with suppress(FileNotFoundError):  # a temporary file that has been renamed
+            assert SECRET.encode() not in path.read_bytes(), path
     assert SECRET not in done(azimuth(cluster, "status", "--json"))
 
 

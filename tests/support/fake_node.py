@@ -10,7 +10,6 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -47,6 +46,9 @@ def main() -> None:
     failing = options.config.parent.parent / "fail"
     if failing.exists() and options.node in failing.read_text().split():
         if (failing.parent / "full-disk").exists():
+            state = options.config.with_name("state.json")  # the launcher must have recorded this node first
+            while not state.exists() or options.node not in state.read_text():
+                time.sleep(0.02)
             with suppress(OSError), open(options.data / "filler", "wb", buffering=0) as filler:
                 while True:
                     filler.write(bytes(1 << 16))
@@ -57,8 +59,8 @@ def main() -> None:
     )
     primary = shard["nodes"][0]["id"]
     engine = subprocess.Popen(["sleep", "600"])
-    stopped = threading.Event()
-    signal.signal(signal.SIGTERM, lambda number, frame: stopped.set())
+    signals: list[int] = []  # not an Event, whose lock the interrupted thread may hold
+    signal.signal(signal.SIGTERM, lambda number, frame: signals.append(number))
     server = grpc.server(ThreadPoolExecutor(4))
     # Report that all data came from a snapshot, unless the test has created the file `written`.
     counters = {} if (failing.parent / "written").exists() else {"snapshot_offset": 10}
@@ -88,8 +90,8 @@ def main() -> None:
     server.start()
     print('{"event": "node_started"}', file=sys.stderr, flush=True)
     (options.data / "data").touch()
-    while not stopped.wait(0.05):
-        time.sleep(0)
+    while not signals:
+        time.sleep(0.02)
     server.stop(None)
     engine.kill()
     engine.wait()

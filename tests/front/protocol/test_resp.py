@@ -473,13 +473,21 @@ inline_like = st.lists(
 
 
 @given(st.lists(inline_like, min_size=1, max_size=3).map(b"".join))
-@settings(max_examples=400, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=400,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 def test_quotes_are_read_as_stock_valkey_reads_them(valkey: StockEngine, data: bytes) -> None:
     assert_same_as_valkey(valkey, data)
 
 
 @given(resp_like)
-@settings(max_examples=600, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(
+    max_examples=600,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
 def test_almost_resp_is_read_as_stock_valkey_reads_it(valkey: StockEngine, data: bytes) -> None:
     assert_same_as_valkey(valkey, data)
 
