@@ -215,17 +215,15 @@ def test_follower_reports_every_commit_when_python_asks() -> None:
     assert core.log_needs_fetch()
 
 
-def test_follower_without_clients_leaves_its_commits_for_the_next_tick() -> None:
+@pytest.mark.parametrize(("has_clients", "due_us"), [(True, 20_000), (False, 35_000)])
+def test_follower_without_clients_reports_commits_when_the_writes_pause(has_clients, due_us) -> None:
     core = follower()
-    core.set_policy(Policy(has_clients=False))
-    core.receive_for_log(0, framed(1, append(11, entries(11, 1), commit=11)), 1)
-    core.turn_log(False, 1)
-    core.turn_log(True, 2)
-    assert not core.log_needs_fetch()
-    core.set_policy(Policy(has_clients=True))
-    core.turn_log(False, 3)
-    assert core.log_needs_fetch()
-    assert core.fetch_log(False, 4).commit_index == 11
+    core.set_policy(Policy(has_clients=has_clients))
+    core.fetch_log(False, 0)
+    core.receive_for_log(0, framed(1, append(11, entries(11, 1))), 15_000)
+    core.turn_log(False, 15_000)
+    core.receive_for_log(0, framed(2, append(12, (), commit=11)), 16_000)  # a heartbeat is no write
+    assert core.turn_log(True, 16_000).due_us == due_us
 
 
 def test_commit_is_reported_only_after_its_entry_is_durable() -> None:

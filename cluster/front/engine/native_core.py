@@ -71,7 +71,7 @@ class Policy(NamedTuple):
     has_memory_limit: bool = False  # `maxmemory` is set
     checks_slots: bool = True  # False in a plain cluster
     has_other_shards: bool = False  # C must look for keys of other shards that scripts write
-    has_clients: bool = True  # otherwise a replica feeds its engine only at ticks, which costs less CPU
+    has_clients: bool = True  # otherwise a busy replica feeds its engine only at ticks, to save CPU time
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
     cursor_mark: int = 0  # front/engine/cursors.py
 

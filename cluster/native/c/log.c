@@ -287,6 +287,8 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
     log->committed = committed > log->committed ? committed : log->committed;
     if (last == append->prev_index)
         acknowledge(log);
+    else
+        log->appended_us = now_us;
     return true;
 }
 
@@ -307,7 +309,12 @@ bool log_needs_boundary(Log *log, int64_t now_us) {
 }
 
 bool log_has_commits(const Log *log) {
-    return !log->leads && log->has_clients && log->committed > log->fetched && log->stable > log->fetched;
+    return !log->leads && log->committed > log->fetched && log->stable > log->fetched;
+}
+
+int64_t log_feed_due_us(const Log *log) {
+    bool waits_for_pause = !log->has_clients && log->appended_us > log->fetched_us;
+    return (waits_for_pause ? log->appended_us : log->fetched_us) + FEED_US;
 }
 
 /* Return whether complete effects wait only for the end of the entry interval. */
@@ -326,7 +333,7 @@ int64_t log_due_us(const Log *log) {
     if (log->leads)
         return log->stray_since_us > 0 ? least(stray_us, silent_us) : silent_us;
     if (log_has_commits(log))
-        return log->fetched_us + FEED_US;
+        return log_feed_due_us(log);
     return least(log->turned_us + quiet_step_us(log), log->received_us + SILENT_HEARTBEATS * log->heartbeat_us);
 }
 

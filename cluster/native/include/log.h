@@ -25,7 +25,7 @@ enum {
     STRAY_US = 10000,      /* after this long with effects but no boundary, ask for the engine's offset */
     COMMIT_NOTICE_US = 10000,       /* longest delay before followers are sent a commit that no entry follows */
     BUSY_US = 8 * COMMIT_NOTICE_US, /* allows a burst of eight commits to be announced immediately */
-    FEED_US = 20000,       /* how often Python fetches commits to feed the engine of a replica that has clients */
+    FEED_US = 20000,       /* how often Python fetches commits to feed the engine of a replica */
     SILENT_HEARTBEATS = 3, /* after this many missed heartbeats, Python reclaims the log */
     PASSED_HEAD_BYTES = 8,
 };
@@ -63,7 +63,8 @@ typedef struct {
     int64_t quiet_us, turned_us;
     uint64_t fetched; /* the index that was committed and durable at Python's last fetch, at `fetched_us` */
     int64_t fetched_us;
-    bool has_clients; /* without clients, nobody reads a follower's engine, and its commits wait for Python's next tick */
+    int64_t appended_us; /* when a follower last received an entry */
+    bool has_clients;
     uint64_t bytes_sent, bytes_received; /* since the last fetch */
     Buffer passed; /* messages for Python, each as peer number, size, bytes */
     /* WAL records that Python has not fetched. The first `durable` bytes are durable, and the bytes from there to
@@ -108,7 +109,10 @@ void log_count_answers(Log *log); /* on the leader: updates the commit index and
 void log_turn(Log *log, int64_t now_us); /* does what is due: new entries, heartbeats, timeouts */
 /* Sends a last heartbeat, because Python may be busy after reclaiming the log */
 void log_end(Log *log, int64_t now_us);
-bool log_has_commits(const Log *log);    /* whether a follower has new committed entries that its clients may read */
+bool log_has_commits(const Log *log);    /* whether a follower has new committed entries for its engine */
+/* Return when to wake Python for those entries. Nobody reads a node without clients, so it waits for a pause in the
+   writes, and until then Python fetches only at its ticks. */
+int64_t log_feed_due_us(const Log *log);
 /* Return whether effects have waited STRAY_US without a boundary, and if so restart that timer. */
 bool log_needs_boundary(Log *log, int64_t now_us);
 int64_t log_due_us(const Log *log);      /* returns when `log_turn` is next due if no input arrives */

@@ -176,8 +176,7 @@ class Clients:
         return session
 
     def _feed_pending_commits(self) -> None:
-        """Bring a replica's engine up to date for its first client. Without clients, it is fed only at
-        ticks."""
+        """Bring a replica's engine up to date for its first client. Without clients, it is fed less often."""
         self.update_native_path()  # first, so that C reports every commit after this refresh
         self._context.refresh()
 
