@@ -21,7 +21,7 @@ from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.engine.module_writes import random_float
-from tests.engine.test_module_guards import COMMON, CRASHING, DOCUMENT, HUGE_INDEXES, OVERSIZED
+from tests.engine.test_module_guards import COMMON, CRASHING, DEEP_PATHS, DOCUMENT, HUGE_INDEXES, OVERSIZED
 from tests.support.modules import ALL, BLOOM, JSON, needs_modules
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import REDIS_ERRORS
@@ -227,7 +227,7 @@ def test_read_waits_for_an_uncommitted_write_to_any_of_its_keys(make_cluster, mo
 def test_commands_that_would_crash_a_module_get_an_error(make_cluster, monkeypatch, path):
     monkeypatch.setenv("AZIMUTH_NATIVE", path)
     cluster = make_cluster(plain=True, modules=(JSON, BLOOM), election_timeout_ms=(5_000, 6_000))
-    errors = dict.fromkeys(CRASHING, "can crash") | dict.fromkeys(HUGE_INDEXES, "18 digits")
+    errors = dict.fromkeys([*CRASHING, *DEEP_PATHS], "can crash") | dict.fromkeys(HUGE_INDEXES, "18 digits")
     errors |= {text.replace(" k ", " f "): "limit" for text, error in OVERSIZED.items() if "limit" in error}
     with cluster.node_client(cluster.primary()) as client:
         client.execute_command("JSON.SET", "k", "$", DOCUMENT)

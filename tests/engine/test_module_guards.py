@@ -37,7 +37,15 @@ HUGE_INDEXES = [
     f"JSON.DEBUG MEMORY k $.f[{HUGE}]", f"JSON.SET k $.f[{HUGE}] 1", f"JSON.DEL k $.f[{HUGE}]",
     f"JSON.NUMINCRBY k $.f[{HUGE}] 1",
 ]  # fmt: skip
+DEEP_PATHS = [
+    "JSON.GET k $.n $" + ".a" * 30_000, "JSON.DEL k $" + "[0]" * 20_000,
+    "JSON.SET k $.f[?" + "(" * 20_000 + "@>1" + ")" * 20_000 + "] 1", "JSON.MGET k k " + "a." * 30_000 + "a",
+    "JSON.TYPE k $.f[?(" + "@>1&&" * 12_000 + "@>1)]", "JSON.NUMINCRBY k $" + ".a" * 30_000 + " 1",
+    "JSON.SET k $" + ".a" * 30_000 + " 1",
+]  # fmt: skip
 COMMON = [
+    "JSON.SET k $." + "n" * 5_000 + " 1", "JSON.GET k $" + ".a" * 1000,
+    "JSON.GET k $.f[?" + "(" * 998 + "@>1" + ")" * 998 + "]",
     "JSON.SET k $..n 5", "JSON.SET k $..f [7]", "JSON.SET k $..a 5", "JSON.SET k $..none [] XX",
     "JSON.MERGE k $..n [1]", "JSON.ARRPOP k $..f", "JSON.ARRINSERT k ..f 0 [1]",
     "JSON.ARRTRIM k $..['f'] 0 0",
@@ -98,6 +106,8 @@ def test_command_that_would_crash_the_module_is_refused(front, way):
         assert "can crash RedisJSON" in str(front(way, command)), command
     for command in HUGE_INDEXES:
         assert "more than 18 digits" in str(front(way, command)), command
+    for command in DEEP_PATHS:
+        assert "more than 1000 steps" in str(front(way, command)), command[:40]
     assert front.engine.call(b"JSON.GET", b"k") == DOCUMENT and front.engine.call(b"DBSIZE") == 1
 
 

@@ -11,7 +11,8 @@ the expected structure at a match. These are the causes:
 * A filter selects among the members of an object. The module then takes a member's position for its name,
   and updates the wrong member if one is named like a position.
 
-Reads and updates also crash if an array index does not fit into 64 bits.
+Reads and updates also crash if an array index does not fit into 64 bits, or if a path has so many steps,
+parentheses or operators that the module's stack overflows.
 
 The checks are conservative: they may refuse a command that the module would survive. module_rewrites.py
 assigns them to commands.
@@ -21,21 +22,27 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+PATH_PARTS_MAX: Final = 1_000  # occurrences of . [ ( & and |; as in translation.c
 _INDEXES: Final = re.compile(rb"\[([-\d ,:]{19,})")
 _19_DIGITS: Final = re.compile(rb"\d{19}")
 
-HUGE_INDEX: Final = b"""
-local function huge_index(path)
-  for indexes in tostring(path):gmatch('%[([-%d ,:]+)') do
+# \124 is |, which an ACL rule that names the script must not contain.
+OVERSIZED_PATH: Final = b"""
+local function oversized_path(path)
+  path = tostring(path)
+  if #path > PARTS_MAX and #path:gsub('[^.[(&\\124]+', '') > PARTS_MAX then
+    return 'ERR the path has more than PARTS_MAX steps and operators, which can crash RedisJSON'
+  end
+  for indexes in path:gmatch('%[([-%d ,:]+)') do
     if indexes:find(('%d'):rep(19)) then return 'ERR array index out of range: it has more than 18 digits' end
   end
 end
-"""
+""".replace(b"PARTS_MAX", b"%d" % PATH_PARTS_MAX)
 # Each function returns an error or nil. `nested_matches` looks for a match of type `inner_type` inside
 # another match. The path's last step would find it, so it searches the matches for that step.
 # `unsafe_path` has the checks that apply to every update.
 PATH_CHECKS: Final = (
-    HUGE_INDEX
+    OVERSIZED_PATH
     + rb"""
 local function from_root(path)
   path = tostring(path)
@@ -64,6 +71,7 @@ local function has_numbered_member(key, path)
   end
 end
 local function unsafe_path(words, key, path)
+  if oversized_path(path) then return oversized_path(path) end
   path = from_root(path)
   for at in path:gmatch('()%[ *%?') do
     local refusal = lacks(words, {'json.objkeys', key})
@@ -75,18 +83,17 @@ local function unsafe_path(words, key, path)
         numbers selects the wrong member, which can crash RedisJSON; name the members in the path'
     end
   end
-  return huge_index(path)
 end
 """
 )
 READS: Final = (
-    HUGE_INDEX
+    OVERSIZED_PATH
     + b"""
 rewrites['json.get'] = function(run, words)
   local name = words[1]:lower()
   local first = name == 'json.debug' and 4 or 3
   for at = first, name == 'json.get' and #words or first do
-    if huge_index(words[at]) then return nil, huge_index(words[at]) end
+    if oversized_path(words[at]) then return nil, oversized_path(words[at]) end
   end
   return run(unpack(words))
 end
@@ -154,20 +161,22 @@ rewrites['json.merge'], rewrites['json.mset'] = rewrites['json.set'], rewrites['
 )
 
 
-def _has_huge_index(path: bytes) -> bool:
+def _may_be_oversized(path: bytes) -> bool:
+    if len(path) > PATH_PARTS_MAX:
+        return True
     return len(path) > 19 and any(map(_19_DIGITS.search, _INDEXES.findall(path)))
 
 
-def reads_huge_index(args: Sequence[bytes]) -> bool:
-    """Return whether a path of a JSON read has an array index of more than 18 digits."""
+def may_read_oversized_path(args: Sequence[bytes]) -> bool:
+    """Return whether a path of a JSON read may be too long, or has an array index of more than 18 digits."""
     name = args[0].lower()
     paths = args[2:] if name == b"json.get" else args[3:4] if name == b"json.debug" else args[2:3]
-    return any(map(_has_huge_index, paths))
+    return any(map(_may_be_oversized, paths))
 
 
 def may_have_unsafe_path(args: Sequence[bytes]) -> bool:
-    """Return whether the path of a JSON update may have a filter or a huge array index."""
-    return len(args) > 2 and (b"?" in args[2] or _has_huge_index(args[2]))
+    """Return whether the path of a JSON update may have a filter or be oversized."""
+    return len(args) > 2 and (b"?" in args[2] or _may_be_oversized(args[2]))
 
 
 def may_set_nested_values(args: Sequence[bytes]) -> bool:
@@ -175,6 +184,6 @@ def may_set_nested_values(args: Sequence[bytes]) -> bool:
     may have an unsafe path."""
     keys, paths, values = args[1::3], args[2::3], args[3::3]
     return len(set(keys)) < len(keys) or any(
-        b"?" in path or (b".." in path and b"[" in value) or _has_huge_index(path)
+        b"?" in path or (b".." in path and b"[" in value) or _may_be_oversized(path)
         for path, value in zip(paths, values, strict=False)
     )

@@ -42,10 +42,10 @@ _INVALID: Final = b"\xff"  # neither a JSON path, nor a number, nor an option
 
 # One call for each key, so that the engine also tracks each key for client-side caching.
 _EACH_KEY: Final = (
-    json_guards.HUGE_INDEX
+    json_guards.OVERSIZED_PATH
     + b"""
 rewrites['json.mget'] = function(run, words)
-  if huge_index(words[#words]) then return nil, huge_index(words[#words]) end
+  if oversized_path(words[#words]) then return nil, oversized_path(words[#words]) end
   if #words < 4 then return run(unpack(words)) end
   local replies = {}
   for at = 2, #words - 1 do
@@ -176,7 +176,9 @@ RULES: Final = {
         IN_PLACE_UPDATES,
         ModuleRule(json_guards.IN_PLACE_UPDATES, json_guards.may_have_unsafe_path, "json.numpowby"),
     ),
-    **dict.fromkeys(JSON_READS, ModuleRule(json_guards.READS, json_guards.reads_huge_index, "json.numpowby")),
+    **dict.fromkeys(
+        JSON_READS, ModuleRule(json_guards.READS, json_guards.may_read_oversized_path, "json.numpowby")
+    ),
     **dict.fromkeys(("bf.reserve", "cf.reserve"), ModuleRule(filter_guards.NEW_FILTER, marker="bf.debug")),
     **dict.fromkeys(
         FILTER_INSERTS, ModuleRule(filter_guards.NEW_FILTER, filter_guards.has_unusual_options, "bf.debug")

@@ -15,7 +15,7 @@
 
 enum { EFFECT_BYTES_MAX = 48 << 20, CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
 enum { COMPARED_KEYS_MAX = 256 }; /* the search for a repeated key takes quadratic time */
-enum { HUGE_NUMBER_DIGITS = 19 };
+enum { HUGE_NUMBER_DIGITS = 19, PATH_PARTS_MAX = 1000 }; /* as in commands/json_guards.py */
 
 /* Append the request's arguments from position `first` up to, but not including, `end`. */
 static void append_arguments(Buffer *out, const Request *request, int first, int end) {
@@ -83,17 +83,19 @@ static bool has_letter(Slice word, size_t at, char lower) {
     return word.size > at && (word.data[at] | 0x20) == lower;
 }
 
-/* Return whether a JSON path may have an array index that does not fit into 64 bits. */
-static bool has_huge_number(Slice path) {
+/* Return whether a JSON path may have too many parts, or an array index that does not fit into 64 bits. */
+static bool may_be_oversized(Slice path) {
     size_t digits = 0;
+    if (path.size > PATH_PARTS_MAX)
+        return true;
     for (size_t at = 0; at < path.size && digits < HUGE_NUMBER_DIGITS; at++)
         digits = path.data[at] >= '0' && path.data[at] <= '9' ? digits + 1 : 0;
     return digits == HUGE_NUMBER_DIGITS;
 }
 
-static bool reads_huge_number(const Request *request) {
+static bool may_read_oversized_path(const Request *request) {
     for (int at = 2; at < request->count; at++)
-        if (has_huge_number(request->args[at]))
+        if (may_be_oversized(request->args[at]))
             return true;
     return false;
 }
@@ -106,7 +108,7 @@ static bool may_be_unsafe_update(const Request *request) {
         return true;
     for (int key = 1; key + 1 < end; key += 3) {
         Slice path = args[key + 1];
-        if (has_huge_number(path))
+        if (may_be_oversized(path))
             return true;
         for (size_t at = 0; at < path.size; at++)
             if (path.data[at] == '?' || (at > 0 && path.data[at] == '.' && path.data[at - 1] == '.'))
@@ -285,11 +287,11 @@ HandoffReason check_translation(Front *front, Request *request) {
     case RULE_SPOP:
         return request->count == 2 || slice_is(args[2], "1") ? REASON_NONE : REASON_EFFECTS;
     case RULE_JSON_PATH:
-        if (request->count > 2 && (may_match_several(args[2]) || has_huge_number(args[2]) || slice_is(args[2], "format")))
+        if (request->count > 2 && (may_match_several(args[2]) || may_be_oversized(args[2]) || slice_is(args[2], "format")))
             return REASON_ARGUMENTS;
         return REASON_NONE;
     case RULE_JSON_READ:
-        return reads_huge_number(request) ? REASON_ARGUMENTS : REASON_NONE;
+        return may_read_oversized_path(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_JSON_UPDATE:
         return may_be_unsafe_update(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_NEW_FILTER:

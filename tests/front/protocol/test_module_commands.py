@@ -21,7 +21,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from tests.engine.module_writes import random_command
 from tests.engine.test_determinism import WAYS, Front
 from tests.engine.test_module_determinism import raw_reply
-from tests.engine.test_module_guards import COMMON, CRASHING, HUGE_INDEXES, OVERSIZED
+from tests.engine.test_module_guards import COMMON, CRASHING, DEEP_PATHS, HUGE_INDEXES, OVERSIZED
 from tests.native.test_translation import SERVED_SLOT, run_in_c, run_in_python
 from tests.support.modules import ALL, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -136,7 +136,7 @@ def test_c_sends_the_engine_what_python_would(table):
     tag = next(b"{%d}" % number for number in range(1 << 20) if key_slot(b"%d" % number) == SERVED_SLOT)
     special = ["JSON.ARRPOP {m} format EXPAND", "BF.INSERT {m} Ex 1 ITEMS a", "JSON.MGET {m} other $"]
     special += ["BF.INSERT {m} E 4294967297 I a", "CMS.MERGE {m} 1 other", "TOPK.ADD {m} a", "TS.ADD {m} 1 1"]
-    guarded_commands = (*CRASHING, *HUGE_INDEXES, *COMMON, *OVERSIZED)
+    guarded_commands = (*CRASHING, *HUGE_INDEXES, *DEEP_PATHS, *COMMON, *OVERSIZED)
     special += [command.replace(" k ", " {m} ").replace(" k ", " {m} ") for command in guarded_commands]
     for typed in [*map(words_of, special), *(random_command(rng) for _ in range(1500))]:
         args = [word.replace(b"{m}", tag) for word in typed]
