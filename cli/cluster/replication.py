@@ -128,7 +128,7 @@ def start(
             return
         with progress("starting") as on_progress:
             report = starting.start(target, plan, on_progress)
-            if wait:
+            if wait or plan.was_stopped:  # it may stop again at the same command
                 report = wait_until_caught_up(target, Watchdog(timeout_s, on_progress))
     _warn(*omission_warnings(report))
     if as_json:

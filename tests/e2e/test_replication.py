@@ -352,6 +352,7 @@ def test_command_across_shards_stops_the_migration_visibly(sharded):
         assert "RENAME" in sharded.wait_for("stopped")["reason"]
         assert "RENAME" in sharded.fail("status", "--wait")
         assert "RENAME" in sharded.fail("promote")
+        assert "RENAME" in sharded.fail("start", server.url)
         overview = sharded.cluster.overview()
         assert (overview["verdict"], overview["replication"]["state"]) == ("degraded", "stopped")
         assert "RENAME" in sharded.events()

@@ -29,6 +29,7 @@ class Plan:
     servers: Sequence[ServerInfo]  # one for each source shard
     warnings: Sequence[str]
     is_new: bool  # otherwise it continues the running migration
+    was_stopped: bool
 
 
 def plan_start(target: Target, config: SourceConfig) -> Plan:
@@ -64,7 +65,8 @@ def plan_start(target: Target, config: SourceConfig) -> Plan:
         started_ms=time.time_ns() // 1_000_000 if running is None else running.started_ms,
     )
     warnings = preflight.source_warnings(inspection, list(engines.values()))
-    return Plan(request, inspection.servers, warnings, is_new=running is None)
+    was_stopped = any(status.replication.state == "stopped" for status in statuses.values())
+    return Plan(request, inspection.servers, warnings, is_new=running is None, was_stopped=was_stopped)
 
 
 def _running_migration(

@@ -18,7 +18,8 @@ def check_source_kept_data(
     """Raise CannotFollow if a full copy must not replace the data that were copied up to `old`.
 
     The copy is at `offset` of the stream `replication_id`, and `is_empty` if it has no key. It is refused if
-    its server lacks some of the applied writes, and has kept less than half of the keys.
+    its server lacks some of the applied writes, and has kept less than half of the keys. A replica cannot
+    tell how many keys its primary has kept, so its copy of an unrelated stream is always refused.
     """
     if not (old.replication_id and old.has_keys):
         return
@@ -41,6 +42,8 @@ def check_source_kept_data(
         raise _data_loss(
             f"it has lost data in a restart or failover: its key count fell from {had:,} to {server.keys:,}"
         )
+    if server.is_replica and not shares_history and replication_id != old.replication_id:
+        raise _data_loss("it is a replica, and was reloaded from a primary that may have lost its data")
 
 
 def _data_loss(cause: str) -> CannotFollow:

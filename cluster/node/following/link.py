@@ -26,6 +26,7 @@ class ServerState(NamedTuple):
     previous_id: str = ""  # the replication id that the server's stream branched off
     previous_offset: int = 0  # the offset at which it branched off
     problem: str = ""  # why the server does not receive the source's writes
+    is_replica: bool = False
 
 
 class CopyCommand(NamedTuple):

@@ -10,9 +10,9 @@ from tests.node.following.sources import ID, OTHER_ID, FollowingWorld
 SECOND = 1_000_000
 
 
-def server(keys, run_id="second", loaded=None, aof=0, branched_at=None):
+def server(keys, run_id="second", loaded=None, aof=0, branched_at=None, role="master"):
     """Return the state of a server from its reply to INFO."""
-    lines = [f"run_id:{run_id}", f"aof_enabled:{aof}", f"db0:keys={keys},expires=0"]
+    lines = [f"role:{role}", f"run_id:{run_id}", f"aof_enabled:{aof}", f"db0:keys={keys},expires=0"]
     if loaded is not None:
         lines.append(f"rdb_last_load_keys_loaded:{loaded}")
     if branched_at is not None:
@@ -47,6 +47,7 @@ def copy_again(state, replication_id=OTHER_ID):
         (server(1, loaded=0, aof=1), "fell from 1,000 to 1"),
         (server(499, loaded=499, branched_at=50), "fell from 1,000 to 499"),
         (server(1, "first"), "fell from 1,000 to 1"),
+        (server(1000, "first", loaded=1000, role="slave"), "primary that may have lost its data"),
     ],
 )
 def test_source_that_has_lost_its_data_and_taken_new_writes_does_not_erase_the_copy(state, cause):
@@ -65,6 +66,8 @@ def test_source_that_has_lost_its_data_and_taken_new_writes_does_not_erase_the_c
         pytest.param(server(990, loaded=990), OTHER_ID, id="restart from an RDB file"),
         pytest.param(server(1000, loaded=0, aof=1), OTHER_ID, id="restart from an append-only file"),
         pytest.param(server(1000, "first", loaded=0), OTHER_ID, id="new id after repl-backlog-ttl"),
+        pytest.param(server(990, "first", role="slave"), ID, id="replica beyond its backlog"),
+        pytest.param(server(990, "first", branched_at=50, role="slave"), OTHER_ID, id="replica's failover"),
     ],
 )
 def test_source_that_has_kept_its_data_is_copied_again(state, replication_id):
