@@ -10,7 +10,7 @@
 | summaries.py | FT.INFO, FT.TAGVALS and FT.SPELLCHECK |
 | index_state.py | the check of an index that precedes each query in the engine |
 | definitions.py, definition_store.py | index definitions, and how a shard stores them |
-| definition_guards.py | the definitions that are refused because they can crash the module |
+| definition_guards.py, query_guards.py | what is refused because it can crash the module |
 | permissions.py | a user's right to the documents of an index |
 
 cluster/node/search/ sends the queries to the shards.

@@ -29,7 +29,6 @@ from azimuth.cluster.front.search.options import (
     Option,
     checked_distance,
     find_knn,
-    quoted,
     split_options,
     timeout_of,
     whole_number,
@@ -42,6 +41,7 @@ from azimuth.cluster.front.search.plan import (
     check_row_count,
     not_mergeable,
     only_reply,
+    quoted,
 )
 from azimuth.cluster.front.search.rows import (
     DEFAULT_LIMIT,

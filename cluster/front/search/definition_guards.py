@@ -10,13 +10,11 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.options import check_divisors, quoted, whole_number
+from azimuth.cluster.front.search.options import whole_number
+from azimuth.cluster.front.search.plan import quoted
+from azimuth.cluster.front.search.query_guards import check_divisors, check_path
 
 FILTER_TOKENS_MAX: Final = 2_000  # the module evaluates and frees an expression recursively
-PATH_BYTES_MAX: Final = 4_096
-PATH_SEARCHES_MAX: Final = 4  # filters and `..`; the time that RedisJSON needs grows exponentially with them
-_PATH_SEARCH: Final = re.compile(rb"\[\s*+\?|\.\.")
-_HUGE_INDEX: Final = re.compile(rb"[\[,:]\s*+-?\d{19}")
 # Not among them: `geodistance` reads past its arguments, `to_str` can return freed memory, `split` and
 # `format` are suspected of corrupting memory, and `matched_terms` needs a query.
 _FUNCTIONS: Final = (
@@ -93,21 +91,6 @@ def check_no_null_bytes(words: Sequence[bytes]) -> None:
     another definition than the one that was checked."""
     if any(b"\0" in word for word in words):
         raise Err("An index definition must not contain a null byte")
-
-
-def check_path(path: bytes) -> None:
-    """Raise Err if the name of a field can crash or block RedisJSON when it is read as a JSON path."""
-    if len(path) > PATH_BYTES_MAX:
-        problem = f"is longer than {PATH_BYTES_MAX:,} bytes"
-    elif path.decode("utf-8", "ignore").encode() != path:
-        problem = "is not valid UTF-8"
-    elif _HUGE_INDEX.search(path):
-        problem = "has an array index of more than 18 digits"
-    elif len(_PATH_SEARCH.findall(path)) > PATH_SEARCHES_MAX:
-        problem = f"has more than {PATH_SEARCHES_MAX} filters or '..'"
-    else:
-        return
-    raise Err(f"The field {quoted(path)} {problem}, which can crash the search module")
 
 
 def check_fields(words: Sequence[bytes]) -> None:

@@ -12,8 +12,9 @@ import msgpack
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.search import definition_guards
-from azimuth.cluster.front.search.options import COUNTED, quoted, take
-from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.front.search.options import COUNTED, take
+from azimuth.cluster.front.search.plan import Words, quoted
+from azimuth.cluster.front.search.query_guards import check_path
 from azimuth.cluster.front.search.replies import as_map
 
 FORMAT_VERSION: Final = 1
@@ -143,7 +144,7 @@ def prefixes_to_create(args: Sequence[bytes]) -> list[bytes]:
         if option == b"FILTER":
             definition_guards.check_filter(arguments[0])
         elif option.endswith(b"_FIELD") and arguments:
-            definition_guards.check_path(arguments[0])
+            check_path(arguments[0])
         options.add(option)
         prefixes += arguments if option == b"PREFIX" else ()
     definition_guards.check_options(options)

@@ -11,8 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.options import quoted
-from azimuth.cluster.front.search.plan import not_mergeable
+from azimuth.cluster.front.search.plan import not_mergeable, quoted
 from azimuth.cluster.front.search.rows import Value, as_number
 
 Expression = Callable[[Mapping[bytes, Value]], Value]

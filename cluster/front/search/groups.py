@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.options import Option, quoted
-from azimuth.cluster.front.search.plan import Words, not_mergeable
+from azimuth.cluster.front.search.options import Option
+from azimuth.cluster.front.search.plan import Words, not_mergeable, quoted
 from azimuth.cluster.front.search.rows import Value, as_number, display, from_typed
 
 SHOWN_DIGITS: Final = 12  # of a number that is not whole, in a reply

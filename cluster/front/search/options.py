@@ -9,12 +9,11 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from azimuth.cluster.errors import Err, shown
-from azimuth.cluster.front.search.plan import Words, not_mergeable
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.plan import Words, not_mergeable, quoted
+from azimuth.cluster.front.search.query_guards import check_expression, check_returned_fields
 
 COUNTED: Final = -1  # the option's first argument is the number of its further arguments
-_STRING: Final = re.compile(rb"\"[^\"\n]*+\"|'[^'\n]*+'")
-_MODULO: Final = re.compile(rb"%\s*(-?\d+(?:\.\d+)?(?:[eE]-?\d+)?)?")
 
 
 class Syntax(NamedTuple):
@@ -77,7 +76,9 @@ def split_options(args: Sequence[bytes], syntaxes: Mapping[bytes, Syntax]) -> li
         while at < len(args) and (clause := args[at].upper()) in syntax.clauses:
             clauses[clause], at = take(args, at + 1, syntax.clauses[clause], name)
         if name in (b"APPLY", b"FILTER") and len(arguments) == 1:
-            check_divisors(arguments[0])
+            check_expression(arguments[0])
+        elif name in (b"RETURN", b"LOAD"):
+            check_returned_fields(arguments)
         options.append(Option(name, arguments, clauses, tuple(args[begin:at])))
     return options
 
@@ -97,22 +98,6 @@ def whole_number(word: bytes, option: bytes) -> int:
     if not (word.isdigit() and len(word) <= 19):
         raise Err(f"Bad arguments for {option.decode()}: {quoted(word)} is not a non-negative integer")
     return int(word)
-
-
-def check_divisors(expression: bytes) -> None:
-    """Raise Err unless the divisor of each `%` in `expression` is a number that cannot crash the engine.
-    RediSearch 2.10 truncates both operands, and then divides by 0, or the smallest integer by -1."""
-    has_escaped_quote = b'\\"' in expression or b"\\'" in expression  # where a string ends is then unclear
-    for found in _MODULO.finditer(expression if has_escaped_quote else _STRING.sub(b'""', expression)):
-        if found[1] is None or -2 < float(found[1]) < 1:
-            raise Err(
-                "The divisor of % must be a constant of at least 1, because others can crash the search "
-                "module: write @a - floor(@a / @b) * @b instead"
-            )
-
-
-def quoted(word: bytes) -> str:
-    return shown(word[:200].decode("utf-8", "replace"))
 
 
 def words_of(options: Iterable[Option]) -> Iterator[bytes]:

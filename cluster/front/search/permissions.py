@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import NoPermission
-from azimuth.cluster.front.search.options import quoted
+from azimuth.cluster.front.search.plan import quoted
 
 _KEY_RULE: Final = re.compile(r"(?:%([RW]+))?~(.*)", re.IGNORECASE)
 # A class is understood only if it holds letters, digits and ranges. A lone `[` makes the pattern unusable.

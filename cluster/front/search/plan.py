@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from azimuth.cluster.errors import Err, TryAgain
+from azimuth.cluster.errors import Err, TryAgain, shown
 from azimuth.cluster.front.search.replies import UNEXPECTED_SHAPE, unexpected_reply
 
 REPLY_BYTES_MAX: Final = 64 << 20  # of all shards' replies to one query together
@@ -55,3 +55,8 @@ def check_row_count(count: int, count_max: int = MERGED_ROWS_MAX) -> None:
 def not_mergeable(what: str, way_out: str) -> Err:
     """Return the error for a query that one engine can answer, but several shards cannot answer exactly."""
     return Err(f"{what} cannot be merged exactly across shards: {way_out}, or use a cluster of one shard")
+
+
+def quoted(word: bytes) -> str:
+    """Return the start of a client's argument, quoted for an error message."""
+    return shown(word[:200].decode("utf-8", "replace"))
