@@ -139,7 +139,7 @@ class Gossiping:
             health.record_silent(context.shard.id, silent)
         else:
             self._roll.forget()
-        loading = context.replica.loads
+        loading = context.replica.is_loading
         health.record_loading(context.node_id, loading)
         if (loading, silent) != (self._loading, self._silent):
             self._loading, self._silent = loading, silent

@@ -296,7 +296,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return admin_pb2.LoadReply(reason=str(error))
         node.touch()
         upload = self._upload
-        while node.replica.draining_to == node.node_id if step == "finish" else upload.is_ahead:
+        while node.replica.draining_to == node.node_id if step == "finish" else upload.should_pause:
             await asyncio.sleep(CHANGE_POLL_S)
             node.refresh()
         if step == "finish" and not upload.is_proposed:

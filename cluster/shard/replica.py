@@ -165,7 +165,7 @@ class ShardReplica:
         return self._snapshot
 
     @property
-    def loads(self) -> bool:
+    def is_loading(self) -> bool:
         """Whether the engine is starting, or is loading its data from a snapshot and the log."""
         return self.serving in (Serving.BOOTING, Serving.REBUILDING)
 
@@ -364,7 +364,7 @@ class ShardReplica:
 
     def _hand_over(self, to: NodeId | None) -> bool:
         will_serve = self.engine is not None and not self.outdated
-        if not self.leader_transfer.hand_over(to, will_serve=will_serve, loads=self.loads):
+        if not self.leader_transfer.hand_over(to, will_serve=will_serve, loads=self.is_loading):
             return False
         self._host.touch()
         return True

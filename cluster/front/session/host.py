@@ -126,7 +126,7 @@ class SessionHost(Protocol):
         ...
 
     @property
-    def holds_whole(self) -> bool:
+    def blocks_keyless_writes(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
         migrated."""
         ...

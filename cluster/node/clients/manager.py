@@ -370,8 +370,8 @@ class Clients:
         return self._context.replica.engine_version
 
     @property
-    def holds_whole(self) -> bool:
-        return self._context.moves.holds_whole
+    def blocks_keyless_writes(self) -> bool:
+        return self._context.moves.blocks_keyless_writes
 
     def owns(self, slot: Slot) -> bool:
         return self.shard_map.owner(slot) == self._context.shard.id
@@ -436,7 +436,7 @@ class Clients:
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
                 return Route.REPLICA if knows_users else Route.WAIT
-            if readonly and replica.loads and not context.awaits_file:
+            if readonly and replica.is_loading and not context.awaits_file:
                 raise Loading("this replica is being rebuilt from the log")
         leader = context.raft.leader
         if leader is None or leader == self.node_id:
@@ -482,7 +482,7 @@ class Clients:
         retried when this value changes."""
         context, replica = self._context, self._context.replica
         held = self._holds_back(write=True), self._holds_back(write=False)
-        moving = context.moves.held, context.moves.holds_whole
+        moving = context.moves.held, context.moves.blocks_keyless_writes
         return (
             replica.serving,
             replica.draining_to,
@@ -795,7 +795,7 @@ class Clients:
 
     @property
     def may_lack_users(self) -> bool:
-        return self._context.replica.loads or self._context.installing
+        return self._context.replica.is_loading or self._context.installing
 
     def note_refused(self, session: Session, name: str) -> None:
         self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import Err, ReplyError, TryAgain
 from azimuth.cluster.front.search.index_state import IndexState, read_state
-from azimuth.cluster.front.search.options import quoted
+from azimuth.cluster.front.search.plan import quoted
 from azimuth.cluster.node.search.messages import (
     DefinitionsDiffer,
     Message,

@@ -145,15 +145,16 @@ class SlotMoves(SlotLedger):
             self.host.on_route_changed()
 
     @property
-    def holds_whole(self) -> bool:
+    def blocks_keyless_writes(self) -> bool:
         """Whether a slot migration currently blocks commands that can change any key, such as FLUSHALL."""
-        return (self.export is not None and bool(self.export.step)) or self.incoming.holds_whole
+        return (self.export is not None and bool(self.export.step)) or self.incoming.blocks_keyless_writes
 
     @property
     def has_foreign_keys(self) -> bool:
         """Whether the primary's engine may hold keys of slots that this shard does not serve, because they
         are arriving or have not been deleted yet."""
-        return self.incoming.holds_whole or bool(self.unclaimed) or not self.record.leftovers <= self.emptied
+        are_arriving = self.incoming.blocks_keyless_writes
+        return are_arriving or bool(self.unclaimed) or not self.record.leftovers <= self.emptied
 
     @property
     def shard_numbers_named(self) -> int:

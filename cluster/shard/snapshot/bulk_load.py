@@ -95,7 +95,7 @@ class Upload:
             raise ValueError("something else has been written to the shard's log")
 
     @property
-    def is_ahead(self) -> bool:
+    def should_pause(self) -> bool:
         """Whether the upload of an RDB file should pause because too many of its chunks are uncommitted
         (backpressure).
 

@@ -215,7 +215,7 @@ class ShardSnapshots:
         if self.failures_in_a_row and self._policy.retries_failed:
             return True
         wanted = int(self._log_bytes_wanted * spread)
-        if self._replica.loads and self.has_free_space(wanted + (0 if newest is None else newest.size)):
+        if self._replica.is_loading and self.has_free_space(wanted + (0 if newest is None else newest.size)):
             wanted *= 2
         if self._behind(newest) >= wanted:
             return True

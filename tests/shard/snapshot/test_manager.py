@@ -276,7 +276,7 @@ def loading() -> Follower:
     follower.snapshot()
     follower.engines[0].busy = True
     follower.engines[0].crash("out of memory")
-    follower.until(lambda: follower.node.replica.loads)
+    follower.until(lambda: follower.node.replica.is_loading)
     return follower
 
 
@@ -297,7 +297,7 @@ def test_snapshot_is_not_deferred_if_the_log_doubles_or_disk_space_is_low(short:
         follower.disk.capacity_bytes = follower.disk.bytes_used + room
     follower.tell(follower.told + (60 if short else 120))
     follower.until(lambda: follower.snapshots.made == 2)
-    assert follower.node.replica.loads
+    assert follower.node.replica.is_loading
 
 
 def test_snapshot_does_not_start_without_space_beside_the_log_reserve() -> None:
