@@ -63,12 +63,15 @@ def fail_over(
         asked = time.monotonic()
         try:
             reply = admin.transfer(old, new)
-            refusal = reply.reason
+            refusal = "the transfer did not complete" if reply.accepted else reply.reason
             begin = begin or (asked if reply.accepted else 0.0)
         except Unreachable:
             pass  # the request may still have arrived
         if (since := _await_primary(admin, old, new, deadline)) is not None:
             return FailedOver(shard, old, new, 1000 * max(0.0, since - (begin or asked)))
+        if time.monotonic() < deadline and new not in admin.statuses([new]):
+            refusal = f"{new} does not answer"  # another attempt would pause the writes again
+            break
     raise LaunchError(f"{old} still leads shard {shard}, and could not hand over to {new}: {refusal}")
 
 
