@@ -45,7 +45,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    _configure_hypothesis(has_seed=config.getoption("hypothesis_seed") is not None)
+    _configure_hypothesis(has_seed=config.getoption("hypothesis_seed", None) is not None)
     _handle_signals()
 
 
