@@ -86,6 +86,9 @@ class SourceLink:
         self._offset_callbacks: list[Callable[[str, int], None]] = []
         self._poll_wanted = asyncio.Event()
         self._received: int | None = None  # the stream's offset; None until the stream begins
+        # The stream's id, once the stream begins. It may differ from the id that the server reported before
+        # PSYNC, because a server without a backlog takes a new id for its first replica.
+        self._stream_id = ""
         self._committed = 0
         self._alive_at = self._loop.time()  # when the link was last known to work
         self._is_closed = False
@@ -198,15 +201,16 @@ class SourceLink:
         self._live_events.on_server_state(server.info.state)
         line = line or await self._next_line(connection)
         if full := _FULL.fullmatch(line):
-            offset = int(full[2])
-            rest = await self._receive_copy(server, full[1].decode(), offset)
+            stream_id, offset = full[1].decode(), int(full[2])
+            rest = await self._receive_copy(server, stream_id, offset)
         elif (continued := _CONTINUE.fullmatch(line)) and self._position.replication_id:
             offset = self._committed = self._position.offset
             self._state.is_waiting = False
-            self._live_events.on_continued((continued[1] or b"").decode() or self._position.replication_id)
+            stream_id = (continued[1] or b"").decode() or self._position.replication_id
+            self._live_events.on_continued(stream_id)
         else:
             raise _unexpected(connection, line)
-        self._received = offset
+        self._stream_id, self._received = stream_id, offset
         self._send_acknowledgement()
         while True:
             data, rest = rest or await self._read(connection), b""
@@ -319,8 +323,9 @@ class SourceLink:
         if self._received is not None and server.info.offset == self._received:
             self._alive_at = self._loop.time()
         is_same_process = server.info.field("run_id") == replicated.field("run_id")
+        stream_id = self._stream_id or replicated.replication_id
         # The link may still be delivering the stream of a server that has since restarted or been emptied.
-        if is_same_process and server.info.continues(replicated.replication_id, self._received or 0):
+        if is_same_process and server.info.continues(stream_id, self._received or 0):
             self._live_events.on_server_state(server.info.state)
         for on_offset in callbacks:
             if not self._is_closed:

@@ -174,6 +174,22 @@ async def test_key_count_is_reported_only_from_the_process_that_sends_the_stream
         assert {state.keys for state in events.server_states} == {10, 20}
 
 
+async def test_key_count_is_reported_by_a_source_that_changes_its_id_for_its_first_replica():
+    def info(replication_id, keys):
+        return encode_bulk(f"role:master\nmaster_replid:{replication_id}\ndb0:keys={keys}\n".encode())
+
+    file, answers = rdb_file([b"a"]), []
+    source = ScriptedSource([FULL + b"$%d\r\n%b" % (len(file), file)], INFO=info("b" * 40, 1))
+    async with linked(source) as (link, events):
+        await until(lambda: "copied" in events.names)
+        for replication_id, keys in ((ID, 1000), ("c" * 40, 2)):
+            source.replies["INFO"] = info(replication_id, keys)
+            answers.clear()
+            link.ask_offset(lambda *answer: answers.append(answer))
+            await until(lambda: answers)
+        assert {state.keys for state in events.server_states} == {1, 1000}
+
+
 async def test_paused_link_delivers_nothing_and_keeps_acknowledging(monkeypatch):
     monkeypatch.setattr(link_module, "KEEPALIVE_S", 0.002)
     monkeypatch.setattr(link_module, "STREAM_TIMEOUT_S", 0.001)
