@@ -107,7 +107,7 @@ def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
     _promote_shards(target, before["id"], on_progress, force=True)
     known = "" if before["lag_bytes"] is None else f" (at the last contact: {lag_text(before)})"
     warning = f"writes that had not arrived from the source are missing{known}"
-    return Promotion(describe(target.wait_for_primaries()), warnings=[warning])
+    return Promotion(describe(target.wait_for_primaries()), warnings=[warning, *omission_warnings(before)])
 
 
 def _check_promotable(report: Report, *, force: bool) -> None:

@@ -141,6 +141,8 @@ def _overall_state(shards: Sequence[Report], sources: Sequence[Report], problem:
         return "stopped", f"shard {stopped[0]['id']}: {stopped[0]['reason']}"
     if states == {"none", "cancelled"}:  # a start that was rolled back
         states = {"cancelled"}
+    if states == {"none", "promoted"}:  # a shard was added after the promotion
+        states = {"promoted"}
     if len(states) > 1:
         command = "cancel" if "cancelled" in states else "promote" if "promoted" in states else "start"
         each = ", ".join(f"shard {shard['id']} {shard['state'] or 'unknown'}" for shard in shards)

@@ -161,12 +161,19 @@ def cancel(target: Target, *, discard: bool) -> tuple[Report, bool]:
 
     With `discard` the copied data are deleted. Raises AzimuthError unless every shard confirms the change.
     """
-    states = [status.replication for status in target.wait_for_primaries().values()]
-    running = {state.id for state in states if state.state in ACTIVE}
-    if discard and any(state.id in running and state.state == "promoted" for state in states):
+    states = {shard: status.replication for shard, status in target.wait_for_primaries().items()}
+    running = {state.id for state in states.values() if state.state in ACTIVE}
+    ended = {shard: it for shard, it in states.items() if it.id in running and it.state not in ACTIVE}
+    if discard and any(state.state == "promoted" for state in ended.values()):
         raise ConfigError(
             "some shards are promoted and may have taken writes, so nothing is discarded: run "
             "`azimuth replication promote` again, or cancel without --discard"
+        )
+    kept = [shard for shard, state in ended.items() if any(source.has_copy for source in state.sources)]
+    if discard and kept:
+        raise ConfigError(
+            f"shard {', '.join(kept)} was cancelled without --discard and may have taken writes, so nothing "
+            "is discarded: cancel without --discard, then run FLUSHALL on the primary of each shard"
         )
     _cancel_shards(target, lambda status: status.state in ACTIVE, discard=discard)
     primaries = target.wait_for_primaries()

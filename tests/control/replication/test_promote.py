@@ -6,6 +6,7 @@ from azimuth.cluster.control.replication import promote as promote_module
 from azimuth.cluster.control.replication.progress import COPIES_MAX, Watchdog, read_report
 from azimuth.cluster.control.replication.promote import promote, promote_by_force
 from azimuth.cluster.control.replication.report import summary
+from azimuth.cluster.control.replication.start import cancel
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb import admin_pb2
 
@@ -20,7 +21,7 @@ class ScriptedTarget:
         self.offsets = dict.fromkeys(self.states, 100)
         self.offset, self.changes, self.replication_id = 100, 0, ID
         self.is_stuck = self.is_paused = False
-        self.has_copy = True
+        self.has_copy, self.omissions = True, []
         self.before_reading_source = self.after_promoting = lambda: None
 
     def write(self):
@@ -45,6 +46,7 @@ class ScriptedTarget:
             offset=self.offsets[shard],
             source_offset=self.offsets[shard],  # as from a replica, which may be behind its primary
             phase="streaming",
+            omissions=self.omissions,
         )
         status = admin_pb2.ReplicationStatus(
             state=self.states[shard], id="1", url="redis://db:1", sources=[source]
@@ -63,7 +65,7 @@ class ScriptedTarget:
 
     def change(self, shard, request):
         self._status(shard)
-        self.states[shard] = "promoted"
+        self.states[shard] = "promoted" if request.action == "promote" else "cancelled"
         self.after_promoting()
         return admin_pb2.ReplicationReply(accepted=True, source=self.source())
 
@@ -154,6 +156,27 @@ def test_force_does_not_promote_a_partial_copy(target):
     with pytest.raises(AzimuthError, match="copy is incomplete"):
         promote_by_force(target, lambda text: None)
     assert set(target.states.values()) == {"following"}
+
+
+def test_forced_promotion_warns_of_data_that_the_copy_has_left_out(target):
+    target.omissions = ["the search indexes"]
+    assert "not copied: the search indexes" in promote_by_force(target, lambda text: None).warnings
+
+
+def test_shard_that_was_added_after_the_promotion_leaves_the_migration_promoted(target):
+    run(target)
+    target.states["0003"], target.offsets["0003"] = "none", 0
+    assert read_report(target)["state"] == "promoted"
+    assert not run(target).was_needed
+
+
+@pytest.mark.parametrize("has_kept_copy", [False, True])
+def test_discard_is_refused_if_an_interrupted_cancel_has_kept_the_data_of_a_shard(target, has_kept_copy):
+    target.states["0001"], target.has_copy = "cancelled", has_kept_copy
+    if has_kept_copy:
+        with pytest.raises(AzimuthError, match="shard 0001 was cancelled without --discard"):
+            cancel(target, discard=True)
+    assert cancel(target, discard=not has_kept_copy)[0]["state"] == "cancelled"
 
 
 def test_waiting_ends_if_the_copy_keeps_starting_again(target):
