@@ -348,6 +348,7 @@ def test_command_across_shards_stops_the_migration_visibly(sharded):
     with source_server(valkey_binary()) as server:
         server.client.mset({"a": 1, "other": 2})
         sharded.succeed("start", server.url, "--wait")
+        assert "follows another server" in run_azimuth(sharded.directory, "shard", "add").stderr
         server.client.rename("a", "b")
         assert "RENAME" in sharded.wait_for("stopped")["reason"]
         assert "RENAME" in sharded.fail("status", "--wait")

@@ -38,6 +38,7 @@ from azimuth.cluster.control.monitoring.memorydb_metrics import in_databases
 from azimuth.cluster.control.operations.failover import check_shard
 from azimuth.cluster.control.operations.move_slots import find_primary, read_owners
 from azimuth.cluster.control.operations.placement import check_new_shard, choose_host, parse_host, place_node
+from azimuth.cluster.control.replication.report import ACTIVE
 from azimuth.cluster.control.settings import OLD_RELEASE, read_settings
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -97,6 +98,7 @@ def add_shard(
         shard, supervised = plan_shard(launcher, shard_id, hosts or {})
         nodes = [node.id for node in shard.nodes]
         if shard not in launcher.topology.shards:
+            _check_not_following(launcher)
             launcher.note_begun(ADD, {shard.id: 0})
             for node in nodes if supervised else ():
                 launcher.mark_supervised(node)
@@ -190,6 +192,16 @@ def _check_can_change(launcher: Launcher) -> None:
     if launcher.config.plain:
         raise ConfigError(
             "a plain cluster has one shard (`azimuth snapshot restore` takes its data into a larger one)"
+        )
+
+
+def _check_not_following(launcher: Launcher) -> None:
+    """Raise ConfigError during a live migration, in which a new shard would take no part."""
+    with launcher.admin() as admin:
+        statuses = admin.statuses(launcher.node_ids())
+    if any(it.serving == "primary" and it.replication.state in ACTIVE for it in statuses.values()):
+        raise ConfigError(
+            "the cluster follows another server: first run `azimuth replication promote` or `cancel`"
         )
 
 
