@@ -107,6 +107,7 @@ class Loading:
         self._launcher = launcher
         self._target = target
         self._primaries = primaries
+        self._start_offsets = {shard: status.commit_offset for shard, status in primaries.items()}
         self._directory = directory
         self._files: dict[ShardId, ShardFile] = {}
         self._awaited: list[ShardId] = []  # shards that were told to load and are not serving yet
@@ -125,8 +126,11 @@ class Loading:
         self._target.await_loads = self._await_quietly
         fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
         with self._launcher.admin() as admin:
-            if fits and self._upload(admin, report) and self._nodes_have_space(admin):
-                self._finish(admin)
+            if fits and self._upload(admin, report):
+                answers = list(admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values())
+                self._update_start_offsets(answers)
+                if self._nodes_have_space(answers):
+                    self._finish(admin)
             self._await(admin, report)
         self.left = [_source(made) for shard, made in self._files.items() if shard not in self.taken]
 
@@ -146,10 +150,19 @@ class Loading:
             report("sending the data", done, total)
         return True
 
-    def _nodes_have_space(self, admin: AdminClient) -> bool:
+    def _update_start_offsets(self, answers: Sequence[StatusReply]) -> None:
+        """Record the offset at which each shard's upload began, from statuses taken after the upload.
+
+        The time marks of a log archive advance the offset until the upload begins. Any later effect makes
+        the load fail.
+        """
+        for shard, known in self._start_offsets.items():
+            offsets = [one.commit_offset for one in answers if one.shard == shard]
+            self._start_offsets[shard] = max([known, *offsets])
+
+    def _nodes_have_space(self, answers: Sequence[StatusReply]) -> bool:
         """Return whether every node has the disk space to save the uploaded restore file as a snapshot. A
         node without that space would stop."""
-        answers = admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values()
         sizes = {shard: made.manifest.size for shard, made in self._files.items()}
         return all(2 * one.counters["load_bytes_max"] >= sizes[ShardId(one.shard)] for one in answers)
 
@@ -195,7 +208,7 @@ class Loading:
 
     def _end_of(self, shard: ShardId) -> int:
         """Return the replication offset that `shard` will have after a successful bulk load."""
-        return self._primaries[shard].commit_offset + self._files[shard].manifest.size
+        return self._start_offsets[shard] + self._files[shard].manifest.size
 
     def _is_loaded(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
         wanted = shard, self._end_of(shard), self._files[shard].manifest.size

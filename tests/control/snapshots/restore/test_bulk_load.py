@@ -91,6 +91,17 @@ def test_loaded_files_survive_a_kill_of_all_nodes(foreign: Valkey, make_cluster:
     azimuth("verify", "after", "--dir", cluster.launcher.directory)
 
 
+@pytest.mark.nightly
+def test_cluster_that_archives_its_log_loads_the_file(
+    foreign: Valkey, make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    cluster = make_cluster(shards=1, archive_days=1, store=str(tmp_path / "store"))
+    wait_for_a_time_mark = once_at("verifying", partial(time.sleep, 1.5))
+    assert fill(cluster, foreign, wait_for_a_time_mark).keys == KEYS
+    assert loads(cluster.launcher) == {"0001": 1}
+    check_holds(cluster.launcher, foreign.client)
+
+
 def slow_engine(directory: Path) -> tuple[Path, Path]:
     """Return an engine wrapper, and a flag file that delays its start beyond the usual command timeout."""
     engine, flag = directory / "valkey-server", directory / "slow"
