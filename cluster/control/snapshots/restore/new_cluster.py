@@ -9,7 +9,8 @@ its log (bulk_load.py).
    parser cannot do that, an engine dumps every key instead: a DUMP payload is a record without its key and
    expiry.
 3. An engine loads each shard's file, and its digest must equal the source's. For assembled files, the
-   combined digest of all files must equal that of all their sources.
+   combined digest of all files must equal that of all their sources. The digests of several sources cannot
+   be combined if they have databases other than 0, so checksums and key counts are compared then.
 4. Computing a digest takes longer than everything else. It is skipped if the same engine version already
    verified these records when the snapshot was taken (shard/snapshot/job.py). Checksums then prove that the
    records are unchanged, and the engines must find as many keys as the sources declare.
@@ -143,6 +144,7 @@ class Seeding:
         self._shares: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source number
         self._head = COMMON_HEAD
         self._module_data: dict[int, list[bytes]] = {}  # records such as index definitions, by source number
+        self._source_keys: Counter[int] = Counter()  # by database, of the sources that an engine has loaded
         # The split sources minus the assembled files, which must come out as zero:
         self._difference = 0  # XOR of their digests
         self._counts: Counter[int] | None = Counter()  # or keys per database, if digests are skipped
@@ -168,6 +170,11 @@ class Seeding:
                 jobs.append(partial(self._split, source, number))
         self._run_parallel("reading the data", jobs, report)
         self._run_parallel("verifying", [partial(self._join, shard) for shard in left], report)
+        made = [self._made[shard].counts for shard in left]
+        if len(sources) > 1 and any(counts.keys() - {0} for counts in made):
+            self._counts = self._source_keys.copy()
+            for counts in made:
+                self._counts.subtract({database: keys for database, (keys, _) in counts.items()})
         if self._counts is not None and any(self._counts.values()):
             raise RestoreFailed("the files for the shards have another number of keys than their source")
         if self._counts is None and self._difference:
@@ -227,8 +234,7 @@ class Seeding:
             elif not digest:
                 with self._loaded(file, source.label, _part(report, 30, 70)) as scratch:
                     digest = scratch.digest()
-                    with self._lock:
-                        self._inspect(scratch, source.label, self.functions)
+                    self._inspect_source(scratch, source)
             if self._modules and number <= min(self._module_data, default=number):
                 self._keep_module_data(source, file, number)
         with self._lock:
@@ -237,6 +243,12 @@ class Seeding:
                 self._counts += counts
             else:
                 self._counts = None
+
+    def _inspect_source(self, scratch: Scratch, source: Source) -> None:
+        """Validate a source file that `scratch` has loaded, and record its libraries and key counts."""
+        with self._lock:
+            self._inspect(scratch, source.label, self.functions)
+            self._source_keys.update(scratch.keys_of_databases())
 
     def _keep_module_data(self, source: Source, file: DataFile, number: int) -> None:
         """Read a source's records that belong to no key. Every assembled file gets those of the first
@@ -286,8 +298,7 @@ class Seeding:
         with self._loaded(file, source.label, _part(report, 5, 30)) as scratch:
             digest = source.manifest.digest if source.manifest else scratch.digest()
             digest = scratch.digest_of_dumps(digest)
-            with self._lock:
-                self._inspect(scratch, source.label, self.functions)
+            self._inspect_source(scratch, source)
             if scratch.has_expiring_fields():
                 self._head = NEW_HEADS[-1]
             self._distribute(dumped(scratch), number)
