@@ -34,6 +34,7 @@ from azimuth.cluster.control.snapshots.data_files import (
     stored_size,
 )
 from azimuth.cluster.control.snapshots.store import (
+    FolderUnreadable,
     ObjectExists,
     ObjectMissing,
     SnapshotRepository,
@@ -258,7 +259,10 @@ class Listing:
 def list_sets(store: SnapshotRepository) -> Listing:
     """List the snapshots of a store. Other folders are not entered, because a log archive can be large."""
     folders = [name for name in store.folders("") if _NAME.fullmatch(name) or _AUTOMATIC.fullmatch(name)]
-    sizes = {each.key: each.size for name in folders for each in store.list(f"{name}/")}
+    sizes: dict[str, int] = {}
+    for name in folders:
+        with suppress(FolderUnreadable):  # it may belong to another user or program
+            sizes.update(store.list(f"{name}/"))
     names: dict[str, list[str]] = {}
     for key in sizes:
         names.setdefault(key.partition("/")[0], []).append(key)

@@ -38,6 +38,10 @@ class ObjectExists(StoreError):
     """The object that `create` was to write already exists."""
 
 
+class FolderUnreadable(StoreError):
+    """A directory of a store exists, but cannot be listed."""
+
+
 class StoredObject(NamedTuple):
     key: str
     size: int  # bytes
@@ -152,13 +156,14 @@ class DirectoryRepository:
             return file.read(bytes_max)
 
     def folders(self, prefix: str) -> "list[str]":
-        _, folders, _ = next(os.walk(self._root / prefix), ("", [], []))
+        _, folders, _ = next(os.walk(self._root / prefix, onerror=_raise_unless_missing), ("", [], []))
         return sorted(folders)
 
     def list(self, prefix: str) -> "list[StoredObject]":
         found = []
         with self._translated_errors(prefix or "."):
-            for directory, _, names in os.walk(self._root / prefix.rpartition("/")[0]):
+            top = self._root / prefix.rpartition("/")[0]
+            for directory, _, names in os.walk(top, onerror=_raise_unless_missing):
                 for name in names:
                     path = Path(directory, name)
                     key = path.relative_to(self._root).as_posix()
@@ -178,7 +183,7 @@ class DirectoryRepository:
         assert prefix.endswith("/")
         top = self._path(prefix[:-1])
         with self._translated_errors(prefix):
-            for directory, _, names in os.walk(top, topdown=False):
+            for directory, _, names in os.walk(top, topdown=False, onerror=_raise_unless_missing):
                 for name in names:
                     Path(directory, name).unlink(missing_ok=True)
                 Path(directory).rmdir()
@@ -223,6 +228,13 @@ class DirectoryRepository:
             raise ObjectExists(f"{self._root}: {key} is there already") from None
         except OSError as error:
             raise StoreError(f"{self._root}: {key}: {(error.strerror or str(error)).lower()}") from None
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    """Raise FolderUnreadable for an error of `os.walk`, which would otherwise treat the directory as empty.
+    A directory that does not exist is empty."""
+    if not isinstance(error, FileNotFoundError | NotADirectoryError):
+        raise FolderUnreadable(f"{error.filename}: {(error.strerror or str(error)).lower()}") from None
 
 
 def _replace_claimed(temporary: Path, target: Path) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.control.snapshots import s3, store
-from azimuth.cluster.control.snapshots.catalog import no_report
+from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
 from azimuth.cluster.control.snapshots.locations import file_from, open_repository
 from azimuth.cluster.control.snapshots.store import (
     DirectoryRepository,
@@ -235,3 +235,34 @@ def test_a_file_in_a_bucket_is_fetched_to_be_imported(bucket: str) -> None:
     for wrong in (f"s3://{bucket}/a.rdb", f"s3://{bucket}"):
         with pytest.raises(ConfigError, match="no such file"), file_from(wrong, no_report):
             pass
+
+
+def make_unreadable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make listing `folder` fail. File modes would have no effect on a test that runs as root."""
+    scandir = os.scandir
+
+    def failing(path: Any) -> Any:
+        if path in (folder, str(folder)):
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(folder))
+        return scandir(path)
+
+    monkeypatch.setattr(os, "scandir", failing)
+
+
+def test_unreadable_folder_is_an_error_and_not_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    place = DirectoryRepository(tmp_path)
+    place.write("a/1/old", b"")
+    place.write("a/2/new", b"")
+    make_unreadable(tmp_path / "a/2", monkeypatch)
+    for call, prefix in ((place.list, "a/"), (place.folders, "a/2/"), (place.delete_prefix, "a/2/")):
+        with pytest.raises(StoreError, match="a/2: permission denied"):
+            call(prefix)
+    assert place.list("missing/") == place.folders("missing/") == place.list("a/1/old/") == []
+
+
+def test_unreadable_folder_does_not_fail_the_list_of_snapshots(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "foreign").mkdir()
+    make_unreadable(tmp_path / "foreign", monkeypatch)
+    assert list_sets(DirectoryRepository(tmp_path)).sets == []
