@@ -40,7 +40,8 @@ class Replay(NamedTuple):
 
 
 class RestorePlan(NamedTuple):
-    """The replays that together hold every slot exactly once, sorted by shard."""
+    """The replays that together hold every slot exactly once, sorted by shard. A shard's newest replay comes
+    first, because a restore takes the functions and indexes of the first replay."""
 
     time_ms: int
     replays: list[Replay]
@@ -84,7 +85,7 @@ def plan_restore(catalog: Catalog, time_ms: int) -> RestorePlan:
         joins = bool(ranges) and ranges[-1].last + 1 == first
         ranges.append(SlotRange(ranges.pop().first if joins else Slot(first), Slot(following - 1)))
     replays = []
-    for (shard, offset), ranges in sorted(slots.items()):
+    for (shard, offset), ranges in sorted(slots.items(), key=lambda item: (item[0][0], -item[0][1])):
         if (base := cuts[shard].generation.base_for(offset)) is None:
             raise NotRestorable(f"slots of shard {shard} were moving, and its log begins after the move")
         replays.append(Replay(shard, base, offset, tuple(ranges)))

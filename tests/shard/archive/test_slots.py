@@ -37,9 +37,10 @@ def test_a_slot_that_both_shards_own_at_their_cuts_comes_from_the_receiver() -> 
 
 def test_a_slot_that_neither_owns_comes_from_the_givers_last_position_as_its_owner() -> None:
     log = move(give_after=2, claim_after=5)
+    # The replay of the requested time is the first, because the first supplies functions and indexes.
     assert restored(log.store, 5_000)[:2] == [
-        ("0001", "5", ["k1", "k2", "last"]),
         ("0001", "0-4 6-8191", ["k1", "k2", "last", "k3", "k4", "k5"]),
+        ("0001", "5", ["k1", "k2", "last"]),
     ]
     assert slots_at(log, 5)[2:] == [STAYS]
     assert ranges(log.store) == [(1, 6)]
