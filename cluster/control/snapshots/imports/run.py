@@ -22,6 +22,7 @@ from azimuth.cluster.control.snapshots.imports.inputs import input_files
 from azimuth.cluster.control.snapshots.imports.survey import Survey, scaled
 from azimuth.cluster.control.snapshots.needed_modules import check_target_has
 from azimuth.cluster.control.snapshots.restore import bulk_load
+from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, SourceIndexes
 from azimuth.cluster.control.snapshots.restore.key_writer import Target
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.restore.run import (
@@ -84,6 +85,7 @@ def import_files(
         survey.read(files, report)
         if target is not None:
             target.check_libraries(survey.functions)
+        _check_indexes(survey, engine, target, report)
         check_no_duplicates(survey.files, engine, report)
         sources = stack.enter_context(_converted(survey, engine, report, encrypts=bool(config.encryption)))
         # A restore loads every file into an engine before it writes, except that with commands it writes one
@@ -126,6 +128,17 @@ def _planned_cluster(launcher: Launcher, options: UpOptions, size: int) -> Clust
             f"{free // 1_000_000:,} MB are free"
         )
     return config
+
+
+def _check_indexes(survey: Survey, engine: TargetEngine, target: Target | None, report: Report) -> None:
+    """Raise AzimuthError if the search indexes of the files cannot be created, or conflict with those of a
+    running `target`."""
+    indexes = SourceIndexes(engine.binary, engine.modules)
+    for found in survey.files:
+        indexes.add(found.file.label, found.module_data)
+    indexes.check_names()
+    if target is not None and indexes.indexes:
+        IndexRestore(target, (), report).check_existing(indexes)
 
 
 @contextmanager

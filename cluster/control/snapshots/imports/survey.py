@@ -16,7 +16,7 @@ from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.rdb.buffer import RUN_BYTES
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
-from azimuth.cluster.rdb.parser import Aux, LargeRecord, Library, Records, Refused, split_record
+from azimuth.cluster.rdb.parser import Aux, LargeRecord, Library, ModuleData, Records, Refused, split_record
 from azimuth.cluster.rdb.values import Type
 from azimuth.cluster.shard.routing.slots import key_slots
 
@@ -48,6 +48,7 @@ class FileSurvey:
     file: InputFile
     keys: Counter[int] = field(default_factory=Counter)  # by database
     slots: set[int] = field(default_factory=set)  # of its keys; collected only if there are several files
+    module_data: list[ModuleData] = field(default_factory=list)  # such as index definitions
     needs_conversion: bool = False
     has_expiring_fields: bool = False
 
@@ -95,6 +96,8 @@ class Survey:
                 self._check_size(event, where)
             elif isinstance(event, Library):
                 self._add_library(file, as_written(event.code))
+            elif isinstance(event, ModuleData):
+                found.module_data.append(event)
             elif event == Aux(b"aof-base", b"1"):
                 self.warnings.append(
                     f"{file.label} is the base of an append-only file: later writes are in its .aof files, "

@@ -8,6 +8,7 @@ An index that the target already has is kept, if the source's index of that name
 """
 
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import redis
@@ -15,8 +16,8 @@ import redis
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, Target, printable
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
-from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.front.search.definitions import Definitions, Index
+from azimuth.cluster.errors import ConfigError, Err, SnapshotInvalid
+from azimuth.cluster.front.search.definitions import Definitions, Index, check_name
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.rdb.encoding import RdbError
@@ -29,29 +30,80 @@ from azimuth.cluster.runtime.valkey.index_records import (
     UnreadableRecords,
     load_index_records,
 )
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 
 TERMS_AT_ONCE: Final = 5_000
 
 
+class SourceIndexes:
+    """The merged index definitions of source files. Reading and checking them needs no cluster."""
+
+    def __init__(self, binary: Path, modules: Sequence[ModuleFile]) -> None:
+        self.indexes: dict[bytes, Index] = {}
+        self.aliases: dict[bytes, bytes] = {}
+        self.dictionaries: dict[bytes, frozenset[bytes]] = {}
+        self.schemas: dict[bytes, object] = {}
+        self._binary = binary
+        self._modules = modules
+
+    def add(self, label: str, module_data: Sequence[ModuleData]) -> None:
+        """Add the definitions in the `module_data` of the file `label`. Raises SnapshotInvalid if they cannot
+        be read, or if an index is refused or differs from an earlier file's."""
+        records = [one for one in module_data if one.module_type in RECORD_TYPES]
+        if not records:
+            return
+        try:
+            definitions, infos = load_index_records(self._binary, self._modules, records)
+        except UnreadableRecords as error:
+            raise SnapshotInvalid(f"{label}: it has index definitions, and {error}") from None
+        except RefusedIndex as error:
+            raise SnapshotInvalid(f"{label}: {error}: drop it on the source, and save again") from None
+        for name, index in definitions.indexes.items():
+            schema = _schema(infos[name])
+            if self.schemas.setdefault(name, schema) != schema:
+                raise SnapshotInvalid(f"{label}: the index {printable(name)} differs from another file's")
+            self.indexes.setdefault(name, index)
+        self.aliases = {**definitions.aliases, **self.aliases}
+        for name, terms in definitions.dictionaries.items():
+            self.dictionaries[name] = terms | self.dictionaries.get(name, frozenset())
+
+    def check_names(self) -> None:
+        """Raise SnapshotInvalid if a cluster would refuse the name of an index, alias or dictionary."""
+        for kind, names in (
+            ("index", self.indexes),
+            ("alias", self.aliases),
+            ("dictionary", self.dictionaries),
+        ):
+            for name in names:
+                try:
+                    check_name(name, kind)
+                except Err as error:
+                    raise SnapshotInvalid(
+                        f"the {kind} {printable(name)} is refused ({error.text}): remove it on the source, "
+                        "and save again"
+                    ) from None
+
+
 class IndexRestore:
-    """The index definitions of a restore's sources, and their transfer to the target."""
+    """The transfer of index definitions to the target of a restore."""
 
     def __init__(self, target: Target, sources: Sequence[Source], report: Report) -> None:
-        """Read the definitions. Raises AzimuthError if they cannot be restored into `target`."""
+        """Read the definitions of `sources`. Raises AzimuthError if they cannot be restored into `target`."""
         self._target = target
-        self._indexes: dict[bytes, Index] = {}
-        self._aliases: dict[bytes, bytes] = {}
-        self._dictionaries: dict[bytes, frozenset[bytes]] = {}
-        self._schemas: dict[bytes, object] = {}
+        self._wanted = SourceIndexes(find_engine(target.config.engine_path), target.module_files)
         self._existing = self._list_indexes() if target.module_files else None
         if self._existing is None:
             return
         # The first shard of a snapshot has the cluster's definitions. Other files may be of different
         # servers.
-        for source in sources[:1] if sources[0].manifest else sources:
+        for source in sources[:1] if sources and sources[0].manifest else sources:
             self._read(source, report)
-        for name in sorted(self._existing & self._indexes.keys()):
-            if self._schema_in_target(name) != self._schemas[name]:
+        self.check_existing(self._wanted)
+
+    def check_existing(self, wanted: SourceIndexes) -> None:
+        """Raise ConfigError if the target has one of the `wanted` indexes with another schema."""
+        for name in sorted((self._existing or set()) & wanted.indexes.keys()):
+            if self._schema_in_target(name) != wanted.schemas[name]:
                 raise ConfigError(
                     f"the cluster has an index {printable(name)} with other prefixes or fields than the one "
                     "to restore: drop it with FT.DROPINDEX"
@@ -68,45 +120,22 @@ class IndexRestore:
                 found = read_module_data(file.pieces())
         except RdbError as error:
             raise SnapshotInvalid(f"{source.label}: {error}") from None
-        records = [one for one in found if one.module_type in RECORD_TYPES]
-        if not records:
-            return
-        definitions, schemas = self._load(source.label, records)
-        for name, index in definitions.indexes.items():
-            if self._schemas.setdefault(name, schemas[name]) != schemas[name]:
-                raise SnapshotInvalid(
-                    f"{source.label}: the index {printable(name)} differs from another file's"
-                )
-            self._indexes.setdefault(name, index)
-        self._aliases = {**definitions.aliases, **self._aliases}
-        for name, terms in definitions.dictionaries.items():
-            self._dictionaries[name] = terms | self._dictionaries.get(name, frozenset())
-
-    def _load(self, label: str, records: Sequence[ModuleData]) -> tuple[Definitions, dict[bytes, object]]:
-        """Load only the module's `records` into an engine. Returns its definitions, and each index's
-        schema."""
-        binary = find_engine(self._target.config.engine_path)
-        try:
-            definitions, infos = load_index_records(binary, self._target.module_files, records)
-        except UnreadableRecords as error:
-            raise SnapshotInvalid(f"{label}: it has index definitions, and {error}") from None
-        except RefusedIndex as error:
-            raise SnapshotInvalid(f"{label}: {error}: drop it on the source, and save again") from None
-        return definitions, {name: _schema(info) for name, info in infos.items()}
+        self._wanted.add(source.label, found)
 
     def finish(self) -> None:
         """Create what the target lacks, and verify that all shards have every index. Raises RestoreFailed."""
-        wanted = Definitions(self._indexes, self._aliases, self._dictionaries)
+        indexes = self._wanted.indexes
+        wanted = Definitions(indexes, self._wanted.aliases, self._wanted.dictionaries)
         if not wanted:
             return
         present = {
-            name: self._indexes[name]._replace(synonyms=self._synonyms(name) & self._indexes[name].synonyms)
-            for name in (self._list_indexes() or set()) & self._indexes.keys()
+            name: indexes[name]._replace(synonyms=self._synonyms(name) & indexes[name].synonyms)
+            for name in (self._list_indexes() or set()) & indexes.keys()
         }
         for change in Definitions(present).changes_to(wanted):
             for words in _in_parts(change.words):
                 self._ask(words, tolerated="Index already exists")  # it was sent again after a failover
-        for name, schema in self._schemas.items():
+        for name, schema in self._wanted.schemas.items():
             if self._schema_in_target(name) != schema:
                 raise RestoreFailed(f"the index {printable(name)} differs from the one that was restored")
 

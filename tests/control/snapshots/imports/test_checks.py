@@ -3,7 +3,10 @@
 import gzip
 import io
 import tarfile
+from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,13 +21,17 @@ from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
 from azimuth.cluster.control.snapshots.imports.inputs import InputFile
 from azimuth.cluster.control.snapshots.imports.run import import_files
 from azimuth.cluster.control.snapshots.imports.survey import Survey
+from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore
+from azimuth.cluster.control.snapshots.restore.run import file_source
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.rdb.encoding import encode_time
 from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.modules import find_modules
 from tests.control.snapshots.conftest import LIBRARY, Valkey
 from tests.rdb import samples
 from tests.rdb.samples import AT_MS, MODULE_ITEMS, lengths, module_id, rdb_file, record, strings
-from tests.support.modules import JSON, needs_modules
+from tests.search.engines import search_engine
+from tests.support.modules import JSON, SEARCH, needs_modules
 
 OPTIONS = UpOptions(shards=1)
 
@@ -139,6 +146,72 @@ def test_only_values_of_the_clusters_modules_pass(backup):
     assert run(backup, {"a.rdb": rdb_file(14, json)}, options=options).keys == 1
     with pytest.raises(AzimuthError, match=r"1 key cannot .* 'filter': .* MBbloom--"):
         run(backup, {"a.rdb": rdb_file(14, json, document(b"filter", "MBbloom--"))}, options=options)
+
+
+def file_with_indexes(*commands):
+    with search_engine() as engine:
+        for command in commands:
+            engine.must(*([command] if isinstance(command, str) else command))
+        engine.must("SAVE")
+        return Path(engine.must("CONFIG GET dir")[1].decode(), "dump.rdb").read_bytes()
+
+
+@needs_modules
+@pytest.mark.parametrize(
+    ("commands", "message"),
+    [
+        (
+            ["FT.CREATE r FILTER @a%@b SCHEMA a NUMERIC b NUMERIC"],
+            r"b.rdb: the index 'r' is refused \(The div",
+        ),
+        (["FT.CREATE t TEMPORARY 900 SCHEMA a TAG"], "b.rdb: the index 't' is TEMPORARY"),
+        (["FT.CREATE i SCHEMA other TAG"], "b.rdb: the index .*i.* differs from another file's"),
+        ([(b"FT.DICTADD", b"two\nlines", b"term")], "the dictionary .* must not contain a line break"),
+    ],
+)
+def test_index_definitions_are_refused_before_a_cluster_is_created(backup, monkeypatch, commands, message):
+    monkeypatch.setattr(
+        "azimuth.cluster.control.snapshots.imports.run.restore_sources",
+        lambda *args, **options: pytest.fail("the restore has begun"),
+    )
+    files = {"a.rdb": file_with_indexes("FT.CREATE i SCHEMA a TAG"), "b.rdb": file_with_indexes(*commands)}
+    for dry_run in (True, False):
+        with pytest.raises(AzimuthError, match=message):
+            run(backup, files, dry_run=dry_run, options=replace(OPTIONS, modules=(JSON, SEARCH)))
+
+
+@needs_modules
+def test_dry_run_accepts_valid_indexes_and_those_that_are_left_out(backup):
+    valid = file_with_indexes("FT.CREATE i SCHEMA a TAG", "FT.ALIASADD alias i", "FT.DICTADD words one")
+    options = replace(OPTIONS, modules=(JSON, SEARCH))
+    assert run(backup, {"a.rdb": valid, "b.rdb": valid}, options=options).warnings == []
+    temporary = file_with_indexes("FT.CREATE t TEMPORARY 900 SCHEMA a TAG")
+    assert "ft_index0" in "".join(run(backup, {"a.rdb": temporary}).warnings)
+
+
+@needs_modules
+def test_dry_run_and_restore_both_compare_indexes_with_those_of_a_running_cluster(backup, monkeypatch):
+    path, config = backup / "a.rdb", up.plan(replace(OPTIONS, modules=(JSON, SEARCH)))
+    path.write_bytes(file_with_indexes("FT.CREATE i SCHEMA a TAG", "FT.ALIASADD alias i"))
+    launcher, sources = SimpleNamespace(config=config, directory=backup), [file_source(path)]
+    with search_engine() as engine:
+        target = SimpleNamespace(
+            config=config,
+            module_files=find_modules(config.modules),
+            check_libraries=lambda libraries: None,
+            ask_first_shard=lambda words: engine.must(*words),
+        )
+        monkeypatch.setattr(
+            "azimuth.cluster.control.snapshots.imports.run._empty_target", lambda *args: nullcontext(target)
+        )
+        engine.must("FT.CREATE i SCHEMA other TAG")
+        with pytest.raises(AzimuthError, match=r"the cluster has an index .* with other prefixes or fields"):
+            import_files([str(path)], launcher, None, no_report, may_pause=False, dry_run=True)
+        with pytest.raises(AzimuthError, match=r"the cluster has an index .* with other prefixes or fields"):
+            IndexRestore(target, sources, no_report)
+        engine.must("FT.DROPINDEX i")
+        IndexRestore(target, sources, no_report).finish()
+        assert engine.must("FT.SEARCH alias *") == [0]
 
 
 def surveyed(path, data, **options):
