@@ -20,7 +20,7 @@ from azimuth.cluster.control.local.up import NEW_KEY_FILE, asked_provider, check
 from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.control.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets
+from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets, load_set
 from azimuth.cluster.control.snapshots.data_files import WrappedKey
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.rewrap import SnapshotKey, check_wrapped_key, master_key_of, rewrap_set
@@ -173,16 +173,35 @@ def _check_snapshots(
     for place in dict.fromkeys([*own, *stores]):
         try:
             store = open_repository(place)
-            sets = [found for found in list_sets(store).sets if found.key is not None]
+            sets, unreadable = _list_encrypted(store)
             archives = _archive_keys(RepositoryStore(store))
-            if place in stores and not (sets or archives or store.list("")):
+            if place in stores and not (sets or unreadable or archives or store.list("")):
                 raise ConfigError("it is empty or does not exist")
         except AzimuthError as error:
             checked.append(SnapshotKey(place, "", "", f"cannot be checked: {error}"))
             continue
         owners = [*(_snapshot_owner(store, found) for found in sets), *archives]
         checked += [_check_owner(store.location, owner, config, rotation) for owner in owners]
+        checked += [
+            SnapshotKey(
+                store.location, name, "", f"cannot be checked: {why}; repair it, or move it out of the store"
+            )
+            for name, why in sorted(unreadable.items())
+        ]
     return checked
+
+
+def _list_encrypted(store: SnapshotRepository) -> tuple[list[SnapshotSet], dict[str, str]]:
+    """Return the encrypted snapshots of `store`, and by name the error of each folder or manifest that cannot
+    be read. Snapshots with damaged data files are included, because a copy can repair them."""
+    listing = list_sets(store)
+    sets, unreadable = list(listing.sets), dict(listing.unreadable)
+    for name in listing.damaged:
+        try:
+            sets.append(load_set(store, name))
+        except AzimuthError as error:
+            unreadable[name] = str(error)
+    return [found for found in sets if found.key is not None], unreadable
 
 
 class _KeyOwner(NamedTuple):

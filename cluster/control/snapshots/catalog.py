@@ -20,7 +20,7 @@ import secrets
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -254,15 +254,19 @@ class Listing:
     sets: list[SnapshotSet]  # oldest first
     damaged: dict[str, str]  # name -> what is wrong with the manifest or a data file
     unfinished: list[str]  # names that have only snapshot files, but no manifest
+    unreadable: dict[str, str] = field(default_factory=dict)  # name -> why the folder cannot be listed
 
 
 def list_sets(store: SnapshotRepository) -> Listing:
     """List the snapshots of a store. Other folders are not entered, because a log archive can be large."""
     folders = [name for name in store.folders("") if _NAME.fullmatch(name) or _AUTOMATIC.fullmatch(name)]
     sizes: dict[str, int] = {}
+    unreadable = {}
     for name in folders:
-        with suppress(FolderUnreadable):  # it may belong to another user or program
+        try:
             sizes.update(store.list(f"{name}/"))
+        except FolderUnreadable as error:  # it may belong to another user or program
+            unreadable[name] = str(error)
     names: dict[str, list[str]] = {}
     for key in sizes:
         names.setdefault(key.partition("/")[0], []).append(key)
@@ -279,7 +283,7 @@ def list_sets(store: SnapshotRepository) -> Listing:
             continue  # deleted meanwhile
     sets.sort(key=lambda each: (each.created_ms, each.name))
     unfinished = sorted(name for name in names.keys() - complete if all(map(_is_ours, names[name])))
-    return Listing(sets, damaged, unfinished)
+    return Listing(sets, damaged, unfinished, unreadable)
 
 
 def delete_set(store: SnapshotRepository, name: str) -> bool:

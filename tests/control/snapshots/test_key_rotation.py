@@ -18,6 +18,7 @@ from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from tests.control.snapshots.test_create import NOW, FakeNodes, make_launcher
+from tests.control.snapshots.test_store import make_unreadable
 
 DOWN = "0001-003"
 
@@ -209,6 +210,38 @@ def test_rotation_is_incomplete_if_a_snapshot_or_store_cannot_be_read(cluster, c
     troubles = cluster.keys("rotate", *change.begin(), "--store", str(tmp_path / "misspelled"))
     assert troubles.keys() == {"locked", ""}
     assert change.old_name in troubles["locked"] and "cannot be checked" in troubles[""]
+
+
+@pytest.fixture
+def cluster_with_key_file(tmp_path, monkeypatch):
+    (tmp_path / "master.keys").write_text("A" * 43 + "=\n")
+    return Cluster(tmp_path / "cluster", f"file:{tmp_path / 'master.keys'}", monkeypatch)
+
+
+def test_rotation_is_incomplete_if_one_snapshot_folder_is_unreadable(cluster_with_key_file, monkeypatch):
+    cluster = cluster_with_key_file
+    cluster.snapshot("readable")
+    cluster.snapshot("unreadable")
+    with monkeypatch.context() as patch:
+        make_unreadable(cluster.directory / "snapshots" / "unreadable", patch)
+        for command in ("rotate", "status"):
+            troubles = cluster.keys(command)
+            assert list(troubles) == ["unreadable"] and "permission denied" in troubles["unreadable"]
+    assert cluster.keys("rotate") == {}
+
+
+def test_rotation_covers_damaged_snapshots_or_reports_them(cluster_with_key_file, tmp_path):
+    """A damaged snapshot can be repaired from a copy, after the old key has been deleted."""
+    cluster, key_file = cluster_with_key_file, tmp_path / "master.keys"
+    cluster.snapshot("incomplete")
+    cluster.snapshot("truncated")
+    (data,) = (cluster.directory / "snapshots" / "incomplete").glob("*/0001.rdb")
+    data.rename(tmp_path / "data")
+    (cluster.directory / "snapshots" / "truncated" / "manifest.json").write_text("{")
+    assert list(cluster.keys("rotate")) == ["truncated"]
+    key_file.write_text(key_file.read_text().splitlines()[-1])
+    (tmp_path / "data").rename(data)
+    assert cluster.read("incomplete") == b"data of shard 0001"
 
 
 def test_snapshots_follow_a_change_from_one_key_command_to_another(tmp_path, monkeypatch):
