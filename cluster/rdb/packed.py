@@ -66,6 +66,14 @@ def listpack(data: bytes) -> Iterator[bytes]:
     return (element for element, _ in _listpack_entries(data))
 
 
+def listpack_elements(data: bytes) -> Iterator[bytes]:
+    """Yield the elements of a listpack one at a time, so that the caller can pause between them."""
+    try:
+        yield from (element for element, _ in _listpack_entries(data))
+    except (IndexError, KeyError):
+        raise RdbError("damaged: a listpack cannot be decoded") from None
+
+
 def without_padding(data: bytes) -> bytes:
     """Return a listpack in the form that Valkey 9.1 requires. Returns `data` itself if it has that form.
 

@@ -8,7 +8,7 @@ import re
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-from azimuth.cluster.rdb.buffer import Buffer, Reading
+from azimuth.cluster.rdb.buffer import Buffer
 from azimuth.cluster.rdb.encoding import (
     TIME_BYTES,
     VALKEY_VERSION,
@@ -33,10 +33,12 @@ from azimuth.cluster.rdb.values import (
     SINGLE_STRING_TYPES,
     Kind,
     Section,
+    Sections,
     Type,
     ValueReader,
     discarded,
     module_type_name,
+    skipped,
 )
 
 HEADER_BYTES: Final = 9
@@ -259,7 +261,7 @@ class Parser:
             for section in sections:
                 if section is None:
                     yield None
-                elif not values.refusal:
+                elif not values.refusal and section.kind is not Kind.PROGRESS:
                     held.append(section)
                     size += len(section.data)
                     if size > self._record_bytes_max:  # hold one section back, because it may be the last
@@ -307,9 +309,9 @@ class Parser:
                 "save it again when the move has ended"
             )
         elif not is_valkey and opcode == KEY_METADATA:
-            yield from skip_key_metadata(buffer, self._values)
+            yield from discarded(skip_key_metadata(buffer, self._values))
         elif not is_valkey and opcode == _HASH_TEMPLATE:
-            yield from self._values.read_template()
+            yield from discarded(self._values.read_template())
         elif is_valkey or opcode != _NO_EVICT:
             raise RdbError(f"it has a record of kind {opcode}, which Azimuth does not know")
 
@@ -343,12 +345,12 @@ def parse_header(header: bytes) -> int:
     return version
 
 
-def skip_key_metadata(buffer: Buffer, values: ValueReader) -> Reading[None]:
+def skip_key_metadata(buffer: Buffer, values: ValueReader) -> Sections:
     """Skip the data that modules of Redis 8.6 have attached to the next key."""
     values.omissions.add("the metadata that modules attached to keys")
     for _ in range((yield from buffer.read(read_length))):
         yield from buffer.raw(skip_bytes(4))
-        yield from discarded(values.module_data())
+        yield from skipped(values.module_data())
 
 
 def read_byte(data: bytes, at: int) -> tuple[int, int]:

@@ -1,7 +1,6 @@
 """The payloads of DUMP and RESTORE: a type, a value, the RDB version in 2 bytes, and a checksum."""
 
 from collections.abc import Container, Generator
-from itertools import islice
 from typing import Final
 
 from azimuth.cluster.rdb import bloom
@@ -15,7 +14,7 @@ from azimuth.cluster.rdb.encoding import (
     read_length,
 )
 from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadata
-from azimuth.cluster.rdb.values import Type, ValueReader, module_refusal, module_type_name
+from azimuth.cluster.rdb.values import Kind, Sections, Type, ValueReader, module_refusal, module_type_name
 
 _TRAILER_BYTES: Final = 10
 _OLDEST_ENGINE_VERSION: Final = 10  # of Redis 7.0
@@ -24,7 +23,7 @@ _NEWER_TYPES: Final[dict[int, int]] = {
     Type.STREAM_3: COMMON_VERSION,
     Type.HASH_EXPIRING: VALKEY_VERSION,
 }
-# A listpack is decoded in one step, during which a node does nothing else. Redis's default limit is 64 kB.
+# A listpack is decompressed in one step, which blocks the node. Redis's default limit is 64 kB.
 _LISTPACK_BYTES_MAX: Final = 4 << 20
 _LISTPACK_TYPES: Final = range(Type.STREAM_1, Type.STREAM_3 + 1)
 _REDIS_EXPIRING_TYPES: Final = range(22, 26)
@@ -111,23 +110,31 @@ def _read_value(buffer: Buffer, values: ValueReader) -> Generator[None, None, tu
     """Return the type and the value in `buffer`, converted to the engine's format."""
     if buffer.data[0] == KEY_METADATA:
         buffer.at = 1
-        if list(islice(skip_key_metadata(buffer, values), 1)) or buffer.at == len(buffer.data):
+        yield from _join_in_steps(skip_key_metadata(buffer, values), values)
+        if buffer.at == len(buffer.data):
             raise RdbError(_INCOMPLETE)
     number, buffer.at = read_byte(buffer.data, buffer.at)
     if number == Type.MODULE:  # only the engine knows which modules it has
         return number, buffer.data[buffer.at :]
     value_type, sections = values.read(number)
-    parts, work = [], 0
+    return value_type, (yield from _join_in_steps(sections, values))
+
+
+def _join_in_steps(sections: Sections, values: ValueReader) -> Generator[None, None, bytes]:
+    """Return the value that `sections` form, and yield after each step of work. Raises RdbError if the input
+    ends early, or if `values` refuses the value."""
+    value, work = bytearray(), 0
     for section in sections:
         if section is None:
             raise RdbError(_INCOMPLETE)
         if values.refusal:
             break
-        parts.append(section.data)
+        if section.kind is not Kind.PROGRESS:
+            value += section.data
         work += len(section.data) + _SECTION_WORK
         if work > _STEP_WORK:
             work = 0
             yield
     if values.refusal:
         raise RdbError(values.refusal)
-    return value_type, b"".join(parts)
+    return bytes(value)

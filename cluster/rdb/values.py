@@ -4,6 +4,9 @@ A value is read as a sequence of sections, so that it need not be in memory as a
 are the value in the engine's format. Values that the engine reads are copied without being decoded; the
 engine validates them.
 
+A caller can pause only between sections. So a loop over input that is buffered or left out yields sections of
+the kind PROGRESS, which are not part of the value.
+
 | Redis type | becomes |
 |---|---|
 | hash with expiring fields (7.4) | Valkey's hash with expiring fields |
@@ -13,9 +16,11 @@ engine validates them.
 | any listpack with padding (7.0) | a listpack without it: see `packed.without_padding` |
 """
 
+import heapq
 from collections.abc import Callable, Container, Generator, Iterator
 from enum import Enum, IntEnum, auto
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from azimuth.cluster.rdb import bloom, packed
@@ -42,6 +47,7 @@ from azimuth.cluster.rdb.encoding import (
 EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
 ID_BYTES: Final = 16  # size of a stream entry's id
 NO_EXPIRY: Final = -1
+_MERGED_IDS_MAX: Final = 1024  # in one section of released stream entries
 _MODULE_NAME_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
 
@@ -89,6 +95,7 @@ class Kind(Enum):
     GROUP_PENDING = auto()  # pending entries: id, time and count of delivery
     CONSUMER = auto()  # a consumer's name and times
     CONSUMER_PENDING = auto()  # the ids of a consumer's pending entries
+    PROGRESS = auto()  # not part of the value; its size measures the work since the previous section
 
 
 class Section(NamedTuple):
@@ -212,11 +219,16 @@ class ValueReader:
                     f"the name of a hash field that expires exceeds {EXPIRING_FIELD_BYTES_MAX} bytes"
                 )
 
-    def _listpack(self) -> Reading[list[bytes]]:
+    def _listpack(self) -> Generator[Section | None, None, list[bytes]]:
+        """Read a listpack, and return its decoded elements."""
         string = yield from self._buffer.raw(skip_string)
         if read_string_header(string, 0)[0][1] > self._listpack_bytes_max:
             raise RdbError(f"it is a listpack of more than {self._listpack_bytes_max >> 20} MB")
-        return packed.listpack(read_string(string, 0)[0])
+        items = []
+        for item in packed.listpack_elements(read_string(string, 0)[0]):
+            items.append(item)
+            yield Section(Kind.PROGRESS, item)
+        return items
 
     # -- modules --
 
@@ -273,10 +285,12 @@ class ValueReader:
         if has_minimum:
             yield from self._buffer.read(read_time)
         items = yield from self._listpack()
-        if len(items) % 3 or not all(time.isdigit() and len(time) < 20 for time in items[2::3]):
+        if len(items) % 3:
             raise RdbError("damaged: a hash field has no valid expiry")
         yield Section(Kind.COUNT, encode_length(len(items) // 3))
         for name, value, time in zip(items[::3], items[1::3], items[2::3], strict=True):
+            if not time.isdigit() or len(time) >= 20:
+                raise RdbError("damaged: a hash field has no valid expiry")
             field = encode_string(name) + encode_string(value)
             yield Section(Kind.ELEMENTS, self._expiring_field(field, int(time)))
 
@@ -288,28 +302,31 @@ class ValueReader:
 
     # -- Redis's hashes with templates, which store the field names that many hashes share only once --
 
-    def read_template(self) -> Reading[None]:
+    def read_template(self) -> Sections:
         """Read the definition of a hash template, to which later values of the file refer."""
         number = yield from self._buffer.read(read_length)
         self._templates[number] = yield from self._strings((yield from self._buffer.read(read_length)))
 
-    def _strings(self, count: int) -> Reading[list[bytes]]:
+    def _strings(self, count: int) -> Generator[Section | None, None, list[bytes]]:
+        """Read `count` strings, and return them undecoded."""
         strings = []
         for _ in range(count):
             strings.append((yield from self._buffer.raw(skip_string)))
+            yield Section(Kind.PROGRESS, strings[-1])
         return strings
 
     def _template_hash(self, *, is_packed: bool, is_reference: bool) -> Sections:
         names: list[bytes] | None = None
+        encode_name: Callable[[bytes], bytes] = bytes  # only the elements of a listpack are decoded
         if not is_reference and (yield from self._buffer.read(read_length)):
             names = yield from self._strings((yield from self._buffer.read(read_length)))
         elif not is_reference:
-            names = list(map(encode_string, (yield from self._listpack())))
+            names, encode_name = (yield from self._listpack()), encode_string
         if is_packed:  # the first item is the template's number
             items = yield from self._listpack()
             if is_reference and items and items[0].isdigit():
                 names = self._templates.get(int(items[0][:20]))
-            values = list(map(encode_string, items[1:]))
+            values = items[1:]
         else:
             if is_reference:
                 names = self._templates.get((yield from self._buffer.read(read_length)))
@@ -317,7 +334,8 @@ class ValueReader:
         if names is None or len(names) != len(values):
             raise RdbError("damaged: a hash does not match its template")
         yield Section(Kind.COUNT, encode_length(len(names)))
-        yield from (Section(Kind.ELEMENTS, name + value) for name, value in zip(names, values, strict=True))
+        for name, value in zip(names, values, strict=True):
+            yield Section(Kind.ELEMENTS, encode_name(name) + (encode_string(value) if is_packed else value))
 
     # -- streams --
 
@@ -349,30 +367,37 @@ class ValueReader:
         The engine needs a consumer for each pending entry, so one is added. That changes the count before
         the consumers, so they are buffered: 16 bytes for each pending entry.
         """
-        consumers = yield from _collected(self._consumers(_STREAM_5))
-        _, *released = yield from _collected(self._collection(skip_bytes(ID_BYTES)))
-        if released:
-            run = b"".join(section.data for section in released)
-            ids = sorted(run[at : at + ID_BYTES] for at in range(0, len(run), ID_BYTES))
-            names = {read_string(data, 0)[0] for kind, data in consumers if kind is Kind.CONSUMER}
-            name = b""
-            while name in names:
-                name += b"_"
+        consumers, name_sizes = list[Section](), set[int]()
+        for section in self._consumers(_STREAM_5):
+            if section is not None:
+                consumers.append(section)
+                if section.kind is Kind.CONSUMER:
+                    name_sizes.add(read_string_header(section.data, 0)[0][1])
+            yield _as_progress(section)
+        count, runs = (yield from self._buffer.read(read_length)), list[list[bytes]]()
+        for run in self._buffer.runs(count, skip_bytes(ID_BYTES)):
+            if run is not None:
+                runs.append(sorted(run[at : at + ID_BYTES] for at in range(0, len(run), ID_BYTES)))
+            yield None if run is None else Section(Kind.PROGRESS, run)
+        if count:
+            name = b"_" * min(set(range(len(name_sizes) + 1)) - name_sizes)  # no other name has this size
             consumers[0] = Section(Kind.COUNT, encode_length(read_length(consumers[0].data, 0)[0] + 1))
             consumers += [
                 Section(Kind.CONSUMER, encode_string(name) + encode_time(0) + encode_time(-1)),
-                Section(Kind.COUNT, encode_length(len(ids))),
-                Section(Kind.CONSUMER_PENDING, b"".join(ids)),
+                Section(Kind.COUNT, encode_length(count)),
             ]
         yield from consumers
+        ids = heapq.merge(*runs)
+        while merged := b"".join(islice(ids, _MERGED_IDS_MAX)):
+            yield Section(Kind.CONSUMER_PENDING, merged)
 
-    def _skip_producers(self) -> Reading[None]:
+    def _skip_producers(self) -> Sections:
         """Skip the ids by which a stream of Redis 8.6 recognizes a repeated XADD."""
         yield from self._buffer.raw(_skip_lengths(2))
         for _ in range((yield from self._buffer.read(read_length))):
-            yield from self._buffer.raw(skip_string)
+            yield Section(Kind.PROGRESS, (yield from self._buffer.raw(skip_string)))
             self.omissions.add("the streams' records of idempotent producers (XADD IDMP)")
-            yield from discarded(self._collection(skip_all(skip_string, _skip_lengths(2))))
+            yield from skipped(self._collection(skip_all(skip_string, _skip_lengths(2))))
         yield from self._buffer.raw(_skip_lengths(2))
 
     # -- arrays --
@@ -382,7 +407,8 @@ class ValueReader:
         count = yield from self._buffer.read(read_length)
         if (yield from self._buffer.read(read_length)):  # whether it has an insert position
             yield from self._buffer.read(read_length)
-        yield from (None for run in self._buffer.runs(count, _skip_array_element) if run is None)
+        for run in self._buffer.runs(count, _skip_array_element):
+            yield None if run is None else Section(Kind.PROGRESS, run)
 
 
 def skip_module_data(data: bytes, at: int) -> int:
@@ -398,14 +424,13 @@ def discarded(sections: Sections) -> Reading[None]:
     yield from (None for section in sections if section is None)
 
 
-def _collected(sections: Sections) -> Reading[list[Section]]:
-    found = []
-    for section in sections:
-        if section is None:
-            yield None
-        else:
-            found.append(section)
-    return found
+def skipped(sections: Sections) -> Sections:
+    """Leave `sections` out of a value, but yield them as progress, so that the caller can pause."""
+    return map(_as_progress, sections)
+
+
+def _as_progress(section: Section | None) -> Section | None:
+    return None if section is None else Section(Kind.PROGRESS, section.data)
 
 
 def _skip_lengths(count: int) -> Skip:
