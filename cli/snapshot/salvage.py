@@ -32,7 +32,7 @@ SHOWN_MAX = 5  # damaged places of one copy, or slot ranges
     multiple=True,
     help="A surviving node's data directory, a copy of it, or the name of a node in --dir. May be repeated.",
 )
-@click.option("--partial", is_flag=True, help="Leave out the shards of which nothing has survived.")
+@click.option("--partial", is_flag=True, help="Leave out the shards and slots of which nothing has survived.")
 @click.option("--key", help="The master key of encrypted data, such as file:PATH.  [default: the cluster's]")
 @click.option("--engine", help="Replay the log with another server program.  [default: the cluster's]")
 @module_option
@@ -154,6 +154,12 @@ def _warnings(done: "Salvaged") -> Iterator[str]:
             yield f"{shard}: the writes of entries {index + 1} to {copy.known_index} are missing."
     if done.slots.doubtful:
         yield f"slots {_slots_text(done.slots.doubtful)} were moving, so their keys may be missing."
+    for shard, slots in sorted(done.slots.unlisted.items()):
+        yield (
+            f"all keys of slots {_slots_text(slots)} are missing: they moved to shard {shard}, which "
+            "cluster.toml does not list, and no surviving copy records a later move. If that shard was not "
+            "removed, salvage again with a newer cluster.toml."
+        )
     if done.missing_shards:
         yield (
             f"shard {', '.join(done.missing_shards)} is left out: all keys of slots "

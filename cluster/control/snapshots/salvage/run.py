@@ -46,7 +46,7 @@ from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 @dataclass(frozen=True, slots=True)
 class SalvageOptions:
     places: Sequence[str] = ()  # data directories, or the names of nodes
-    partial: bool = False  # leave out the shards that have no copy
+    partial: bool = False  # leave out the shards and slots that have no copy
     key_provider: str = ""
     engine: str | None = None
     modules: Sequence[str] = ()
@@ -122,7 +122,8 @@ class _Salvage:
         missing = [] if config is None else self._add_other_shards(config.topology.shards)
         # The first file supplies the functions, and a shard that serves has the newest.
         copies = sorted(self._copies.values(), key=lambda copy: (copy.path is not None, copy.shard))
-        slots = plan_slots({it.shard: it.history.slots for it in copies}, config.topology if config else None)
+        records = {copy.shard: copy.history.slots for copy in copies}
+        slots = plan_slots(records, config.topology if config else None, partial=self._options.partial)
         snapshot, keys = self._store_copies(name, copies, slots)
         copies.sort(key=lambda copy: copy.shard)
         return Salvaged(snapshot, copies, keys, slots, missing, config is not None, self._unused)

@@ -10,8 +10,9 @@ from functools import reduce
 from typing import NamedTuple
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, clipped
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
+from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Slot
 
 
@@ -19,23 +20,31 @@ class SlotPlan(NamedTuple):
     supplied: dict[str, list[Slot]]  # by shard: the slots whose keys are taken from its copy
     doubtful: list[Slot]  # they were moving, so some of their keys may be missing
     uncovered: list[Slot]  # no copy has them
+    unlisted: dict[str, list[Slot]]  # uncovered slots by their last known owner, which the topology lacks
 
 
-def plan_slots(records: Mapping[str, SlotRecord], topology: Topology | None) -> SlotPlan:
+def plan_slots(
+    records: Mapping[str, SlotRecord], topology: Topology | None, *, partial: bool = False
+) -> SlotPlan:
     """Assign the slots to the shards whose copies have the slot `records`.
 
     Without `topology` there must be one copy, which gets all slots that it has not given away. Raises
-    ConfigError if a slot has moved to a shard that the topology lacks.
+    ConfigError if a slot has moved to a shard that the topology lacks, unless `partial` is set. Either the
+    topology is outdated then, or that shard was removed and no copy records the slot's next move.
     """
     newest = reduce(Ownership.merged, (record.ownership for record in records.values()), Ownership())
+    plan = SlotPlan({shard: [] for shard in records}, [], [], {})
     if topology is not None:
-        for run in newest.runs:
-            if run.since.shard not in (*(shard.id for shard in topology.shards), *records):
-                raise ConfigError(
-                    f"slots have moved to shard {run.since.shard}, which cluster.toml does not list: use a "
-                    "newer copy of that file"
-                )
-    plan = SlotPlan({shard: [] for shard in records}, [], [])
+        for first, last, (_, receiver) in newest.runs:
+            if receiver not in (*(each.id for each in topology.shards), *records):
+                plan.unlisted.setdefault(receiver, []).extend(map(Slot, range(first, last + 1)))
+    if plan.unlisted and not partial:
+        shard, slots = min(plan.unlisted.items())
+        raise ConfigError(
+            f"slots {clipped(', '.join(map(str, ranges_of(slots))), 80)} have moved to shard {shard}, which "
+            "cluster.toml does not list. If that shard was added later, use a newer copy of the file. If it "
+            "was removed, no surviving copy has these slots: leave their keys out with --partial"
+        )
     for slot in map(Slot, range(SLOT_COUNT)):
         since = newest.since(slot)
         first_owner = next(iter(records)) if topology is None else topology.shard_of_slot(slot).id

@@ -2,7 +2,9 @@
 
 import pytest
 
+from azimuth.cli.snapshot.salvage import _warnings
 from azimuth.cluster.az.topology import plan_topology
+from azimuth.cluster.control.snapshots.salvage.run import Salvaged
 from azimuth.cluster.control.snapshots.salvage.slots import plan_slots
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.shard.routing.slot_ownership import Incoming, MoveId, Ownership, SlotRecord
@@ -49,3 +51,16 @@ def test_slots_of_a_missing_shard_are_uncovered():
 def test_outdated_topology_is_refused():
     with pytest.raises(ConfigError, match="shard 0003"):
         plan_slots({"0001": SlotRecord(1, Ownership().given(SLOT, "0003"))}, TOPOLOGY)
+
+
+@pytest.mark.parametrize("others", [{}, {"0002": UNAWARE}], ids=["owner lost", "owner stale"])
+def test_slot_that_moved_to_a_removed_shard_is_left_out_of_a_partial_snapshot(others):
+    """The slot moved from shard 0001 to 0003, and on to 0002 when 0003 was removed."""
+    records = {"0001": SlotRecord(1, Ownership().given(SLOT, "0003")), **others}
+    with pytest.raises(ConfigError, match=r"slots 5 have moved to shard 0003.*--partial"):
+        plan_slots(records, TOPOLOGY)
+    plan = plan_slots(records, TOPOLOGY, partial=True)
+    assert plan.unlisted == {"0003": [5]} and 5 in plan.uncovered
+    assert sorted(sum(plan.supplied.values(), plan.uncovered)) == list(range(SLOT_COUNT))
+    warnings = _warnings(Salvaged(None, [], {}, plan, [], knows_layout=True))
+    assert any("slots 5 " in text and "shard 0003" in text for text in warnings)
