@@ -67,8 +67,12 @@ def choose_plan(store: RepositoryStore, cluster_id: str, time_ms: int | None, re
         archive = summarize(catalog)
         if archive.unreachable_ms or not archive.ranges:
             gap = f" has a gap: {archive.unreachable_text()};" if archive.unreachable_ms else ":"
-            cause = "" if archive.unreachable_ms or archive.damage else _why_empty(catalog)
-            raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}{cause}")
+            detail = "" if archive.unreachable_ms or archive.damage else _why_empty(catalog)
+            if archive.ranges:
+                detail = (
+                    f". For the newest of these times, use `--to-time {time_text(archive.ranges[-1][1])}`"
+                )
+            raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}{detail}")
         time_ms = archive.ranges[-1][1]
     deadline = time.monotonic() + RUNNING_LAG_MS / 1000
     while True:

@@ -1,6 +1,7 @@
 """Finds the log archives in a store, and the times that each can restore."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -11,7 +12,7 @@ from azimuth.cluster.node.archive.archiver import LAG_MS_MAX
 from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids, read_cluster_info
 from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.objects import ArchiveDamaged, ArchiveObjectMissing
-from azimuth.cluster.shard.archive.plan import restorable_ranges
+from azimuth.cluster.shard.archive.plan import last_slot_owners, restorable_ranges
 
 RELISTINGS: Final = 5
 RANGES_SHOWN: Final = 5
@@ -27,7 +28,7 @@ class ArchiveSummary:
     encrypted: bool = False
     damage: str = ""  # why the ranges could not be determined
     unreachable_ms: int = 0  # the newest archived time, if a gap separates it from the last range
-    missing: tuple[str, ...] = ()  # what each shard lacks, if its newest generation has a gap
+    missing: tuple[str, ...] = ()  # what each shard lacks, if its log has a gap or ends early
 
     @property
     def label(self) -> str:
@@ -71,7 +72,9 @@ def summarize(catalog: Catalog) -> ArchiveSummary:
             for shard, generations in catalog.shards.items()
             if generations and (text := generations[-1].describe_missing())
         )
-        return ArchiveSummary(cluster, ranges, encrypted, "", _unreachable_ms(catalog, ranges), missing)
+        if unreachable_ms := _unreachable_ms(catalog, ranges):
+            missing += _describe_early_ends(catalog, ranges, unreachable_ms)
+        return ArchiveSummary(cluster, ranges, encrypted, "", unreachable_ms, missing)
     except ArchiveDamaged as error:
         return ArchiveSummary(cluster, [], damage=str(error))
 
@@ -90,6 +93,21 @@ def _unreachable_ms(catalog: Catalog, ranges: list[tuple[int, int]]) -> int:
         ),
         default=0,
     )
+
+
+def _describe_early_ends(catalog: Catalog, ranges: list[tuple[int, int]], newest_ms: int) -> tuple[str, ...]:
+    """Describe each shard that still owns slots, and whose log ends with `ranges` or long before `newest_ms`.
+    A removed shard owns no slots, so it is not listed."""
+    limit_ms = max(ranges[-1][1] + 1000 if ranges else 1, newest_ms - LAG_MS_MAX)
+    texts = []
+    with suppress(ArchiveDamaged):  # a damaged last segment must not hide the ranges before it
+        for shard in with_relisting(catalog, last_slot_owners):
+            end_ms = max((each.max_ms for each in catalog.shards.get(shard, ())), default=0)
+            if not end_ms:
+                texts.append(f"shard {shard} has archived no log")
+            elif end_ms < limit_ms:
+                texts.append(f"the log of shard {shard} ends at {time_text(end_ms)}")
+    return tuple(texts)
 
 
 def list_archives(store: RepositoryStore) -> list[ArchiveSummary]:

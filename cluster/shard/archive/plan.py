@@ -21,7 +21,7 @@ from azimuth.cluster.shard.archive.catalog import Catalog, Generation
 from azimuth.cluster.shard.archive.layout import Base, SegmentHeader, SlotChange
 from azimuth.cluster.shard.archive.timeline import DISTANCE_MS_MAX, Point
 from azimuth.cluster.shard.modules import highest
-from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
+from azimuth.cluster.shard.routing.slot_ownership import Ownership, SlotRecord
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId, Slot
 
@@ -126,6 +126,22 @@ def _cut_at(shard: ShardId, generation: Generation, header: SegmentHeader, point
 
 
 # -- slots ---------------------------------------------------------------------------------------------------
+
+
+def last_slot_owners(catalog: Catalog) -> list[ShardId]:
+    """Return the sorted shards that own a slot according to the last archived slot records. Raises
+    ArchiveDamaged."""
+    newest, initial = Ownership(), dict[ShardId, list[SlotRange]]()
+    for shard, generations in catalog.shards.items():
+        if tails := [each.tail for each in generations if each.tail is not None]:
+            header = catalog.header(tails[-1])
+            newest = newest.merged(header.changes[-1].record.ownership)
+            initial[shard] = list(map(parse_slot_range, header.initial_slots))
+    owners = {run.since.shard for run in newest.runs}
+    for shard, ranges in initial.items():
+        if any(newest.since(Slot(slot)) is None for first, last in ranges for slot in range(first, last + 1)):
+            owners.add(shard)
+    return sorted(owners)
 
 
 def _bounds(catalog: Catalog, cuts: Mapping[ShardId, _Cut]) -> list[int]:

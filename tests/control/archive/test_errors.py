@@ -6,7 +6,8 @@ from azimuth.cluster.control.archive.choose import choose_plan
 from azimuth.cluster.control.archive.restore import _suggest_earlier_time
 from azimuth.cluster.control.archive.times import parse_time
 from azimuth.cluster.errors import SnapshotInvalid
-from tests.shard.archive.support import CLUSTER, keys_at, restored
+from azimuth.cluster.shard.routing.slot_ownership import Ownership
+from tests.shard.archive.support import CLUSTER, ShardLog, keys_at, restored
 from tests.shard.archive.test_objects import archived, keys_of, segments
 
 
@@ -37,6 +38,33 @@ def test_a_missing_shard_is_named_by_its_slot() -> None:
     error = error_of_latest(archived(3, shard="0002", slots=()).store)
     assert "the shard that owned slot 0" in error
     assert "objects of shard 0002 only" in error
+
+
+@pytest.mark.parametrize("removed_at", [3, 12], ids=["removed earlier", "removed later"])
+def test_a_shard_whose_log_ends_early_is_named_with_the_time_to_restore(removed_at: int) -> None:
+    running = ShardLog(slots=["0-8191"])
+    stopped = ShardLog(running.store, "0002", ["8192-16382"])
+    removed = ShardLog(running.store, "0003", ["16383"])
+    for second in range(1, 80):
+        for log, last in ((running, 80), (stopped, 9), (removed, removed_at + 1)):
+            if second <= last:
+                log.second(second)
+        if second == removed_at:
+            for log in (running, removed):
+                log.set_ownership(Ownership().given([16383], "0001"))
+    error = error_of_latest(running.store)
+    assert "(the log of shard 0002 ends at 1970-01-01T00:00:09Z)" in error
+    assert "`--to-time 1970-01-01T00:00:09Z`" in error
+    assert choose_plan(running.store, CLUSTER.cluster_id, 9_000, lambda *progress: None).plan.time_ms == 9_000
+
+
+def test_a_shard_that_got_slots_and_has_no_archive_is_named() -> None:
+    log = ShardLog()
+    for second in range(1, 80):
+        log.second(second)
+        if second == 5:
+            log.set_ownership(Ownership().given([5], "0002"))
+    assert "(shard 0002 has archived no log)" in error_of_latest(log.store)
 
 
 def test_a_damaged_segment_names_a_time_that_can_be_restored() -> None:
