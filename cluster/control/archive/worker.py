@@ -6,33 +6,45 @@ pickled, and answers each call with its result or its error. It exits when the n
 
 import os
 import signal
+import time
 from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
+from typing import Final
 
 from azimuth.cluster.control.archive.keys import open_or_create_keys
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.snapshots.locations import open_repository
+from azimuth.cluster.control.snapshots.store import DirectoryRepository, StoreError
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
+from azimuth.cluster.shard.archive.layout import shard_folder
 from azimuth.cluster.shard.archive.writer import ArchivePolicy, ShardWriter
+
+CLEANUP_INTERVAL_S: Final = 3_600
+TEMPORARY_AGE_S: Final = 86_400  # far longer than any write takes, also that of a former primary
 
 
 def serve(connection: Connection) -> None:
     location, cluster, shard, key_provider = connection.recv()
     if key_provider:
         leave_no_core()
-    writer = None
+    writer, repository, next_cleanup_s = None, None, time.monotonic()
     while True:
         work = connection.recv()
         try:
             if writer is None:
-                store = RepositoryStore(open_repository(location))
+                repository = open_repository(location)
+                store = RepositoryStore(repository)
                 open_keys = partial(open_or_create_keys, store, cluster.cluster_id, key_provider)
                 writer = ShardWriter(store, cluster, shard, open_keys, ArchivePolicy())
             connection.send(work(writer))
         except AzimuthError as error:
             connection.send(AzimuthError(str(error)))
+        if isinstance(repository, DirectoryRepository) and time.monotonic() >= next_cleanup_s:
+            next_cleanup_s = time.monotonic() + CLEANUP_INTERVAL_S
+            with suppress(StoreError):  # the writer's own calls report a store that fails
+                repository.delete_temporary_files(shard_folder(cluster.cluster_id, shard), TEMPORARY_AGE_S)
 
 
 def main() -> None:

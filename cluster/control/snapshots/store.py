@@ -9,6 +9,7 @@ import errno
 import os
 import re
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,6 +22,7 @@ CHUNK_BYTES: Final = 1 << 20
 OBJECT_BYTES_MAX: Final = 16 << 20  # limit for `read`
 KEY_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]+(/[A-Za-z0-9._-]+)*")
 _TEMPORARY: Final = ".new-"
+_TEMPORARY_NAME: Final = re.compile(r"\.new-[0-9a-f]{16}")
 _NO_LINKS: Final = {errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EMLINK}
 
 OnBytes = Callable[[int], None]  # progress callback; gets the number of bytes transferred since the last call
@@ -190,6 +192,16 @@ class DirectoryRepository:
             if top.parent.is_dir():
                 sync_directory(top.parent)
             self._remove_empty_above(top)
+
+    def delete_temporary_files(self, prefix: str, age_min_s: float) -> None:
+        """Delete the temporary files under the folder `prefix` that have not changed for `age_min_s`. A
+        killed writer leaves such a file. A writer that still needed the file would fail with StoreError."""
+        with self._translated_errors(prefix):
+            for directory, _, names in os.walk(self._root / prefix, onerror=_raise_unless_missing):
+                for path in (Path(directory, name) for name in names if _TEMPORARY_NAME.fullmatch(name)):
+                    with suppress(FileNotFoundError):  # its writer has renamed it meanwhile
+                        if time.time() - path.lstat().st_mtime >= age_min_s:
+                            path.unlink()
 
     def _remove_empty_above(self, path: Path) -> None:
         """Remove the empty parent directories of `path`, up to the root."""
