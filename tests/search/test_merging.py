@@ -214,3 +214,52 @@ def test_word_is_misspelled_only_if_no_shard_has_it(engines, protocol):
             target("HSET", number, "body", word)
     command = ("FT.SPELLCHECK", "idx", "helo rare unheard")
     assert shards.call(*command, protocol=protocol) == single.call(*command, protocol=protocol)
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize(
+    ("options", "is_merged"),
+    [
+        ("SORTBY plain HIGHLIGHT", False),
+        ("SORTBY plain HIGHLIGHT FIELDS 1 plain TAGS [ ]", False),
+        ("SORTBY plain SUMMARIZE LEN 1", False),
+        ("SORTBY plain SUMMARIZE FIELDS 1 stored SEPARATOR pear", True),
+        ("SORTBY plain HIGHLIGHT RETURN 1 stored", True),
+        ("SORTBY plain HIGHLIGHT NOCONTENT", True),
+        ("SORTBY stored HIGHLIGHT", True),
+        ("SORTBY stored SUMMARIZE LEN 1", True),
+    ],
+)
+def test_highlighting_does_not_change_the_order_of_hits(engines, options, is_merged, protocol):
+    shards, single = Shards(engines[:3]), engines[3]
+    for target in (shards.write, single.must):
+        target("FT.CREATE idx SCHEMA plain TEXT stored TEXT SORTABLE")
+        for number, text in enumerate(["aa pear", "bb pear", "pear cc", "mm pear", "pear aa", "qq pear"]):
+            target("HSET", number, "plain", text, "stored", text)
+    command = f"FT.SEARCH idx pear {options}"
+    got, wanted = (unordered_fields(one.call(command, protocol=protocol)) for one in (shards, single))
+    if is_merged:
+        assert got == wanted
+    else:
+        assert_error(got, "SORTBY a field that HIGHLIGHT or SUMMARIZE changes")
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_groups_whose_keys_differ_after_a_null_byte_stay_separate(engines, protocol):
+    shards, single = Shards(engines[:3]), engines[3]
+    for target in (shards.write, single.must):
+        target("FT.CREATE idx SCHEMA n NUMERIC")
+        for number in range(12):
+            target("HSET", number, "n", number, "owner", [b"x", b"x\0a", b"x\0b"][number % 3])
+    command = "FT.AGGREGATE idx * LOAD 1 owner GROUPBY 1 @owner REDUCE SUM 1 @n AS sum SORTBY 1 @sum"
+    assert rows_of(shards.call(command, protocol=protocol)) == rows_of(
+        single.call(command, protocol=protocol)
+    )
+
+
+@pytest.mark.parametrize("operator", ["==", "!=", "<", "<=", ">", ">="])
+def test_result_of_a_division_by_zero_compares_as_in_one_engine(engines, operator):
+    shards, single = filled(engines)
+    command = ("FT.AGGREGATE", "idx", "*", "GROUPBY", 0, "REDUCE", "COUNT", 0, "AS", "n")
+    command += ("APPLY", f"(@n / (@n - @n)) {operator} 1", "AS", "x")
+    assert rows_of(shards.call(*command)) == rows_of(single.call(*command))

@@ -72,3 +72,57 @@ def test_stock_engine_crashes(name):
 def test_queries_within_the_limits_are_answered():
     replies = run_on_stock_engine([plan(command).words for command in HARMLESS])
     assert [reply[0] for reply in replies] == [1] * len(HARMLESS)
+
+
+def plan_words(*words):
+    """Plan an FT.SEARCH or FT.PROFILE whose arguments may contain white space."""
+    args = [word.encode() for word in words]
+    if words[0] == "FT.PROFILE":
+        return plan_profile(args, has_one_shard=True)
+    return plan_search(args, 2, has_one_shard=True)
+
+
+@pytest.mark.parametrize("head", ["SEARCH QUERY", "AGGREGATE LIMITED QUERY"])
+@pytest.mark.parametrize("query", ["ismissing(@m)", "a -ISMISSING (@m)"])
+def test_profile_of_ismissing_is_refused(head, query):
+    with pytest.raises(Err, match="can crash the search module"):
+        plan_words("FT.PROFILE", "i", *head.split(), query, "DIALECT", "2")
+    plan_words("FT.SEARCH", "i", query, "DIALECT", "2")
+
+
+EXPLAINED = ("@t:{xx*}", "WITHSCORES", "EXPLAINSCORE", "SCORER")
+TWO_LINES = ("*", "APPLY", "'a\\\r\\\nb'", "AS", "x")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("FT.SEARCH", "i", *EXPLAINED, "BM25STD"),
+        ("FT.SEARCH", "i", *EXPLAINED, "BM25STD\0"),
+        ("FT.PROFILE", "i", "SEARCH", "QUERY", *EXPLAINED, "BM25STD"),
+        ("FT.PROFILE", "i", "AGGREGATE", "QUERY", *TWO_LINES),
+        ("FT.PROFILE", "i", "AGGREGATE", "QUERY", "*", "FILTER", TWO_LINES[2]),
+    ],
+)
+def test_query_whose_reply_could_have_an_unescaped_line_break_is_refused(words):
+    """The node would read the rest of such a reply as the replies to other clients' queries."""
+    with pytest.raises(Err, match="line break"):
+        plan_words(*words)
+
+
+@pytest.mark.parametrize("head", ["AGGREGATE\0 QUERY", "SEARCH LIMITED\0 QUERY"])
+def test_profile_keyword_with_a_null_byte_is_refused(head):
+    """The module ignores the null byte, so it would read other options than those that were checked."""
+    with pytest.raises(Err, match="null byte"):
+        plan_words("FT.PROFILE", "i", *head.split(), "VERBATIM")
+
+
+@needs_modules
+@pytest.mark.parametrize("scorer", ["TFIDF", "TFIDF.DOCNORM", "BM25", "DISMAX", "DOCSCORE", "HAMMING"])
+def test_other_scorers_explain_a_tag_with_a_line_break_in_one_reply(engines, scorer):
+    engine = engines[0]
+    engine.must("FT.CREATE i SCHEMA t TAG")
+    engine.must("HSET", "k", "t", "xx\r\n+y")
+    words = plan_words("FT.SEARCH", "i", *EXPLAINED, scorer).words
+    assert engine.must(*words)[:2] == [1, b"k"]
+    assert engine.must("PING") == b"PONG"

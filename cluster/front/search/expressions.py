@@ -172,4 +172,6 @@ def _operate(symbol: bytes, left: Any, right: Any) -> float:
             raise Err("Could not convert value to a number")
     if symbol in _ARITHMETIC:
         return _calculate(_ARITHMETIC[symbol], left, right)
+    if isinstance(left, float) and isinstance(right, float) and (math.isnan(left) or math.isnan(right)):
+        left = right = 0.0  # in the engine, NaN equals every number
     return float((left == right) == (symbol == b"==") if is_equality else _COMPARISONS[symbol](left, right))

@@ -116,7 +116,7 @@ class Grouping:
         """Combine the shards' rows that belong to the same group."""
         groups: dict[tuple[Any, ...], list[Row]] = {}
         for row in rows:
-            groups.setdefault(tuple(_hashable(row.values[key]) for key in self._keys), []).append(row)
+            groups.setdefault(tuple(_group_key(row, key) for key in self._keys), []).append(row)
         return [self._combine(parts) for parts in groups.values()]
 
     def _combine(self, parts: Sequence[Row]) -> Row:
@@ -131,8 +131,11 @@ class Grouping:
         return merged
 
 
-def _hashable(value: Value) -> object:
-    """Return a hashable form of a group's key, in which NaN equals NaN."""
+def _group_key(row: Row, name: bytes) -> object:
+    """Return a hashable form of a row's field `name`, in which NaN equals NaN."""
+    value, shown = row.values[name], row.shown.get(name)
+    if isinstance(value, bytes) and isinstance(shown, bytes) and shown.startswith(value + b"\0"):
+        return shown  # a typed string ends at its first null byte
     return (value.hex(),) if isinstance(value, float) else value
 
 

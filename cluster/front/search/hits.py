@@ -22,7 +22,14 @@ from azimuth.cluster.front.search.options import (
     whole_number,
     words_of,
 )
-from azimuth.cluster.front.search.plan import MERGED_ROWS_MAX, Plan, Words, check_row_count, only_reply
+from azimuth.cluster.front.search.plan import (
+    MERGED_ROWS_MAX,
+    Plan,
+    Words,
+    check_row_count,
+    not_mergeable,
+    only_reply,
+)
 from azimuth.cluster.front.search.rows import (
     DEFAULT_LIMIT,
     MISSING,
@@ -67,6 +74,18 @@ def page_of(limit: Option) -> tuple[int, int]:
     return whole_number(offset, b"LIMIT"), whole_number(count, b"LIMIT")
 
 
+def _markers_in(field: bytes, options: Sequence[Option]) -> list[bytes]:
+    """Return the strings that HIGHLIGHT and SUMMARIZE among `options` insert into the value of `field`."""
+    markers = list[bytes]()
+    for option in options:
+        if field in (option.clauses.get(b"FIELDS") or (field,)):
+            if option.name == b"HIGHLIGHT":
+                markers += option.clauses.get(b"TAGS", (b"<b>",))
+            elif option.name == b"SUMMARIZE":
+                markers += option.clauses.get(b"SEPARATOR", (b"... ",))
+    return [marker for marker in markers if marker]
+
+
 class _Search:
     def __init__(
         self, query: bytes, options: Sequence[Option], offset: int, count: int, protocol: int
@@ -76,6 +95,7 @@ class _Search:
         self._knn = find_knn(query, named)
         sort = named.get(b"SORTBY")
         self._sort_field = None if sort is None else sort.arguments[0]
+        self._markers = [] if sort is None else _markers_in(sort.arguments[0], options)
         self._is_descending = sort is None or b"DESC" in sort.clauses
         self._is_sorted_by_distance = self._knn is not None and self._knn.distance == self._sort_field
         counting = [option.name for option in options if option.name in (b"WITHCOUNT", b"WITHOUTCOUNT")]
@@ -150,8 +170,19 @@ class _Search:
             value = float(score[0] if isinstance(score, list) else score)  # a list has an explanation
         else:
             value = MISSING if parts[b"sortkey"] is None else from_typed(parts[b"sortkey"])
+            self._check_not_highlighted(value, parts.get(b"extra_attributes"))
         if self._knn is None:
             return _Hit(value, 0.0, parts)
         typed = parts[b"sortkey" if self._is_sorted_by_distance else b"required_fields"]
         distance = from_typed(typed[self._knn.distance] if isinstance(typed, dict) else typed)
         return _Hit(value, checked_distance(distance), parts)
+
+    def _check_not_highlighted(self, sort_value: object, fields: Any) -> None:
+        """Raise Err if a hit's sort key is the highlighted or summarized text in its `fields`. The engine
+        sorts by the original text, but returns that as the sort key only if the field is SORTABLE."""
+        has_marker = isinstance(sort_value, bytes) and any(marker in sort_value for marker in self._markers)
+        if has_marker and sort_value in replies.as_map(fields or {}).values():
+            raise not_mergeable(
+                "SORTBY a field that HIGHLIGHT or SUMMARIZE changes",
+                "make the field SORTABLE, or name only other fields after FIELDS",
+            )

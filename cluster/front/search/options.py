@@ -80,7 +80,21 @@ def split_options(args: Sequence[bytes], syntaxes: Mapping[bytes, Syntax]) -> li
         elif name in (b"RETURN", b"LOAD"):
             check_returned_fields(arguments)
         options.append(Option(name, arguments, clauses, tuple(args[begin:at])))
+    _check_explanation(options)
     return options
+
+
+def _check_explanation(options: Sequence[Option]) -> None:
+    """Raise Err if the options ask for an explanation of BM25STD scores. RediSearch 2.10 writes the matching
+    tags into simple strings. After a line break in a tag, the node would read the rest of the reply as the
+    replies to other clients' queries."""
+    scorers = [option.arguments[0] for option in options if option.name == b"SCORER"]
+    is_explained = any(option.name == b"EXPLAINSCORE" for option in options)
+    if is_explained and any(scorer.startswith(b"BM25STD") for scorer in scorers):
+        raise Err(
+            "EXPLAINSCORE with SCORER BM25STD is refused, because a line break in a tag would corrupt the "
+            "search module's reply: omit EXPLAINSCORE, or use another scorer"
+        )
 
 
 def take(args: Sequence[bytes], at: int, count: int, option: bytes) -> tuple[Words, int]:

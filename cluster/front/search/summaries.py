@@ -73,14 +73,23 @@ def plan_tag_values(args: Sequence[bytes], protocol: int) -> Plan:
 
 
 def plan_profile(args: Sequence[bytes], *, has_one_shard: bool) -> Plan:
-    """Plan `FT.PROFILE index SEARCH|AGGREGATE [LIMITED] QUERY query …`. Raises Err with several shards."""
+    """Plan `FT.PROFILE index SEARCH|AGGREGATE [LIMITED] QUERY query …`. Raises Err with several shards,
+    and if the module cannot profile the query safely."""
     if not has_one_shard:
         raise not_mergeable("FT.PROFILE", "use FT.EXPLAIN to see how a query is read")
     words = [word.upper() for word in args[:5]]
     first_option = 6 if b"LIMITED" in words[3:4] else 5
     syntaxes = AGGREGATE_OPTIONS if b"AGGREGATE" in words[2:3] else SEARCH_OPTIONS
-    if any(option.name == b"WITHCURSOR" for option in split_options(args[first_option:], syntaxes)):
-        raise Err("FT.PROFILE does not support cursors")
+    if any(b"\0" in word for word in args[2 : first_option - 1]):  # the module ignores the rest of the word
+        raise Err("The keywords of FT.PROFILE must not contain a null byte")
+    if any(b"ismissing" in query.lower() for query in args[first_option - 1 : first_option]):
+        raise Err("FT.PROFILE of a query with ismissing() can crash the search module: use FT.EXPLAIN")
+    for option in split_options(args[first_option:], syntaxes):
+        if option.name == b"WITHCURSOR":
+            raise Err("FT.PROFILE does not support cursors")
+        # The profile shows an expression in a simple string, which a line break would end early.
+        if option.name in (b"APPLY", b"FILTER") and b"\n" in option.arguments[0]:
+            raise Err("An expression in FT.PROFILE must not contain a line break")
 
     def merge(shard_replies: Sequence[bytes]) -> bytes:
         # The engine returns a profile's partial results even if timeouts are errors.
