@@ -3,6 +3,7 @@ nothing."""
 
 import json
 import random
+import struct
 
 import hiredis
 import pytest
@@ -167,6 +168,23 @@ def test_random_updates_do_not_crash_the_engine(front, seed):
         except ConnectionError:
             pytest.fail(f"{command} crashed the engine on {document}")
     assert 0 < refused < 150
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_oversized_header_of_a_bloom_filter_is_refused(front, way):
+    front.engine.call(b"BF.RESERVE", b"small", b"0.01", b"1000")
+    _, header = front.engine.call(b"BF.SCANDUMP", b"small", b"0")
+
+    def load(*sizes_mb):
+        filters = b"".join(struct.pack("<QQ", mb << 20, mb << 23) + header[36:] for mb in sizes_mb)
+        changed = header[:8] + struct.pack("<I", len(sizes_mb)) + header[12:20] + filters
+        return front(way, [b"BF.LOADCHUNK", b"k", b"1", changed])
+
+    for sizes_mb in ([513], [1, 256, 256], [1 << 20]):
+        assert "limit is 512 MB" in str(load(*sizes_mb)), sizes_mb
+    assert "OOM" in str(load(200))
+    assert front.engine.call(b"EXISTS", b"k") == 0
+    assert load(1, 2) == b"OK"
 
 
 @pytest.mark.parametrize("way", WAYS)
