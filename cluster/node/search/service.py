@@ -347,8 +347,14 @@ class Search:
         def on_deleted(before: list[bytes], gathered: Gathered) -> None:
             if error := _first_error(gathered.replies):
                 raise Err(error[1:-2].decode("utf-8", "replace"))
-            if all(reply == _NOTHING_LEFT or reply in before for reply in gathered.replies):
+            unfinished = [reply for reply in gathered.replies if reply != _NOTHING_LEFT]
+            if not unfinished:
                 self.definitions.ask((b"FT.DROPINDEX", index.name), call.on_done)
+            elif all(reply in before for reply in unfinished):
+                raise Err(
+                    "The index still lists documents after their deletion, for example keys of another "
+                    "database: drop it without DD, and delete the keys with SCAN and UNLINK"
+                )
             else:
                 self._ask(call, query, partial(on_deleted, gathered.replies), writes=True, on_error=on_error)
 
