@@ -1,5 +1,6 @@
 """Tests that the merged replies of three real engines equal the reply of one that holds all documents."""
 
+import json
 from functools import partial
 from random import Random
 
@@ -263,3 +264,143 @@ def test_result_of_a_division_by_zero_compares_as_in_one_engine(engines, operato
     command = ("FT.AGGREGATE", "idx", "*", "GROUPBY", 0, "REDUCE", "COUNT", 0, "AS", "n")
     command += ("APPLY", f"(@n / (@n - @n)) {operator} 1", "AS", "x")
     assert rows_of(shards.call(*command)) == rows_of(single.call(*command))
+
+
+def placed(engines, definition, *documents):
+    """Return shards and one engine with an index and documents. Each of `documents` lists the values of the
+    field `v` on one shard."""
+    shards, single = Shards(engines[: len(documents)]), engines[3]
+    for engine in (*shards.engines, single):
+        engine.must(f"FT.CREATE idx {definition}")
+    for shard, values in enumerate(documents):
+        for number, value in enumerate(values):
+            key = f"doc:{shard}:{number}"
+            for engine in (engines[shard], single):
+                if "ON JSON" in definition:
+                    engine.must("JSON.SET", key, "$", json.dumps({} if value is ... else {"v": value}))
+                else:
+                    engine.must("HSET", key, "other", 1, *(() if value is ... else ("v", value)))
+    return shards, single
+
+
+def assert_same_rows(shards, single, *command):
+    for protocol in (2, 3):
+        got, wanted = (one.call(*command, protocol=protocol) for one in (shards, single))
+        assert not isinstance(got, hiredis.ReplyError), (command, got)
+        assert rows_of(got) == rows_of(wanted), command
+
+
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "SCHEMA v NUMERIC",
+        "SCHEMA v NUMERIC SORTABLE",
+        "SCHEMA v TAG",
+        "ON JSON SCHEMA $.v AS v NUMERIC",
+        "ON JSON SCHEMA $.v AS v NUMERIC SORTABLE",
+    ],
+)
+def test_sorting_after_loading_all_fields_gives_the_order_of_one_engine(engines, definition):
+    shards, single = placed(engines, definition, [9, 10, 100, ...], [2, 30, -1], [1000, 4.5])
+    for steps in (
+        "LOAD * SORTBY 1 @v",
+        "LOAD * SORTBY 2 @v DESC LIMIT 1 2",
+        "LOAD * SORTBY 1 @v MAX 3 DIALECT 3",
+        "LOAD * SORTBY 1 @v LIMIT 0 0",
+        "LOAD * SORTBY 1 @v LOAD 1 @__key",
+        "LOAD * LOAD 1 @v SORTBY 1 @v MAX 3",
+        "LOAD 1 @v LOAD * SORTBY 1 @v MAX 3",
+        "SORTBY 1 @v MAX 3 LOAD *",
+    ):
+        assert_same_rows(shards, single, f"FT.AGGREGATE idx * {steps}")
+
+
+def test_sorting_after_loading_all_fields_is_an_error_if_the_sorted_text_is_unknown(engines):
+    shards, _ = placed(engines, "SCHEMA v NUMERIC", [9, 10], [2])
+    assert_error(shards.call("FT.AGGREGATE idx * LOAD * SORTBY 1 @v LOAD 1 @v"), "instead of LOAD *")
+    shards.write("FT.ALTER idx SCHEMA ADD my-n NUMERIC")
+    shards.write("HSET doc:new my-n 1")
+    assert_error(shards.call("FT.AGGREGATE idx * LOAD * SORTBY 1 @my-n"), "instead of LOAD *")
+
+
+@pytest.mark.parametrize(
+    ("definition", "documents"),
+    [
+        ("SCHEMA v TAG", (["none", "none"], [5, 7])),
+        ("SCHEMA v TAG", (["none"], [-5, -7], [...])),
+        ("SCHEMA v TAG", (["none", 0, 3], [5])),
+        ("SCHEMA v TAG", (["none", "unknown"], [-5, 5])),
+        ("SCHEMA v TAG", (["none", "unknown"], ["none"])),
+        ("SCHEMA v TAG", ([0], [5])),
+        ("SCHEMA v NUMERIC", ([..., 0, ...], [5])),
+        ("SCHEMA v NUMERIC SORTABLE", ([0], [-5])),
+        ("SCHEMA v NUMERIC", (["-inf"], [-5], ["inf"])),
+        ("ON JSON SCHEMA $.v AS v NUMERIC", ([None, 0, 7, None], [5], [None])),
+    ],
+)
+def test_min_and_max_ignore_shards_without_numbers(engines, definition, documents):
+    command = "FT.AGGREGATE idx * GROUPBY 0 REDUCE MIN 1 @v REDUCE MAX 1 @v"
+    assert_same_rows(*placed(engines, definition, *documents), command)
+
+
+def test_min_of_distances_and_computed_values_may_be_zero(engines):
+    """The first query is that of redisvl's router."""
+    shards, single = Shards(engines[:3]), engines[3]
+    for target in (shards.write, single.must):
+        target("FT.CREATE idx SCHEMA route TAG v VECTOR FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC L2")
+        for number in range(6):
+            target("HSET", number, "route", "AB"[number % 2], "v", pack([number, 0, 0]))
+    query = ("@v:[VECTOR_RANGE 99 $blob]=>{$YIELD_DISTANCE_AS: far}", "PARAMS", 2, "blob", pack([0] * 3))
+    for steps in (
+        "GROUPBY 1 @route REDUCE MIN 1 far AS distance FILTER @distance<5 SORTBY 1 @distance MAX 2",
+        "LOAD 1 @route APPLY 0-@far AS x APPLY @far AS y APPLY lower(@route) AS z "
+        "GROUPBY 0 REDUCE MAX 1 @x REDUCE MIN 1 @y REDUCE TOLIST 1 @z REDUCE MIN 1 @z",
+    ):
+        assert_same_rows(shards, single, "FT.AGGREGATE", "idx", *query, "DIALECT", 2, *steps.split())
+
+
+def test_min_is_an_error_if_it_depends_on_whether_a_shard_has_a_zero(engines):
+    shards, single = placed(engines, "SCHEMA v TAG", ["none", "unknown"], [5])
+    assert_error(shards.call("FT.AGGREGATE idx * GROUPBY 0 REDUCE MIN 1 @v"), "have a number")
+    assert_same_rows(shards, single, "FT.AGGREGATE idx * GROUPBY 0 REDUCE MAX 1 @v")
+
+
+@pytest.mark.parametrize(
+    ("definition", "documents", "dialect", "is_merged"),
+    [
+        ("ON JSON SCHEMA $.v[*] AS v TAG", ([["a", "b"]], [["a", "c"]]), 3, False),
+        ("ON JSON SCHEMA $.v AS v TAG", ([["a", "b"]], [["a", "c"]]), 3, False),
+        ("ON JSON SCHEMA $.v[*] AS v NUMERIC", ([[1, 2]], [[1.0]]), 3, False),
+        ("ON JSON SCHEMA $.v[*] AS v TAG SORTABLE", ([["a", "b"]], [["a"]]), 2, False),
+        ("ON JSON SCHEMA $.v[*] AS v TAG", ([["a", "b"], ["c"]], [["a", "b"], ["b", "a"]]), 3, True),
+        ("ON JSON SCHEMA $.v AS v TAG", (["a", "b"], ["a", "c"]), 3, True),
+        ("ON JSON SCHEMA $.v[*] AS v TAG", ([["a", "b"]], [["a", "c"]]), 2, True),
+        ("ON JSON SCHEMA $.v AS v TAG", ([["a", "b"]], [["a", "c"]]), 2, True),
+        ("SCHEMA v TAG", (['["a","b"]'], ['["a","c"]', "[x", "[]", "[" * 5000]), 3, True),
+    ],
+)
+def test_distinct_json_values_are_those_of_one_engine_or_an_error(
+    engines, definition, documents, dialect, is_merged
+):
+    shards, single = placed(engines, definition, *documents)
+    for reducer in ("TOLIST", "COUNT_DISTINCT"):
+        command = f"FT.AGGREGATE idx * GROUPBY 0 REDUCE {reducer} 1 @v DIALECT {dialect}"
+        if is_merged:
+            assert_same_rows(shards, single, command)
+        else:
+            assert_error(shards.call(command), "LOAD the field and use DIALECT 2")
+            remedy = f"FT.AGGREGATE idx * LOAD 1 @v GROUPBY 0 REDUCE {reducer} 1 @v DIALECT 2"
+            assert_same_rows(shards, single, remedy)
+
+
+def test_extreme_numbers_after_grouping_are_those_of_one_engine_or_an_error(engines):
+    shards, single = placed(engines, "SCHEMA v NUMERIC", [1e19], [1e19 + 4096])
+    grouped = "FT.AGGREGATE idx * GROUPBY 0 REDUCE COUNT 0 AS n"
+    for expression in (
+        "0^-1", "0^-2", "0^-0.5", "-0^-1", "-0^-2", "-10^309", "-10^310", "ceil(log(0))", "floor(log(0))",
+        "ceil(-0.5)^-1", "floor(1/0)", "-9223372036854775808", "9e18%7", "-8%7", "(-7%7)^-1",
+    ):  # fmt: skip
+        assert_same_rows(shards, single, f"{grouped} APPLY {expression} AS x")
+    for expression in ("1e19%7", "-1e19%7", "(1/0)%7"):
+        assert_error(shards.call(f"{grouped} APPLY {expression} AS x"), "64-bit integer")
+    assert_error(shards.call("FT.AGGREGATE idx * GROUPBY 0 REDUCE TOLIST 1 @v"), "12 or more digits")

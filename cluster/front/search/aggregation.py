@@ -11,6 +11,7 @@ Refused across shards: a GROUPBY after KNN, SORTBY, LIMIT or another GROUPBY, an
 the node does not have.
 """
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -58,6 +59,7 @@ CURSOR_ROWS_MAX: Final = 1_000_000  # if the rows are only concatenated
 CURSOR_TIMEOUT_MS: Final = 3_000  # the default for a cursor, whose rows are all computed at once
 _STEPS: Final = frozenset(b"LOAD APPLY FILTER GROUPBY REDUCE SORTBY LIMIT".split())
 _NOT_FOR_SEARCH: Final = frozenset({b"ADDSCORES", b"FORMAT", b"WITHOUTCOUNT"})
+_NAME_IN_EXPRESSION: Final = re.compile(rb"\w+")
 
 Step = Callable[[list[Row]], list[Row]]
 
@@ -138,6 +140,10 @@ class _Arrangement:
     offset: int = 0
     count: int | None = None
     is_loaded_later: bool = False  # a LOAD follows, so the rows may show other values than were sorted
+    loaded_later: set[bytes] = field(default_factory=set)  # the names in those LOAD steps
+    follows_load_all: bool = False
+    # By sort key, the added field that shows whether the shard has sorted the key's values as strings.
+    string_flags: dict[bytes, bytes] = field(default_factory=dict)
 
     def add(self, option: Option) -> None:
         if option.name == b"LIMIT":
@@ -166,10 +172,37 @@ class _Arrangement:
         sort = () if self.sort is None else self.sort.words[: 2 + len(self.sort.arguments)]
         return *sort, b"LIMIT", b"0", b"%d" % min(count, MERGED_ROWS_MAX + 1)
 
+    def add_string_flags(self) -> Words:
+        """Return the steps that make a shard report which sort keys hold strings. `LOAD *` loads the numeric
+        fields of a hash as strings, and the engine sorts them so, but their typed values are numbers."""
+        words = list[bytes]()
+        for name in dict(self.keys):
+            if _NAME_IN_EXPRESSION.fullmatch(name):
+                flag = self.string_flags[name] = b"__azimuth_is_string_%b" % name
+                # lower() returns null for a number.
+                words += (b"APPLY", b"exists(@%b) && lower(@%b)" % (name, name), b"AS", flag)
+        return tuple(words)
+
     def run(self, rows: list[Row]) -> list[Row]:
         for name, descending in reversed(self.keys):
             rows = sort_by(rows, partial(self._sort_value, name), descending=descending)
-        return rows[self.offset : self.end]
+        rows = rows[self.offset : self.end]
+        for row in rows:
+            for flag in self.string_flags.values():
+                del row.shown[flag]
+        return rows
+
+    def _value_after_load_all(self, name: bytes, row: Row) -> Value:
+        """Return the value by which a shard has sorted a numeric field: its number or its string. Raises Err
+        if the row does not show that value."""
+        flag, shown = self.string_flags.get(name), row.shown.get(name)
+        if flag is not None and row.shown[flag] in (b"0", 0):
+            return row.values[name]
+        if flag is None or name in self.loaded_later or not isinstance(shown, bytes):
+            raise not_mergeable(
+                f"SORTBY {quoted(name)} after LOAD *", "name the fields in LOAD instead of LOAD *"
+            )
+        return shown
 
     def _sort_value(self, name: bytes, row: Row) -> Value | Missing:
         value, shown = row.values[name], row.shown.get(name, MISSING)
@@ -177,6 +210,8 @@ class _Arrangement:
             raise not_mergeable("SORTBY a list", "sort by a field with simple values")
         if value is None:
             return None if shown is None else MISSING
+        if isinstance(value, float) and self.follows_load_all:
+            return self._value_after_load_all(name, row)
         # The typed value of a SORTABLE field is in lower case, but the engine sorts by the loaded one.
         if isinstance(value, bytes) and isinstance(shown, bytes) and not self.is_loaded_later:
             return shown if _folded(shown) == _folded(value) else value
@@ -225,11 +260,15 @@ class _Pipeline:
         self.words += ask_typed(self._typed)
 
     def _plan_rows(self, steps: Sequence[Option | _Arrangement]) -> None:
-        arrangement = None
+        arrangement, has_loaded_all = None, False
         for step in steps:
             if isinstance(step, _Arrangement):
                 arrangement = step
-                self.words += step.words(step.end if self._knn is None else self._knn.nearest)
+                count = step.end if self._knn is None else self._knn.nearest
+                self.words += step.words(count)
+                if has_loaded_all and count:  # the engine does not load the sort keys for LIMIT 0 0
+                    step.follows_load_all = True
+                    self.words += step.add_string_flags()
                 self._typed += [name for name, _ in step.keys]
                 self._steps.append(step.run)
                 self._is_limited = True
@@ -242,6 +281,8 @@ class _Pipeline:
                     raise not_mergeable("An APPLY that replaces a sort field or distance", "use another name")
                 if step.name == b"LOAD" and arrangement is not None:
                     arrangement.is_loaded_later = True
+                    arrangement.loaded_later.update(name.removeprefix(b"@") for name in step.arguments)
+                has_loaded_all |= step.name == b"LOAD" and step.words[1] == b"*"
                 self.words += step.words
 
     def _plan_groups(self, group_by: Option, later: Sequence[Option]) -> None:

@@ -23,13 +23,39 @@ _TOKEN: Final = re.compile(
 _ESCAPE: Final = re.compile(rb"\\([^\w\x80-\xff]|_)")
 # From the lowest precedence to the highest. All are left-associative.
 _LEVELS: Final = [level.split() for level in (b"&& ||", b"== != < <= > >=", b"+ -", b"* / % ^")]
+
+
+def _remainder(left: float, right: float) -> float:
+    """Return the remainder of the truncated operands. Raises Err if `left` does not fit a 64-bit integer,
+    because the engine's result then depends on its processor."""
+    if not -(2**63) <= left < 2**63:
+        raise not_mergeable(
+            "% of a value that does not fit a 64-bit integer", "write @a - floor(@a / @b) * @b instead"
+        )
+    return math.fmod(math.trunc(left), math.trunc(right)) or 0.0  # never -0
+
+
+def _power(base: float, exponent: float) -> float:
+    """Raise `base` to `exponent` like C's pow, which returns a signed infinity where Python raises."""
+    infinity = math.copysign(math.inf, base) if exponent % 2 == 1 else math.inf
+    try:
+        return infinity if base == 0 and exponent < 0 else math.pow(base, exponent)
+    except OverflowError:
+        return infinity
+
+
+def _rounding(function: Callable[[float], int]) -> Callable[[float], float]:
+    """Make `math.ceil` or `math.floor` keep infinities, NaN and the sign of zero, as in C."""
+    return lambda number: math.copysign(function(number), number) if math.isfinite(number) else number
+
+
 _ARITHMETIC: Final[dict[bytes, Callable[[float, float], float]]] = {
     b"+": operator.add,
     b"-": operator.sub,
     b"*": operator.mul,
     b"/": operator.truediv,
-    b"%": lambda left, right: math.fmod(math.trunc(left), math.trunc(right)),
-    b"^": math.pow,
+    b"%": _remainder,
+    b"^": _power,
 }
 _COMPARISONS: Final = {b"<": operator.lt, b"<=": operator.le, b">": operator.gt, b">=": operator.ge}
 
@@ -49,8 +75,8 @@ def _numeric(function: Callable[[float], float]) -> Callable[[Value], Value]:
 
 _FUNCTIONS: Final[dict[bytes, Callable[[Value], Value]]] = {
     b"abs": _numeric(abs),
-    b"ceil": _numeric(math.ceil),
-    b"floor": _numeric(math.floor),
+    b"ceil": _numeric(_rounding(math.ceil)),
+    b"floor": _numeric(_rounding(math.floor)),
     b"sqrt": _numeric(math.sqrt),
     b"exp": _numeric(math.exp),
     b"log": _numeric(lambda number: math.log(number) if number else -math.inf),

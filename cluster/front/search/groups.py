@@ -1,8 +1,11 @@
 """Runs the GROUPBY of FT.AGGREGATE across shards: each shard reduces its own documents to partial results,
 and the node combines those of equal groups."""
 
+import json
+import math
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import Err
@@ -11,6 +14,8 @@ from azimuth.cluster.front.search.plan import Words, not_mergeable, quoted
 from azimuth.cluster.front.search.rows import Value, as_number, display, from_typed
 
 SHOWN_DIGITS: Final = 12  # of a number that is not whole, in a reply
+_DECIMAL: Final = re.compile(rb"[-+]?\d{1,99}(?:\.\d*)?")
+_MAY_BE_NUMBER: Final = re.compile(rb"\s*(?:[-+]?(?:[\d.]|inf|nan)|\Z)", re.IGNORECASE)  # for C's strtod
 
 
 class Row(NamedTuple):
@@ -20,9 +25,10 @@ class Row(NamedTuple):
     values: dict[bytes, Value]  # the exact values of the fields that the merge needs
 
 
-def _distinct(lists: Iterable[list[Any]]) -> list[Any]:
-    """Return the union of the shards' lists of distinct values. Raises Err if it cannot be told exactly."""
-    lists = list(lists)
+def _distinct(partials: Sequence[Any]) -> list[Any]:
+    """Return the union of the shards' lists of distinct values. Each of `partials` begins with a shard's list
+    and one of its typed values. Raises Err if the union cannot be determined exactly."""
+    lists = [partial[0] for partial in partials]
     if any(isinstance(item, list | dict) for items in lists for item in items):
         raise not_mergeable("A list of lists", "reduce a field with simple values")
     counts = Counter(item for items in lists for item in items)
@@ -30,22 +36,53 @@ def _distinct(lists: Iterable[list[Any]]) -> list[Any]:
         if count > 1 and _may_be_rounded(item):
             raise not_mergeable(
                 f"A list of numbers with {SHOWN_DIGITS} or more digits",
-                "round them with APPLY before GROUPBY",
+                "scale or round them with APPLY before GROUPBY",
             )
+    # A multi-value field has its first value as its typed value. A string is its own typed value.
+    has_json_strings = any(
+        _first_json_value(sample) is not None and sample in items for items, sample, *_ in partials
+    )
+    if not has_json_strings and _has_equal_first_values(counts):
+        raise not_mergeable(
+            "TOLIST or COUNT_DISTINCT of JSON arrays with the same first value",
+            "LOAD the field and use DIALECT 2",
+        )
     return list(counts)
+
+
+def _has_equal_first_values(items: Collection[bytes | None]) -> bool:
+    """Return whether a JSON array among `items` has the first value of another item. The engine compares the
+    values of a multi-value JSON field by the first only, and keeps the array that it finds first."""
+    firsts = [first for first in map(_first_json_value, items) if first is not None]
+    return len(set(firsts)) < len(firsts) or any(display(first) in items for first in firsts)
+
+
+def _first_json_value(shown: object) -> float | bytes | None:
+    """Return the value by which the engine compares the JSON array `shown`. Returns None if
+    `shown` is not a JSON array with elements."""
+    if not isinstance(shown, bytes) or shown[:1] != b"[":
+        return None
+    try:
+        first = json.loads(shown, parse_int=float)[0]
+        first = first[0] if isinstance(first, list) else first
+        if isinstance(first, float | bool):
+            return float(first)
+        return (first if isinstance(first, str) else json.dumps(first)).encode()
+    except (ValueError, IndexError, RecursionError):
+        return None
 
 
 def _may_be_rounded(shown: bytes | None) -> bool:
     """Return whether `shown` looks like a number that was rounded for a reply."""
-    if shown is None or b"." not in shown or as_number(shown) is None:
+    if shown is None or not (b"." in shown or b"e+" in shown) or as_number(shown) is None:
         return False
-    return len(shown.partition(b"e")[0].replace(b".", b"").lstrip(b"-0")) >= SHOWN_DIGITS
+    return b"e+" in shown or len(shown.partition(b"e")[0].replace(b".", b"").lstrip(b"-0")) >= SHOWN_DIGITS
 
 
 def _count_distinct(partials: Sequence[Any]) -> float:
-    if any(len(set(filter(_is_simple, items))) != count for items, count in partials):
+    if any(len(set(filter(_is_simple, items))) != count for items, _, count in partials):
         raise not_mergeable("COUNT_DISTINCT of lists or long numbers", "group by the field instead")
-    return float(sum(item is not None for item in _distinct(items for items, _ in partials)))
+    return float(sum(item is not None for item in _distinct(partials)))
 
 
 def _is_simple(item: object) -> bool:
@@ -61,22 +98,40 @@ def _sum(partials: Sequence[Any], at: int = 0) -> float:
     return float(sum(partial[at] for partial in partials))
 
 
-# MIN and MAX are 0 for a group without values, so a shard also reports whether it has any.
+def _extreme(choose: Callable[[Iterable[float]], float], partials: Sequence[Any]) -> float:
+    """Combine the shards' results of MIN or MAX with `choose`. A shard also returns 0 if it has no number or
+    the result is infinite, so its other partial results must show which case applies. Raises Err if they do
+    not, and the result depends on it."""
+    numbers, may_have_zero = list[float](), False
+    for extreme, distinct, total, sample in partials:
+        is_text = isinstance(sample, bytes) and not _MAY_BE_NUMBER.match(sample)
+        is_number = isinstance(sample, float) or (isinstance(sample, bytes) and _DECIMAL.fullmatch(sample))
+        if not extreme and sample in (math.inf, -math.inf):
+            numbers.append(sample)
+        elif extreme or total or is_number:
+            numbers.append(extreme)
+        elif distinct > is_text:
+            may_have_zero = True
+    result = choose(numbers or [0.0])
+    if may_have_zero and choose([result, 0.0]) != result:
+        raise not_mergeable(
+            "MIN or MAX of a field that also holds text or null",
+            "select the documents that have a number, for example with @field:[-inf +inf] on a NUMERIC field",
+        )
+    return 0.0 if math.isinf(result) else result
+
+
+# These partial results are the group's smallest and largest value, of any type.
+_SAMPLES: Final = (b"ASC", b"DESC")
 _REDUCERS: Final = {
     b"COUNT": _Reducer((b"COUNT",), _sum),
     b"SUM": _Reducer((b"SUM",), _sum),
     b"AVG": _Reducer((b"SUM", b"COUNT"), lambda partials: _sum(partials) / _sum(partials, 1)),
-    b"MIN": _Reducer(
-        (b"MIN", b"COUNT_DISTINCT"),
-        lambda partials: min((low for low, any_ in partials if any_), default=0.0),
-    ),
-    b"MAX": _Reducer(
-        (b"MAX", b"COUNT_DISTINCT"),
-        lambda partials: max((top for top, any_ in partials if any_), default=0.0),
-    ),
-    b"TOLIST": _Reducer((b"TOLIST",), lambda partials: _distinct(items for (items,) in partials)),
-    b"COUNT_DISTINCT": _Reducer((b"TOLIST", b"COUNT_DISTINCT"), _count_distinct),
-    b"COUNT_DISTINCTISH": _Reducer((b"TOLIST", b"COUNT_DISTINCT"), _count_distinct),
+    b"MIN": _Reducer((b"MIN", b"COUNT_DISTINCT", b"SUM", b"ASC"), lambda partials: _extreme(min, partials)),
+    b"MAX": _Reducer((b"MAX", b"COUNT_DISTINCT", b"SUM", b"DESC"), lambda partials: _extreme(max, partials)),
+    b"TOLIST": _Reducer((b"TOLIST", b"ASC"), _distinct),
+    b"COUNT_DISTINCT": _Reducer((b"TOLIST", b"ASC", b"COUNT_DISTINCT"), _count_distinct),
+    b"COUNT_DISTINCTISH": _Reducer((b"TOLIST", b"ASC", b"COUNT_DISTINCT"), _count_distinct),
 }
 
 
@@ -107,8 +162,11 @@ class Grouping:
             raise Err(f"Property {quoted(alias)} specified more than once")
         names = [b"__azimuth_%d_%b" % (len(self._outputs), partial) for partial in reducer.partials]
         for partial, name in zip(reducer.partials, names, strict=True):
-            counted = (b"0",) if partial == b"COUNT" else (b"1", *arguments)
-            self.words += (b"REDUCE", partial, *counted, b"AS", name)
+            if partial in _SAMPLES:
+                call: Words = (b"FIRST_VALUE", b"4", *arguments, b"BY", *arguments, partial)
+            else:
+                call = (partial, b"0") if partial == b"COUNT" else (partial, b"1", *arguments)
+            self.words += (b"REDUCE", *call, b"AS", name)
             self.typed += [] if partial == b"TOLIST" else [name]
         self._outputs[alias] = reducer, names
 

@@ -50,7 +50,7 @@ def display(value: Value) -> bytes | list[Any] | None:
     """Return a value as the engine shows it in a reply."""
     if not isinstance(value, float):
         return value
-    return b"%d" % value if value.is_integer() and abs(value) < 2**63 else b"%.12g" % value
+    return b"%d" % value if value.is_integer() and -(2**63) <= value < 2**63 else b"%.12g" % value
 
 
 def sort_by(
