@@ -48,6 +48,7 @@ EXAMPLES = (
     "XREADGROUP GROUP g c COUNT 2 NOACK STREAMS {a}1 >",
     "XREAD COUNT 1 STREAMS {a}1 {a}2 0 0",
     "XAUTOCLAIM {a}1 g c 0 0 COUNT 999999999",
+    "HDEL {a}1 f g",
     "HEXPIRE {a}1 1 NX FIELDS 2 f g",
     "HSETEX {a}1 KEEPTTL FIELDS 1 f v",
     "SORT {a}1 LIMIT 0 1 STORE {a}2",
@@ -66,8 +67,8 @@ def table():
 
 
 def random_calls(table, rng):
-    for spec in table.specs.values():
-        for each in spec.subcommands.values() or [spec]:
+    for _, spec in sorted(table.specs.items()):  # each engine process lists them in another order
+        for each in sorted(spec.subcommands.values(), key=lambda it: it.full_name) or [spec]:
             name = each.full_name.upper().encode().split(b"|")
             for _ in range(10):
                 count = (
