@@ -51,7 +51,7 @@ def test_audit_and_slow_logs_record_users_and_commands_and_can_be_exported(
     host, port = cluster.address(cluster.primary())
     with redis.Redis(host, port, retry=NO_RETRY) as client:
         client.client_setname("reports")
-        client.eval("for i = 1, 3000000 do end", 1, "key")
+        client.eval("for i = 1, 30000000 do end", 1, "key")  # well above the slow log's 10 ms
         with pytest.raises(redis.AuthenticationError):
             client.execute_command("AUTH", FORGED, SECRET)
         azimuth(cluster, "user", "create", "default", "--password-file", "-", given=SECRET)
