@@ -131,7 +131,7 @@ def test_logs_are_followed_on_all_nodes_while_files_are_rotated(cluster: Running
             for shard in shards:
                 host, port = cluster.address(cluster.primary(shard))
                 with redis.Redis(host, port, retry=NO_RETRY) as client:
-                    client.eval("for i = 1, 3000000 do end", 0)
+                    client.eval("for i = 1, 30000000 do end", 0)
             return {line["shard"] for line in lines if line["log"] == "slow"} == set(shards)
 
         wait_until(are_slow, "slow commands of both shards are told")

@@ -167,21 +167,22 @@ def test_concurrent_commands_lose_no_update_across_a_failover(make_cluster: Make
 
 
 def test_value_that_the_engine_refuses_is_undone_or_reported(make_cluster: MakeCluster) -> None:
+    """The bundled engine is built without the allocator that defragmentation needs."""
     cluster = make_cluster(shards=1)
-    run(cluster, "parameters set lfu-log-factor 12")
-    ended = azimuth(cluster, "parameters", "set", "lfu-log-factor", str(2**40))
-    assert ended.returncode == 1 and "refuses lfu-log-factor" in ended.stderr
+    run(cluster, "parameters set activedefrag no")
+    ended = azimuth(cluster, "parameters", "set", "activedefrag", "yes")
+    assert ended.returncode == 1 and "refuses activedefrag" in ended.stderr
     listed = run(cluster, "parameters list")
-    assert (listed["parameters"]["lfu-log-factor"], listed["pending"]) == ("12", {})
-    assert in_engines(cluster, "lfu-log-factor") == {"12"}
+    assert (listed["parameters"]["activedefrag"], listed["pending"]) == ("no", {})
+    assert in_engines(cluster, "activedefrag") == {"no"}
 
     def problems() -> list[str]:
         return [it for node in cluster.overview()["shards"][0]["nodes"] for it in node["problems"]]
 
-    edit_parameters(cluster, **{"lfu-log-factor": str(2**40)})
+    edit_parameters(cluster, activedefrag="yes")
     wait_until(lambda: len(problems()) == 3, "all nodes report the value")
-    assert all("refuses lfu-log-factor" in why for why in run(cluster, "parameters list")["pending"].values())
-    run(cluster, "parameters set lfu-log-factor 10")
+    assert all("refuses activedefrag" in why for why in run(cluster, "parameters list")["pending"].values())
+    run(cluster, "parameters set activedefrag no")
     assert problems() == []
 
 

@@ -97,7 +97,7 @@ def test_data_of_all_shards_can_be_browsed_and_a_snapshot_has_no_test_keys(root:
             "OK", "OK", "OK", "QUEUED", '1) "x y"', '1) "slowlog-log-slower-than"\n2) "1000"'
         ]  # fmt: skip
         assert command(page, "blpop nothing 0") == "(nil)"
-        assert command(page, f"eval 'for i = 1, 3e6 do end return ARGV[1]' 0 '{HOSTILE}'") == f'"{HOSTILE}"'
+        assert command(page, f"eval 'for i = 1, 3e7 do end return ARGV[1]' 0 '{HOSTILE}'") == f'"{HOSTILE}"'
         assert "WRONGTYPE" in command(page, "lpop a")
         check_layout(page, "command-line", tabs)
         page.get_by_role("tab", name="Slow log").click()
