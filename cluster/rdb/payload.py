@@ -12,9 +12,19 @@ from azimuth.cluster.rdb.encoding import (
     crc64,
     is_known_version,
     read_length,
+    read_time,
+    skip_string,
 )
 from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadata
-from azimuth.cluster.rdb.values import Kind, Sections, Type, ValueReader, module_refusal, module_type_name
+from azimuth.cluster.rdb.values import (
+    NO_EXPIRY,
+    Kind,
+    Sections,
+    Type,
+    ValueReader,
+    module_refusal,
+    module_type_name,
+)
 
 _TRAILER_BYTES: Final = 10
 _OLDEST_ENGINE_VERSION: Final = 10  # of Redis 7.0
@@ -47,6 +57,25 @@ def payload_module_type(payload: bytes) -> str:
     if len(payload) <= _TRAILER_BYTES or payload[:2] != bytes([Type.MODULE, 0x81]):  # an id has 64 bits
         return ""
     return module_type_name(read_length(payload, 1)[0])
+
+
+def has_expiring_fields(payload: bytes) -> bool:
+    """Return whether the value in a payload of the engine is a hash with fields that expire."""
+    return payload[0] == Type.HASH_EXPIRING
+
+
+def last_field_expiry(payload: bytes) -> int | None:
+    """Return the Unix time in ms at which the hash in a payload of the engine loses its last field. Returns
+    None if a field never expires, or if the value is no hash."""
+    if not has_expiring_fields(payload):
+        return None
+    (count, at), last = read_length(payload, 1), 0
+    for _ in range(count):
+        expire_ms, at = read_time(payload, skip_string(payload, skip_string(payload, at)))
+        if expire_ms == NO_EXPIRY:
+            return None
+        last = max(last, expire_ms)
+    return last
 
 
 def convert_payload(payload: bytes, module_types: Container[str] | None = None) -> bytes:

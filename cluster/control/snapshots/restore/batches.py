@@ -14,10 +14,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.control.snapshots.restore.shard_link import Command, for_each
 from azimuth.cluster.control.snapshots.scratch_engine import BATCH_BYTES, BATCH_KEYS, Scratch
+from azimuth.cluster.rdb.payload import has_expiring_fields, last_field_expiry
 from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.types import ShardId
 
@@ -49,6 +50,19 @@ class Batch:
     @cached_property
     def size(self) -> int:
         return sum(map(len, self.keys)) + sum(map(len, self.values))
+
+    def expiring_count(self) -> int:
+        """Return how many of the keys may expire. A hash is also removed when its last field expires."""
+        if self.expiries:
+            return len(self.keys)
+        return sum(map(has_expiring_fields, self.values)) if self.is_dumped else 0
+
+    def has_expired(self, at: int, now_ms: float) -> bool:
+        """Return whether the key at index `at`, or every field of its hash, has expired by `now_ms`."""
+        if self.expiries and self.expiries[at] <= now_ms:
+            return True
+        last_ms = last_field_expiry(self.values[at]) if self.is_dumped else None
+        return last_ms is not None and last_ms <= now_ms
 
     def writes(self) -> list[Command]:
         times = [b"%d" % expire_ms for expire_ms in self.expiries]
@@ -105,6 +119,13 @@ def in_turn(sources: Sequence[Iterator[Batch]]) -> Iterator[Batch]:
     return filter(None, itertools.chain.from_iterable(itertools.zip_longest(*sources)))
 
 
+class LargeKey(NamedTuple):
+    """A key whose value is too large for one command."""
+
+    expire_ms: int  # Unix time, or 0
+    may_expire: bool  # also through the expiry of its hash fields
+
+
 class Reading:
     """A reader that produces the batches of keys for a snapshot restore.
 
@@ -116,8 +137,7 @@ class Reading:
         self.scratch = scratch
         self.total = scratch.key_count()
         self.expired = 0
-        # Keys that are too large for one command, with their expiry (Unix time in ms, or 0).
-        self.large: dict[bytes, int] = {}
+        self.large: dict[bytes, LargeKey] = {}
         self._bytes_max = command_bytes_max - RESTORE_BYTES
         self._count, self._any_expires = scratch.batch_keys(), scratch.any_expires()
         self.batches = in_turn([self._of_shard(*each) for each in self._keys(shard_of).items()])
@@ -139,8 +159,8 @@ class Reading:
         for begin in range(0, len(every), self._count):
             keys = every[begin : begin + self._count]
             times = self.scratch.expiries(keys) if self._any_expires else []
-            if passing := [key for key, at in zip(keys, times, strict=False) if at >= 0]:
-                yield from self._with_values(shard, passing, [at for at in times if at >= 0])
+            if expiring := [key for key, at in zip(keys, times, strict=False) if at >= 0]:
+                yield from self._with_values(shard, expiring, [at for at in times if at >= 0])
                 keys = [key for key, at in zip(keys, times, strict=True) if at < 0]
             if keys:
                 yield from self._with_values(shard, keys, [])
@@ -156,7 +176,7 @@ class Reading:
         for key, payload, expire_ms in itertools.zip_longest(rest.keys, rest.values, rest.expiries):
             # Remove the expiry, so that the key does not vanish while its parts are read.
             if payload is not None and (not expire_ms or self.scratch.client.persist(key)):
-                self.large[key] = expire_ms or 0
+                self.large[key] = LargeKey(expire_ms or 0, bool(expire_ms) or has_expiring_fields(payload))
             else:
                 self.expired += 1
         yield from _bounded(small)

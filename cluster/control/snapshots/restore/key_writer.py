@@ -75,8 +75,13 @@ class Given:
     """The number of keys that a restore has written to one database, by shard."""
 
     def __init__(self) -> None:
-        self.permanent: Counter[ShardId] = Counter()  # keys without a time to live
-        self.passing: Counter[ShardId] = Counter()  # keys with a time to live
+        self.permanent: Counter[ShardId] = Counter()  # keys that cannot expire
+        self.expiring: Counter[ShardId] = Counter()
+
+    def add(self, shard: ShardId, keys: int, expiring: int) -> None:
+        """Count `keys` more keys in `shard`, of which `expiring` may expire."""
+        self.permanent[shard] += keys - expiring
+        self.expiring[shard] += expiring
 
 
 class Target:
@@ -227,7 +232,7 @@ class Target:
         self.disk_space.check(batch.size)
         if self.undoes:
             self.disk_space.note_written(batch.keys)
-        (self.given.passing if batch.expiries else self.given.permanent)[batch.shard] += len(batch.keys)
+        self.given.add(batch.shard, len(batch.keys), batch.expiring_count())
         self._changed.add(batch.shard)
         pending = self._pending[batch.shard]
         while pending and (len(pending) >= IN_FLIGHT or pending[0].done()):
@@ -287,10 +292,10 @@ class Target:
         that are missing because they expired are not returned."""
         replies = self._read(batch)
         found, now_ms = batch.found(replies), time.time() * 1000
-        gone = {
-            at for at, expire_ms in enumerate(batch.expiries) if expire_ms <= now_ms and found[at] is None
-        }
-        return [batch.keys[at] for at in self._differing(batch, replies) if at not in gone]
+        differing = self._differing(batch, replies)
+        return [
+            batch.keys[at] for at in differing if not (found[at] is None and batch.has_expired(at, now_ms))
+        ]
 
     def _read(self, batch: Batch) -> list[Any]:
         return self._links[batch.shard].run(batch.reads(), raw=True) if batch.keys else []
@@ -366,11 +371,15 @@ class Target:
         link, thread = self._links[self.owner(key)], self._threads[self.owner(key)]
 
         def is_same(reads: Sequence[Words]) -> bool:
-            ours = [client.execute_command(*words) for words in reads]
-            return ours == list(thread.submit(link.run, reads).result())
+            # Repeat while the original changes, which it does when hash fields expire.
+            previous = None
+            while (original := [client.execute_command(*words) for words in reads]) != previous:
+                if original == list(thread.submit(link.run, reads).result()):
+                    return True
+                previous = original
+            return False
 
-        # Compare a second time in case a hash field expired between the two reads.
-        return all(is_same(part.reads) or is_same(part.reads) for part in parts(client, key, b""))
+        return all(is_same(part.reads) for part in parts(client, key, b""))
 
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
         """Record that `shard` was restored from a whole data file.
@@ -451,7 +460,7 @@ class Target:
         """Delete all keys in the selected database of `shard`, to roll back a restore. Stops early if a
         client has written to the shard, so that the client's data is not deleted."""
         key, cursor, done = self._key_of(shard), b"0", 0
-        total = self.given.permanent[shard] + self.given.passing[shard]
+        total = self.given.permanent[shard] + self.given.expiring[shard]
         while True:
             report(f"{UNDOING} of shard {shard}", min(done, total), total)
             (reply,) = self._ask(shard, [undo.remove_batch(key, self._counts[shard], cursor, BATCH_KEYS)])
@@ -473,7 +482,7 @@ class Target:
         """Set the number of keys that a shard's database should hold after the restore. `keys` is the total,
         and `expiring` is how many of them may expire."""
         given = self._given.setdefault(database, Given())
-        given.permanent[shard], given.passing[shard] = keys - expiring, expiring
+        given.permanent[shard], given.expiring[shard] = keys - expiring, expiring
 
     def check_counts(self, but: Container[ShardId] = ()) -> None:
         """Raise RestoreFailed if a shard's key count differs from the number of keys restored to it. Keys
@@ -486,7 +495,7 @@ class Target:
         for shard in shards:
             (count,) = self._ask(shard, [("DBSIZE",)])
             least = self.given.permanent[shard]
-            most = least + self.given.passing[shard]
+            most = least + self.given.expiring[shard]
             if not least <= count <= most:
                 raise RestoreFailed(
                     f"shard {shard} holds {count} keys instead of {most}: another client may have written"

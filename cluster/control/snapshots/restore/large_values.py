@@ -20,6 +20,7 @@ from azimuth.cluster.control.snapshots.restore.shard_link import Words
 PART_BYTES: Final = 512 << 10  # half of the smallest command size limit that a cluster may have
 PART_ELEMENTS: Final = 2_000  # Lua can unpack only a few thousand values
 _PAST_LAST_ID: Final = b"(%d-%d" % (2**64 - 1, 2**64 - 1)  # the engine refuses a range that begins here
+_PERMANENT, _EXPIRED = -1, -2  # replies of HPEXPIRETIME
 _PUSH: Final = """if redis.call('LLEN', KEYS[1]) == tonumber(ARGV[1]) then
 return redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end"""
 # Bypasses redis-py's reply parsing, which converts scores and merges repeated fields.
@@ -93,25 +94,28 @@ def _hash(client: Any, key: bytes, name: bytes) -> Iterator[Part]:
     cursor, step = -1, _step(client, key, client.hlen(key))
     while cursor:
         cursor, values = client.hscan(key, max(cursor, 0), count=step)
-        for some in _split(list(values), values):
+        times = _expiries(client, key, list(values))
+        for some in _split([field for field, at in times.items() if at != _EXPIRED], values):
             writes: list[Words] = [
                 ("HSET", name, *(word for field in some for word in (field, values[field])))
             ]
             writes += [
-                ("HPEXPIREAT", name, at, "FIELDS", 1, field)
-                for field, at in _expiries(client, key, some).items()
+                ("HPEXPIREAT", name, times[field], "FIELDS", 1, field)
+                for field in some
+                if times[field] != _PERMANENT
             ]
             yield Part(writes, [("HMGET", key, *some)])
 
 
 def _expiries(client: Any, key: bytes, fields: Sequence[bytes]) -> dict[bytes, int]:
-    """Return the expiry time of each of the hash's `fields` that has one. Returns an empty dict if the engine
-    is too old to support field expiry."""
+    """Return the expiry time of each of the hash's `fields`, or `_PERMANENT` or `_EXPIRED`."""
+    if not fields:
+        return {}
     try:
         times = client.execute_command("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
-    except redis.exceptions.ResponseError:
-        return {}
-    return {field: at for field, at in zip(fields, times, strict=True) if at > 0}
+    except redis.exceptions.ResponseError:  # the engine is too old to support field expiry
+        return dict.fromkeys(fields, _PERMANENT)
+    return dict(zip(fields, times, strict=True))
 
 
 def _stream(client: Any, key: bytes, name: bytes) -> Iterator[Part]:

@@ -150,9 +150,9 @@ def copy_data(
     target.wait()
     for reading in readings:
         done.expired += reading.expired
-        for key, expire_ms in sorted(reading.large.items()):
-            done.bytes += target.write_large(reading.scratch.client, key, expire_ms)
-            (target.given.passing if expire_ms else target.given.permanent)[target.owner(key)] += 1
+        for key, large in sorted(reading.large.items()):
+            done.bytes += target.write_large(reading.scratch.client, key, large.expire_ms)
+            target.given.add(target.owner(key), 1, large.may_expire)
             done.keys += 1
             report(f"writing {label}", done.keys - before, total)
     copied = time.monotonic()
@@ -177,7 +177,7 @@ def check_databases(scratch: Scratch, label: str, *, plain: bool) -> None:
 def verify_large(reading: Reading, target: Target, label: str, report: Report) -> None:
     """Verify the large values that a restore had to write in several commands. Raises RestoreFailed if a
     value differs from the original, unless its key has expired."""
-    for count, (key, expire_ms) in enumerate(sorted(reading.large.items()), start=1):
+    for count, (key, (expire_ms, _)) in enumerate(sorted(reading.large.items()), start=1):
         if not target.holds_large(reading.scratch.client, key) and not 0 < expire_ms <= time.time() * 1000:
             raise RestoreFailed(f"after the restore key {printable(key)} has another value")
         report(f"verifying {label}", count, len(reading.large))
