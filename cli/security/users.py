@@ -20,7 +20,7 @@ from azimuth.cluster.control.operations.users import change_access, read_access
 from azimuth.cluster.control.passwords import hash_passwords
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.engine.users import DEFAULT
-from azimuth.cluster.shard.acl import ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
+from azimuth.cluster.shard.acl import ALL_PERMISSIONS, ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -145,7 +145,7 @@ def user_group() -> None:
 @user_group.command("create")
 @click.argument("name")
 @click.option(
-    "--access", default="~* &* +@all", show_default=True, help="Rights, in the syntax of Redis' ACL."
+    "--access", default=ALL_PERMISSIONS, show_default=True, help="Rights, in the syntax of Redis' ACL."
 )
 @password_options
 @dir_option

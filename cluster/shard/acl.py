@@ -28,6 +28,7 @@ from azimuth.cluster.errors import ConfigError
 
 FORMAT_VERSION: Final = 1
 OPEN_ACCESS: Final = "open-access"  # built-in ACL that requires no login
+ALL_PERMISSIONS: Final = "~* &* +@all"  # an access string
 ALL_USERS: Final = "all-users"  # built-in ACL that admits every user
 USERS_MAX, PASSWORDS_MAX, ACCESS_CHARS_MAX, RECORD_BYTES_MAX = 1_000, 2, 4_096, 512 << 10
 # Stored instead of a password hash for a user who logs in with tokens (runtime/security/iam.py). No password

@@ -298,7 +298,7 @@ def test_promote_refuses_a_source_in_use_and_can_pause_it(sharded):
             server.call("CLIENT", "UNPAUSE")
 
 
-def test_start_and_promote_that_reached_one_shard_are_finished_by_running_them_again(sharded):
+def test_start_and_promote_that_reached_one_shard_are_finished_by_running_them_again(sharded, tmp_path):
     target = Target(sharded.cluster.launcher, sharded.cluster.admin)
     with source_server(valkey_binary()) as server:
         fill(server.client, 10)
@@ -306,6 +306,11 @@ def test_start_and_promote_that_reached_one_shard_are_finished_by_running_them_a
         target.change("0001", request)
         assert "`azimuth replication start` again" in sharded.succeed("status")["reason"]
         assert "nothing to promote" in sharded.fail("promote")
+        (tmp_path / "empty.rdb").write_bytes(b"REDIS0004\xff")
+        refused = run_azimuth(
+            sharded.directory, "snapshot", "import", str(tmp_path / "empty.rdb"), "--dry-run"
+        )
+        assert refused.returncode and "follows another server" in refused.stderr
         assert sharded.succeed("start", server.url, "--wait")["id"] == request.id
         with source_server(valkey_binary()) as other:
             assert "already follows another source" in sharded.fail("start", other.url)

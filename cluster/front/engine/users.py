@@ -42,7 +42,7 @@ from azimuth.cluster.front.protocol.resp import (
     encode_set,
 )
 from azimuth.cluster.front.session.state_commands import is_transient
-from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.shard.acl import ALL_PERMISSIONS, Access, User
 from azimuth.cluster.types import Log
 
 UNCONFIGURED: Final = -1
@@ -66,7 +66,7 @@ def engine_name(user: str) -> str:
 def known_users(access: Access) -> dict[str, User]:
     """Return the ACL users by name, as ACL commands report them. If no users are configured, the result is
     one `default` user with all permissions."""
-    return access.listed() or {DEFAULT: User(DEFAULT, "~* &* +@all")}
+    return access.listed() or {DEFAULT: User(DEFAULT, ALL_PERMISSIONS)}
 
 
 class EngineUsers:

@@ -3,6 +3,7 @@
 import re
 import tempfile
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import redis
@@ -10,12 +11,21 @@ import redis
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.imports.inputs import AOF_ADVICE, InputFile
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.rdb.encoding import COMMON_VERSION, VALKEY_VERSION, RdbError
 from azimuth.cluster.rdb.parser import Event, Parser
 from azimuth.cluster.runtime.valkey.binary import check_engine
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
+
+
+@contextmanager
+def empty_engine(binary: Path, modules: Sequence[ModuleFile]) -> Iterator[Scratch]:
+    """Start a temporary engine without data, and yield a client for it."""
+    with tempfile.NamedTemporaryFile(prefix="azimuth-import-") as empty:
+        Path(empty.name).write_bytes(b"REDIS0004\xff")
+        with loaded(binary, DataFile(Path(empty.name)), "an empty file", modules=modules) as scratch:
+            yield scratch
 
 
 class ModuleTypes:
@@ -33,14 +43,11 @@ class ModuleTypes:
 
     def _ask(self, name: str) -> bool:
         """Return whether an engine with the modules accepts `name` in SCAN … TYPE. No command lists types."""
-        with tempfile.NamedTemporaryFile(prefix="azimuth-import-") as empty:
-            Path(empty.name).write_bytes(b"REDIS0004\xff")
-            file = DataFile(Path(empty.name))
-            with loaded(self._binary, file, "an empty file", modules=self._modules) as scratch:
-                try:
-                    scratch.client.scan(_type=name)
-                except redis.exceptions.ResponseError:
-                    return False
+        with empty_engine(self._binary, self._modules) as scratch:
+            try:
+                scratch.client.scan(_type=name)
+            except redis.exceptions.ResponseError:
+                return False
         return True
 
 

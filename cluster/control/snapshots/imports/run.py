@@ -1,12 +1,14 @@
 """Runs an import: checks the target and the files, converts the files where needed, and restores them."""
 
+import math
 import os
 import shutil
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from azimuth.cluster.control.local import up
@@ -17,12 +19,14 @@ from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.imports.convert import convert
 from azimuth.cluster.control.snapshots.imports.duplicates import check_no_duplicates
-from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
+from azimuth.cluster.control.snapshots.imports.engine import TargetEngine, empty_engine
 from azimuth.cluster.control.snapshots.imports.inputs import input_files
+from azimuth.cluster.control.snapshots.imports.permissions import PermissionCheck, restricted_user
 from azimuth.cluster.control.snapshots.imports.survey import Survey, scaled
 from azimuth.cluster.control.snapshots.needed_modules import check_target_has
 from azimuth.cluster.control.snapshots.restore import bulk_load
-from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, SourceIndexes
+from azimuth.cluster.control.snapshots.restore.disk_space import memory_limits
+from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, SourceIndexes, list_indexes
 from azimuth.cluster.control.snapshots.restore.key_writer import Target
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.restore.run import (
@@ -33,7 +37,7 @@ from azimuth.cluster.control.snapshots.restore.run import (
     restore_sources,
 )
 from azimuth.cluster.control.snapshots.restore.shard_link import Login
-from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.valkey.binary import find_engine
@@ -74,24 +78,36 @@ def import_files(
         # Check the target first, because reading the files may take minutes.
         if options is None:
             config, target = launcher.config, stack.enter_context(_empty_target(launcher, login, size))
-            uses_commands = not (may_pause and bulk_load.plan(launcher, size))
+            uses_commands = not (may_pause and bulk_load.plan(launcher, size)) or bool(list_indexes(target))
+            user = restricted_user(launcher, login)
         else:
-            config, target, uses_commands = _planned_cluster(launcher, options, size), None, False
+            config, target, uses_commands, user = _planned_cluster(launcher, options, size), None, False, None
         engine = TargetEngine(
             find_engine(config.engine_path), find_modules(config.modules, launcher.directory)
         )
         limit = config.limits.command_bytes_max if uses_commands else None
         survey = Survey(engine, plain=config.plain, command_bytes_max=limit)
         survey.read(files, report)
+        indexes, check_keys = _read_indexes(survey, engine), None
         if target is not None:
             target.check_libraries(survey.functions)
-        _check_indexes(survey, engine, target, report)
+            index_restore = IndexRestore(target, indexes)
+            if user is not None:
+                check = PermissionCheck(
+                    user, stack.enter_context(empty_engine(engine.binary, engine.modules))
+                )
+                check.check_indexes(index_restore.commands())
+                if uses_commands:
+                    check.check_libraries(target.missing_libraries(survey.functions))
+                    check_keys = partial(check.check_keys, target)
         check_no_duplicates(survey.files, engine, report)
         sources = stack.enter_context(_converted(survey, engine, report, encrypts=bool(config.encryption)))
         # A restore loads every file into an engine before it writes, except that with commands it writes one
         # file before it loads the next.
-        if dry_run or (uses_commands and len(sources) > 1):
-            _load_each(sources, engine, target, report)
+        if dry_run or check_keys is not None or (uses_commands and len(sources) > 1):
+            memory = _load_each(sources, engine, check_keys, report)
+            if target is not None:
+                _check_memory(launcher, target, memory)
         restored = None
         if not dry_run:
             restored = restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
@@ -130,15 +146,13 @@ def _planned_cluster(launcher: Launcher, options: UpOptions, size: int) -> Clust
     return config
 
 
-def _check_indexes(survey: Survey, engine: TargetEngine, target: Target | None, report: Report) -> None:
-    """Raise AzimuthError if the search indexes of the files cannot be created, or conflict with those of a
-    running `target`."""
+def _read_indexes(survey: Survey, engine: TargetEngine) -> SourceIndexes:
+    """Return the search indexes of the files. Raises AzimuthError if a client could not create them."""
     indexes = SourceIndexes(engine.binary, engine.modules)
     for found in survey.files:
         indexes.add(found.file.label, found.module_data)
     indexes.check_names()
-    if target is not None and indexes.indexes:
-        IndexRestore(target, (), report).check_existing(indexes)
+    return indexes
 
 
 @contextmanager
@@ -162,10 +176,14 @@ def _converted(
 
 
 def _load_each(
-    sources: Sequence[Source], engine: TargetEngine, target: Target | None, report: Report
-) -> None:
-    """Load each file into a temporary engine, which validates every value. Raises AzimuthError if one is
-    refused, or if the data exceed the `maxmemory` of a running `target`."""
+    sources: Sequence[Source],
+    engine: TargetEngine,
+    check_keys: Callable[[Scratch, str, Report], None] | None,
+    report: Report,
+) -> int:
+    """Load each file into a temporary engine, which validates every value, and pass that engine and the
+    file's label to `check_keys`. Returns the bytes of memory that all data need. Raises AzimuthError if a
+    file is refused."""
     memory = 0
     for source in sources:
         with (
@@ -173,8 +191,15 @@ def _load_each(
             loaded(engine.binary, file, source.label, report, modules=engine.modules) as scratch,
         ):
             memory += int(scratch.client.info("memory")["used_memory_dataset"])
-    shards = [] if target is None else sorted(set(target.shard_of))
-    if target is not None and not any(target.has_memory(shard, memory // len(shards)) for shard in shards):
+            if check_keys is not None:
+                check_keys(scratch, source.label, report)
+    return memory
+
+
+def _check_memory(launcher: Launcher, target: Target, memory: int) -> None:
+    """Raise ConfigError if `memory` bytes of data exceed the `maxmemory` of the running `target`."""
+    shards, limits = set(target.shard_of), memory_limits(launcher)
+    if all(limits.get(shard, math.inf) < memory / len(shards) for shard in shards):
         raise ConfigError(
             f"the data need {memory // 1_000_000:,} MB of memory, more than the cluster's `maxmemory` "
             "allows; raise it with `azimuth parameters`, or add shards"

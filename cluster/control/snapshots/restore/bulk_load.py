@@ -32,7 +32,7 @@ from azimuth.cluster.control.operations.move_slots import known_owners
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace, memory_bytes
+from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace, memory_bytes, memory_limits
 from azimuth.cluster.control.snapshots.restore.key_writer import STATUS_TIMEOUT_S, RestoreFailed, Target
 from azimuth.cluster.control.snapshots.restore.new_cluster import (
     Inspect,
@@ -124,7 +124,8 @@ class Loading:
         functions |= seeding.functions
         self._target.check_libraries(functions)
         self._target.await_loads = self._await_quietly
-        fits = all(self._target.has_memory(shard, made.memory) for shard, made in self._files.items())
+        limits = memory_limits(self._launcher)
+        fits = all(made.memory <= limits.get(shard, 0) for shard, made in self._files.items())
         with self._launcher.admin() as admin:
             if fits and self._upload(admin, report):
                 answers = list(admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S).values())

@@ -4,6 +4,7 @@ A full disk stops the nodes on it, and then the restore cannot be undone. So a r
 still space for the undo, and for the snapshots that let the logs be compacted.
 """
 
+import math
 import shutil
 from collections.abc import Collection
 from contextlib import suppress
@@ -12,8 +13,11 @@ from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.types import ShardId
 
 IN_FLIGHT_BYTES: Final = 8 << 20  # per node: writes sent before the last check, and the engine's files
+REPORT_TIMEOUT_S: Final = 10.0
 UNDO_BYTES: Final = 64  # log bytes for deleting one key, besides the key itself
 
 
@@ -26,6 +30,19 @@ def memory_bytes() -> int:
         most, used = (int(Path(f"/sys/fs/cgroup/memory.{it}").read_bytes()) for it in ("max", "current"))
         free = min(free, most - used)
     return free
+
+
+def memory_limits(launcher: Launcher) -> dict[ShardId, float]:
+    """Return the smallest `maxmemory` among the engines of each shard, or infinity if they have none. Shards
+    whose engines do not answer are left out."""
+    with launcher.admin() as admin:
+        reports = admin.engine_reports(launcher.node_ids(), REPORT_TIMEOUT_S)
+    limits: dict[ShardId, float] = {}
+    for shard in launcher.topology.shards:
+        infos = [parse_info(reports[node.id].info) for node in shard.nodes if node.id in reports]
+        if known := [int(info["maxmemory"]) or math.inf for info in infos if "maxmemory" in info]:
+            limits[shard.id] = min(known)
+    return limits
 
 
 class DiskSpace:

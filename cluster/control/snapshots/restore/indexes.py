@@ -9,7 +9,7 @@ An index that the target already has is kept, if the source's index of that name
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import redis
 
@@ -17,7 +17,7 @@ from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, Target, printable
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.errors import ConfigError, Err, SnapshotInvalid
-from azimuth.cluster.front.search.definitions import Definitions, Index, check_name
+from azimuth.cluster.front.search.definitions import Definitions, Index, check_name, prefixes_to_create
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.rdb.encoding import RdbError
@@ -33,6 +33,13 @@ from azimuth.cluster.runtime.valkey.index_records import (
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
 
 TERMS_AT_ONCE: Final = 5_000
+
+
+class IndexCommand(NamedTuple):
+    """A search command of a restore."""
+
+    words: Words
+    prefixes: list[bytes]  # of the index that it concerns; the user must be allowed to read these keys
 
 
 class SourceIndexes:
@@ -84,82 +91,93 @@ class SourceIndexes:
                     ) from None
 
 
+def read_indexes(target: Target, sources: Sequence[Source], report: Report) -> SourceIndexes:
+    """Return the definitions in `sources`, or none if `target` has no search module. Raises AzimuthError if
+    they cannot be read."""
+    found = SourceIndexes(find_engine(target.config.engine_path), target.module_files)
+    if list_indexes(target) is None:
+        return found
+    # The first shard of a snapshot has the cluster's definitions. Other files may be of different servers.
+    for source in sources[:1] if sources and sources[0].manifest else sources:
+        try:
+            with source.open(report) as file:
+                module_data = read_module_data(file.pieces())
+        except RdbError as error:
+            raise SnapshotInvalid(f"{source.label}: {error}") from None
+        found.add(source.label, module_data)
+    return found
+
+
 class IndexRestore:
     """The transfer of index definitions to the target of a restore."""
 
-    def __init__(self, target: Target, sources: Sequence[Source], report: Report) -> None:
-        """Read the definitions of `sources`. Raises AzimuthError if they cannot be restored into `target`."""
-        self._target = target
-        self._wanted = SourceIndexes(find_engine(target.config.engine_path), target.module_files)
-        self._existing = self._list_indexes() if target.module_files else None
-        if self._existing is None:
-            return
-        # The first shard of a snapshot has the cluster's definitions. Other files may be of different
-        # servers.
-        for source in sources[:1] if sources and sources[0].manifest else sources:
-            self._read(source, report)
-        self.check_existing(self._wanted)
-
-    def check_existing(self, wanted: SourceIndexes) -> None:
-        """Raise ConfigError if the target has one of the `wanted` indexes with another schema."""
-        for name in sorted((self._existing or set()) & wanted.indexes.keys()):
+    def __init__(self, target: Target, wanted: SourceIndexes) -> None:
+        """Prepare the transfer. Raises ConfigError if `target` has a `wanted` index with another schema."""
+        self._target, self._wanted = target, wanted
+        existing = list_indexes(target) or set()
+        self.target_has_indexes = bool(existing)  # loading whole files would remove them
+        for name in sorted(existing & wanted.indexes.keys()):
             if self._schema_in_target(name) != wanted.schemas[name]:
                 raise ConfigError(
                     f"the cluster has an index {printable(name)} with other prefixes or fields than the one "
                     "to restore: drop it with FT.DROPINDEX"
                 )
 
-    @property
-    def target_has_indexes(self) -> bool:
-        """Whether the target had indexes before the restore. Loading whole files would remove them."""
-        return bool(self._existing)
-
-    def _read(self, source: Source, report: Report) -> None:
-        try:
-            with source.open(report) as file:
-                found = read_module_data(file.pieces())
-        except RdbError as error:
-            raise SnapshotInvalid(f"{source.label}: {error}") from None
-        self._wanted.add(source.label, found)
+    def commands(self) -> Iterator[IndexCommand]:
+        """Yield the commands that `finish` may send, without changing the target."""
+        indexes = self._wanted.indexes
+        reads = [(command, name) for name in indexes for command in (b"FT.INFO", b"FT.SYNDUMP")]
+        for words in (*self._changes(), *reads):
+            if words[0] == b"FT.DICTADD":
+                yield IndexCommand(words, [])
+            else:
+                name = words[2 if words[0] == b"FT.ALIASUPDATE" else 1]
+                yield IndexCommand(words, prefixes_to_create((b"FT.CREATE", name, *indexes[name].parts[0])))
 
     def finish(self) -> None:
         """Create what the target lacks, and verify that all shards have every index. Raises RestoreFailed."""
+        for words in self._changes():
+            _ask(self._target, words, tolerated="Index already exists")  # it was sent again after a failover
+        for name, schema in self._wanted.schemas.items():
+            if self._schema_in_target(name) != schema:
+                raise RestoreFailed(f"the index {printable(name)} differs from the one that was restored")
+
+    def _changes(self) -> Iterator[Words]:
+        """Yield the commands that create what the target lacks."""
         indexes = self._wanted.indexes
         wanted = Definitions(indexes, self._wanted.aliases, self._wanted.dictionaries)
         if not wanted:
             return
         present = {
             name: indexes[name]._replace(synonyms=self._synonyms(name) & indexes[name].synonyms)
-            for name in (self._list_indexes() or set()) & indexes.keys()
+            for name in (list_indexes(self._target) or set()) & indexes.keys()
         }
         for change in Definitions(present).changes_to(wanted):
-            for words in _in_parts(change.words):
-                self._ask(words, tolerated="Index already exists")  # it was sent again after a failover
-        for name, schema in self._wanted.schemas.items():
-            if self._schema_in_target(name) != schema:
-                raise RestoreFailed(f"the index {printable(name)} differs from the one that was restored")
-
-    def _list_indexes(self) -> set[bytes] | None:
-        """Return the names of the target's indexes, or None if it has no search module."""
-        names = self._ask((b"FT._LIST",), tolerated="unknown command")
-        return None if names is None else set(names)
+            yield from _in_parts(change.words)
 
     def _synonyms(self, name: bytes) -> frozenset[tuple[bytes, bytes]]:
-        groups_of = as_map(self._ask((b"FT.SYNDUMP", name)))
+        groups_of = as_map(_ask(self._target, (b"FT.SYNDUMP", name)))
         return frozenset((group, term) for term, groups in groups_of.items() for group in groups)
 
     def _schema_in_target(self, name: bytes) -> object:
-        return _schema(self._ask((b"FT.INFO", name)))
+        return _schema(_ask(self._target, (b"FT.INFO", name)))
 
-    def _ask(self, words: Words, tolerated: str = "") -> Any:
-        """Run a command in the target. Returns None for an error that contains `tolerated`, and raises
-        RestoreFailed for any other."""
-        reply = self._target.ask_first_shard(words)
-        if not isinstance(reply, redis.exceptions.ResponseError):
-            return reply
-        if tolerated and tolerated in str(reply):
-            return None
-        raise RestoreFailed(f"the cluster refused {b' '.join(words[:2]).decode(errors='replace')}: {reply}")
+
+def list_indexes(target: Target) -> set[bytes] | None:
+    """Return the names of the target's indexes, or None if it has no search module."""
+    names = _ask(target, (b"FT._LIST",), tolerated="unknown command") if target.module_files else None
+    return None if names is None else set(names)
+
+
+def _ask(target: Target, words: Words, tolerated: str = "") -> Any:
+    """Run a command in the target. Returns None for an error that contains `tolerated`, and raises
+    RestoreFailed for any other."""
+    reply = target.ask_first_shard(words)
+    if not isinstance(reply, redis.exceptions.ResponseError):
+        return reply
+    if tolerated and tolerated in str(reply):
+        return None
+    raise RestoreFailed(f"the cluster refused {b' '.join(words[:2]).decode(errors='replace')}: {reply}")
 
 
 def _in_parts(words: Words) -> Iterator[Words]:

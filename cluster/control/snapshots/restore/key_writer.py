@@ -183,10 +183,9 @@ class Target:
         (databases,) = self._ask(shard, [("INFO", "keyspace")])
         return sum(stats["keys"] for stats in databases.values())
 
-    def has_memory(self, shard: ShardId, size: int) -> bool:
-        """Return whether the shard's `maxmemory` allows `size` bytes."""
-        (stats,) = self._ask(shard, [("INFO", "memory")])
-        return not stats.get("maxmemory") or size <= int(stats["maxmemory"])
+    def missing_libraries(self, functions: dict[str, bytes]) -> dict[str, bytes]:
+        """Return the libraries among `functions` that the cluster did not have when it was found empty."""
+        return dict(functions.items() - self._libraries_before.items())
 
     def load_functions(self, functions: dict[str, bytes]) -> None:
         """Load the function libraries on every shard. Raises RestoreFailed if one is refused, for example
@@ -356,7 +355,7 @@ class Target:
 
     def _publish(self, shard: ShardId, name: bytes, key: bytes, expire_ms: int) -> None:
         """Rename a complete large value from its temporary name to `key`."""
-        (reply,) = self._links[shard].run([("EVAL", _PUBLISH, 2, name, key, expire_ms)])
+        (reply,) = self._links[shard].run([publish_command(name, key, expire_ms)])
         if isinstance(reply, Exception):
             raise RestoreFailed(f"key {printable(key)} was refused: {reply}")
         writes, existed = reply
@@ -513,6 +512,12 @@ class Target:
             if isinstance(reply, redis.exceptions.ResponseError):
                 raise RestoreFailed(f"shard {shard} refused {words[0]!s}: {reply}")
         return list(replies)
+
+
+def publish_command(name: bytes, key: bytes, expire_ms: int) -> Words:
+    """Return the command that renames a complete large value from its temporary `name` to `key`, and sets its
+    expiry time unless that is 0."""
+    return ("EVAL", _PUBLISH, 2, name, key, expire_ms)
 
 
 def name_beside(key: bytes) -> bytes:

@@ -34,6 +34,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.new_cluster import freeze_and_find_writes, removed_on_error
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import Seed, UpOptions, up
+from azimuth.cluster.control.replication.report import ACTIVE
 from azimuth.cluster.control.snapshots.catalog import (
     Report,
     check_digest,
@@ -47,7 +48,7 @@ from azimuth.cluster.control.snapshots.needed_modules import check_planned_has, 
 from azimuth.cluster.control.snapshots.restore.batches import Reading, in_turn
 from azimuth.cluster.control.snapshots.restore.bulk_load import Loading, plan
 from azimuth.cluster.control.snapshots.restore.disk_space import memory_bytes
-from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore
+from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, read_indexes
 from azimuth.cluster.control.snapshots.restore.key_writer import (
     STATUS_TIMEOUT_S,
     RestoreFailed,
@@ -194,13 +195,17 @@ def check_vacant(launcher: Launcher) -> None:
 
 
 def check_up(launcher: Launcher) -> None:
-    """Check before a restore that every shard has at least one reachable node. Raises Unreachable
-    otherwise."""
+    """Check that a running cluster can be restored into. Raises Unreachable if no node of a shard answers,
+    and ConfigError if a live migration makes the cluster refuse writes."""
     with launcher.admin() as admin:
         answers = admin.statuses(launcher.node_ids(), STATUS_TIMEOUT_S)
     for shard in launcher.topology.shards:
         if not any(node.id in answers for node in shard.nodes):
             raise Unreachable(f"no node of shard {shard.id} answers: run `azimuth up` first")
+    if any(status.confirmed and status.replication.state in ACTIVE for status in answers.values()):
+        raise ConfigError(
+            "the cluster follows another server and refuses writes: run `azimuth replication cancel` first"
+        )
 
 
 @contextmanager
@@ -301,7 +306,7 @@ def restore_sources(
         primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
         with Target(launcher, login) as target, ExitStack() as files:
             target.learn_owners(launcher)
-            indexes, loading = IndexRestore(target, sources, report), None
+            indexes, loading = IndexRestore(target, read_indexes(target, sources, report)), None
             if primaries and not indexes.target_has_indexes:
                 directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
                 loading = Loading(launcher, target, primaries, Path(directory))
@@ -334,7 +339,7 @@ def _restore_to_new_cluster(
 
     with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
         target = links.enter_context(Target(launcher, undoes=False))
-        indexes = IndexRestore(target, sources, report)
+        indexes = IndexRestore(target, read_indexes(target, sources, report))
         if files:
             _check_seeded(target, files, functions, done)
         else:

@@ -21,7 +21,7 @@ from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
 from azimuth.cluster.control.snapshots.imports.inputs import InputFile
 from azimuth.cluster.control.snapshots.imports.run import import_files
 from azimuth.cluster.control.snapshots.imports.survey import Survey
-from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore
+from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, read_indexes
 from azimuth.cluster.control.snapshots.restore.run import file_source
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.rdb.encoding import encode_time
@@ -204,13 +204,16 @@ def test_dry_run_and_restore_both_compare_indexes_with_those_of_a_running_cluste
         monkeypatch.setattr(
             "azimuth.cluster.control.snapshots.imports.run._empty_target", lambda *args: nullcontext(target)
         )
+        monkeypatch.setattr(
+            "azimuth.cluster.control.snapshots.imports.run.restricted_user", lambda *args: None
+        )
         engine.must("FT.CREATE i SCHEMA other TAG")
         with pytest.raises(AzimuthError, match=r"the cluster has an index .* with other prefixes or fields"):
             import_files([str(path)], launcher, None, no_report, may_pause=False, dry_run=True)
         with pytest.raises(AzimuthError, match=r"the cluster has an index .* with other prefixes or fields"):
-            IndexRestore(target, sources, no_report)
+            IndexRestore(target, read_indexes(target, sources, no_report))
         engine.must("FT.DROPINDEX i")
-        IndexRestore(target, sources, no_report).finish()
+        IndexRestore(target, read_indexes(target, sources, no_report)).finish()
         assert engine.must("FT.SEARCH alias *") == [0]
 
 

@@ -32,6 +32,7 @@ from tests.control.snapshots.conftest import Valkey, connect, make_set
 from tests.control.snapshots.test_round_trip import KEYS, azimuth, check_holds, cluster_client, foreign
 from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
 from tests.support.importing import import_file
+from tests.support.programs import run_azimuth
 
 __all__ = ["foreign", "make_cluster"]
 pytestmark = pytest.mark.e2e
@@ -148,6 +149,19 @@ def test_clients_wait_while_the_shards_load_and_get_no_error(
                 wait_until(lambda: clients[0].publish("news", "back") >= 0 and heard(), "a message")  # noqa: B023
         finally:
             cluster.close()  # this also ends the threads
+
+
+@pytest.mark.nightly
+def test_file_beyond_maxmemory_is_not_loaded_and_fails_the_dry_run(foreign, make_cluster):
+    cluster, file = make_cluster(), foreign.directory / "dump.rdb"
+    foreign.client.mset({f"large:{number}": bytes(1 << 20) for number in range(100)})
+    foreign.client.save()
+    directory = cluster.launcher.directory
+    assert run_azimuth(directory, "parameters", "set", "maxmemory", "50mb").returncode == 0
+    assert "`maxmemory`" in run_azimuth(directory, "snapshot", "import", str(file), "--dry-run").stderr
+    with pytest.raises(RestoreFailed, match="maxmemory"):
+        fill(cluster, foreign)
+    assert loads(cluster.launcher) == {"0001": 0}
 
 
 @pytest.mark.nightly
