@@ -10,6 +10,7 @@ from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.front.search import replies, summaries
 from azimuth.cluster.front.search.aggregation import plan_aggregate
 from azimuth.cluster.front.search.hits import plan_search
+from azimuth.cluster.front.search.plan import Repeat
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.modules import JSON, SEARCH
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -79,12 +80,17 @@ class Shards:
     def call(self, *args, protocol=2):
         words = as_words(args)
         try:
-            plan = self._plan(words, protocol)
-            answers = [engine.raw(*plan.words, protocol=protocol) for engine in self.engines]
-            errors = [answer for answer in answers if answer[:1] == b"-"]
-            return replies.decode(errors[0] if errors else plan.merge(answers))
+            return replies.decode(self._run(self._plan(words, protocol), protocol))
         except ReplyError as error:
             return replies.decode(error.resp())
+
+    def _run(self, plan, protocol):
+        answers = [engine.raw(*plan.words, protocol=protocol) for engine in self.engines]
+        errors = [answer for answer in answers if answer[:1] == b"-"]
+        try:
+            return errors[0] if errors else plan.merge(answers)
+        except Repeat as repeat:
+            return self._run(repeat.plan, protocol)
 
     def _plan(self, words, protocol):
         has_one_shard = len(self.engines) == 1

@@ -103,7 +103,6 @@ def test_pages_of_tied_documents_neither_repeat_nor_skip_any(engines):
         (("FT.AGGREGATE idx * LIMIT 0 5 GROUPBY 1 @size",), "GROUPBY after KNN, SORTBY or LIMIT"),
         (("FT.AGGREGATE", "idx", *KNN, "GROUPBY", 1, "@size"), "or use a cluster of one shard"),
         (("FT.AGGREGATE idx * GROUPBY 1 @size APPLY timefmt(@size) AS t",), "apply it before GROUPBY"),
-        (("FT.AGGREGATE idx * GROUPBY 0 REDUCE COUNT_DISTINCT 1 @fine",), "COUNT_DISTINCT of lists or long"),
         (("FT.AGGREGATE idx * SORTBY 1 @rank APPLY 0-@rank AS rank",), "replaces a sort field"),
         (("FT.AGGREGATE idx * GROUPBY 1 @size FILTER @rank>1",), "not loaded nor in pipeline"),
         (("FT.AGGREGATE idx * GROUPBY 1 @size FILTER " + "(" * 500,), "nested more than"),
@@ -403,4 +402,3 @@ def test_extreme_numbers_after_grouping_are_those_of_one_engine_or_an_error(engi
         assert_same_rows(shards, single, f"{grouped} APPLY {expression} AS x")
     for expression in ("1e19%7", "-1e19%7", "(1/0)%7"):
         assert_error(shards.call(f"{grouped} APPLY {expression} AS x"), "64-bit integer")
-    assert_error(shards.call("FT.AGGREGATE idx * GROUPBY 0 REDUCE TOLIST 1 @v"), "12 or more digits")

@@ -11,8 +11,9 @@ Refused across shards: a GROUPBY after KNN, SORTBY, LIMIT or another GROUPBY, an
 the node does not have.
 """
 
+import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -21,8 +22,8 @@ from typing import Any, Final, NamedTuple
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_array, encode_integer
 from azimuth.cluster.front.search import replies
-from azimuth.cluster.front.search.expressions import Expression, compile_expression
-from azimuth.cluster.front.search.groups import Grouping, Row, read_row
+from azimuth.cluster.front.search.expressions import Expression, check_no_null, compile_expression, is_true
+from azimuth.cluster.front.search.groups import Grouping, KindsNeeded, Row, read_row
 from azimuth.cluster.front.search.hits import page_of
 from azimuth.cluster.front.search.options import (
     AGGREGATE_OPTIONS,
@@ -38,6 +39,7 @@ from azimuth.cluster.front.search.options import (
 from azimuth.cluster.front.search.plan import (
     MERGED_ROWS_MAX,
     Plan,
+    Repeat,
     Words,
     check_row_count,
     not_mergeable,
@@ -47,10 +49,12 @@ from azimuth.cluster.front.search.plan import (
 from azimuth.cluster.front.search.rows import (
     DEFAULT_LIMIT,
     MISSING,
+    JsonMatches,
     Missing,
     Value,
     ask_typed,
     display,
+    first_match,
     sort_by,
 )
 
@@ -85,10 +89,15 @@ OpenCursor = Callable[[Option, Result], bytes]
 
 
 def plan_aggregate(
-    args: Sequence[bytes], protocol: int, open_cursor: OpenCursor, *, has_one_shard: bool
+    args: Sequence[bytes],
+    protocol: int,
+    open_cursor: OpenCursor,
+    *,
+    has_one_shard: bool,
+    with_kinds: Collection[bytes] = (),
 ) -> Plan:
-    """Plan `FT.AGGREGATE index query …`. Raises Err if the arguments are invalid, or if the shards' results
-    could not be merged exactly."""
+    """Plan `FT.AGGREGATE index query …`. `with_kinds` is for a repeated query (distinct.py). Raises Err if
+    the arguments are invalid, or if the shards' results could not be merged exactly."""
     options = split_options(args[3:], AGGREGATE_OPTIONS)
     named = {option.name: option for option in options}
     steps = [option for option in options if option.name in _STEPS]
@@ -104,15 +113,20 @@ def plan_aggregate(
     else:
         if b"GROUPBY" in named and b"FORMAT" in named and named[b"FORMAT"].arguments[0].upper() != b"STRING":
             raise not_mergeable("GROUPBY with FORMAT EXPAND", "leave out FORMAT")
-        pipeline = _Pipeline(steps, find_knn(args[2], named), protocol, has_cursor=cursor is not None)
+        pipeline = _Pipeline(
+            steps, find_knn(args[2], named), protocol, with_kinds, has_cursor=cursor is not None
+        )
         words, merge = tuple(pipeline.words), partial(pipeline.merge)
 
     def reply_to(shard_replies: Sequence[bytes]) -> bytes:
-        if cursor is not None:
-            return open_cursor(cursor, merge(shard_replies))
-        if has_one_shard and not _has_null(shard_replies[0]):
+        if cursor is None and has_one_shard and not _has_null(shard_replies[0]):
             return only_reply(shard_replies)
-        return merge(shard_replies).encode(protocol)
+        try:
+            result = merge(shard_replies)
+        except KindsNeeded as needed:
+            plan = plan_aggregate(args, protocol, open_cursor, has_one_shard=False, with_kinds=needed.args)
+            raise Repeat(plan) from None
+        return result.encode(protocol) if cursor is None else open_cursor(cursor, result)
 
     return Plan((*head, *words), reply_to, expiry_check, timeout_ms)
 
@@ -185,6 +199,7 @@ class _Arrangement:
 
     def run(self, rows: list[Row]) -> list[Row]:
         for name, descending in reversed(self.keys):
+            _check_ordered(name, [self._sort_value(name, row) for row in rows])
             rows = sort_by(rows, partial(self._sort_value, name), descending=descending)
         rows = rows[self.offset : self.end]
         for row in rows:
@@ -205,17 +220,30 @@ class _Arrangement:
         return shown
 
     def _sort_value(self, name: bytes, row: Row) -> Value | Missing:
-        value, shown = row.values[name], row.shown.get(name, MISSING)
+        value, shown = first_match(row.values[name]), row.shown.get(name, MISSING)
         if isinstance(value, list) or (value is None and isinstance(shown, list)):
             raise not_mergeable("SORTBY a list", "sort by a field with simple values")
         if value is None:
-            return None if shown is None else MISSING
+            return None if shown is None or isinstance(row.values[name], JsonMatches) else MISSING
         if isinstance(value, float) and self.follows_load_all:
             return self._value_after_load_all(name, row)
         # The typed value of a SORTABLE field is in lower case, but the engine sorts by the loaded one.
         if isinstance(value, bytes) and isinstance(shown, bytes) and not self.is_loaded_later:
             return shown if _folded(shown) == _folded(value) else value
         return value
+
+
+def _check_ordered(name: bytes, values: Sequence[Value | Missing]) -> None:
+    """Raise Err if the engine has no consistent order for the `values` of the sort key `name`."""
+    numbers = [value for value in values if isinstance(value, float)]
+    if numbers and any(isinstance(value, bytes) for value in values):
+        raise not_mergeable(
+            f"SORTBY {quoted(name)}, which holds both numbers and strings,", "select documents of one kind"
+        )
+    if 0 < sum(map(math.isnan, numbers)) < len(numbers):
+        raise not_mergeable(
+            f"SORTBY {quoted(name)}, which holds nan,", "remove those rows first, such as divisions by 0"
+        )
 
 
 def _folded(text: bytes) -> str:
@@ -240,17 +268,29 @@ def _join_arrangements(steps: Sequence[Option]) -> list[Option | _Arrangement]:
 class _Pipeline:
     """The steps of an FT.AGGREGATE, divided between the shards and the node."""
 
-    def __init__(self, steps: Sequence[Option], knn: Knn | None, protocol: int, *, has_cursor: bool) -> None:
+    def __init__(
+        self,
+        steps: Sequence[Option],
+        knn: Knn | None,
+        protocol: int,
+        with_kinds: Collection[bytes],
+        *,
+        has_cursor: bool,
+    ) -> None:
         self.words: list[bytes] = []  # the shards' steps
         self._knn, self._protocol = knn, protocol
         self._typed = [] if knn is None else [knn.distance]  # the fields whose typed values the node needs
         self._grouping: Grouping | None = None
         self._steps: list[Step] = []  # the node's steps
+        self._untyped: set[bytes] = set()  # the fields that LOAD and APPLY name, which no schema constrains
         self._is_limited = knn is not None  # the steps so far leave out rows because of other shards' rows
+        for step in steps:
+            if step.name in (b"APPLY", b"FILTER"):
+                check_no_null(step.arguments[0])
         before = list(takewhile(lambda step: step.name != b"GROUPBY", steps))
         self._plan_rows(_join_arrangements(before))
         if len(before) < len(steps):
-            self._plan_groups(steps[len(before)], steps[len(before) + 1 :])
+            self._plan_groups(steps[len(before)], steps[len(before) + 1 :], with_kinds)
         self._rows_max = (
             CURSOR_ROWS_MAX if has_cursor and not (self._typed or self._steps) else MERGED_ROWS_MAX
         )
@@ -282,10 +322,12 @@ class _Pipeline:
                 if step.name == b"LOAD" and arrangement is not None:
                     arrangement.is_loaded_later = True
                     arrangement.loaded_later.update(name.removeprefix(b"@") for name in step.arguments)
+                if step.name != b"FILTER":
+                    self._untyped.update(word.removeprefix(b"@") for word in step.words)
                 has_loaded_all |= step.name == b"LOAD" and step.words[1] == b"*"
                 self.words += step.words
 
-    def _plan_groups(self, group_by: Option, later: Sequence[Option]) -> None:
+    def _plan_groups(self, group_by: Option, later: Sequence[Option], with_kinds: Collection[bytes]) -> None:
         if self._is_limited:
             raise not_mergeable(
                 "GROUPBY after KNN, SORTBY or LIMIT",
@@ -294,7 +336,7 @@ class _Pipeline:
         if any(step.name == b"GROUPBY" for step in later):
             raise not_mergeable("A second GROUPBY", "group the rows of the first one in the client")
         reducers = list(takewhile(lambda step: step.name == b"REDUCE", later))
-        grouping = self._grouping = Grouping(group_by, reducers)
+        grouping = self._grouping = Grouping(group_by, reducers, with_kinds)
         self.words += grouping.words
         self._typed += grouping.typed
         fields = set(grouping.fields)
@@ -333,7 +375,7 @@ class _Pipeline:
             total, distance = min(total, self._knn.nearest), self._knn.distance
             rows = sorted(rows, key=lambda row: checked_distance(row.values[distance]))[: self._knn.nearest]
         if self._grouping is not None:
-            rows = self._grouping.merge(rows)
+            rows = self._grouping.merge(rows, self._untyped)
             total = len(rows)
         for step in self._steps:
             rows = step(rows)
@@ -345,7 +387,7 @@ def _remove_marked(mark: bytes, rows: list[Row]) -> list[Row]:
 
 
 def _filter(expression: Expression, rows: list[Row]) -> list[Row]:
-    return [row for row in rows if expression(row.values)]
+    return [row for row in rows if is_true(expression(row.values))]
 
 
 def _apply(expression: Expression, alias: bytes, rows: list[Row]) -> list[Row]:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.search.plan import not_mergeable, quoted
-from azimuth.cluster.front.search.rows import Value, as_number
+from azimuth.cluster.front.search.rows import JsonMatches, Value, as_number, first_match, string_order
 
 Expression = Callable[[Mapping[bytes, Value]], Value]
 DEPTH_MAX: Final = 50
@@ -20,6 +20,7 @@ _TOKEN: Final = re.compile(
     rb"""\s*(\d+(?:\.\d+)?(?:[eE]-?\d+)?|@(?:[\w\x80-\xff]|\\.)+|[A-Za-z]\w*|"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'"""
     rb"|[=!<>]=|&&|\|\||[-+*/%^<>!(),])"
 )
+_NUMBER: Final = re.compile(rb"[-+]?(?:\d+(?:\.\d+)?(?:[eE]-?\d+)?|inf)")
 _ESCAPE: Final = re.compile(rb"\\([^\w\x80-\xff]|_)")
 # From the lowest precedence to the highest. All are left-associative.
 _LEVELS: Final = [level.split() for level in (b"&& ||", b"== != < <= > >=", b"+ -", b"* / % ^")]
@@ -65,8 +66,10 @@ def _calculate(function: Callable[..., float], *numbers: float) -> float:
         return float(function(*numbers))
     except OverflowError:
         return math.inf
-    except (ValueError, ZeroDivisionError):
+    except ZeroDivisionError:
         return math.nan
+    except ValueError:
+        return math.inf - math.inf  # the processor's NaN, whose sign a reply shows
 
 
 def _numeric(function: Callable[[float], float]) -> Callable[[Value], Value]:
@@ -83,7 +86,7 @@ _FUNCTIONS: Final[dict[bytes, Callable[[Value], Value]]] = {
     b"log2": _numeric(lambda number: math.log2(number) if number else -math.inf),
     b"lower": lambda value: value.lower() if isinstance(value, bytes) else None,
     b"upper": lambda value: value.upper() if isinstance(value, bytes) else None,
-    b"exists": lambda value: float(value is not None),
+    b"exists": lambda value: 1.0,  # a group has all its fields, also those that are null
 }
 
 
@@ -94,6 +97,25 @@ def compile_expression(text: bytes, fields: Collection[bytes]) -> Expression:
     expression = parser.binary(0)
     parser.expect(b"")
     return expression
+
+
+def check_no_null(text: bytes) -> None:
+    """Raise Err if an expression uses NULL. RediSearch 2.10.5 evaluates it correctly for one row only, so the
+    result would depend on the number of shards."""
+    if b"NULL" in text and b"NULL" in _TOKEN.findall(text):
+        raise not_mergeable("An expression with NULL", "use exists(@field) before any GROUPBY")
+
+
+def is_true(value: Value) -> bool:
+    """Return whether a value passes a FILTER. Raises Err for the matches of a JSON path, which the engine
+    always treats as false."""
+    if isinstance(value, JsonMatches):
+        raise _json_refusal()
+    return bool(value)
+
+
+def _json_refusal() -> Err:
+    return not_mergeable("A condition on a JSON field after GROUPBY in DIALECT 3", "use DIALECT 2")
 
 
 class _Parser:
@@ -129,9 +151,9 @@ class _Parser:
             value = first(row)
             for symbol, operand in rest:
                 if symbol == b"&&":
-                    value = float(bool(value and operand(row)))
+                    value = float(is_true(value) and is_true(operand(row)))
                 elif symbol == b"||":
-                    value = float(bool(value or operand(row)))
+                    value = float(is_true(value) or is_true(operand(row)))
                 else:
                     value = _operate(symbol, value, operand(row))
             return value
@@ -154,7 +176,7 @@ class _Parser:
             return inner
         if token == b"!":
             negated = self._nested(1)
-            return lambda row: float(not negated(row))
+            return lambda row: float(not is_true(negated(row)))
         if token[:1] == b"@":
             name = token[1:]
             if name not in self._fields:
@@ -172,23 +194,25 @@ class _Parser:
                 f"The function {quoted(name)} after GROUPBY", "apply it before GROUPBY or in the client"
             )
         argument = self._operand()
-        return lambda row: function(argument(row))
+        return lambda row: function(first_match(argument(row)))
 
     def _literal(self, token: bytes) -> Value:
         if token[:1] in (b'"', b"'"):
             return _ESCAPE.sub(rb"\1", token[1:-1])
-        if token == b"NULL":
-            return None
-        number = as_number(token + self._advance() if token in (b"-", b"+") else token)
-        if number is None:
+        text = token + self._advance() if token in (b"-", b"+") else token
+        if not _NUMBER.fullmatch(text):
             raise self._syntax_error()
-        return number
+        return float(text)
 
 
 def _operate(symbol: bytes, left: Any, right: Any) -> float:
     """Apply an arithmetic or comparison operator. Raises Err if an operand has the wrong type."""
     if isinstance(left, list) or isinstance(right, list):
         raise not_mergeable("An operator on a list after GROUPBY", "apply it in the client")
+    has_json = isinstance(left, JsonMatches) or isinstance(right, JsonMatches)
+    left, right = first_match(left), first_match(right)
+    if has_json and symbol not in _ARITHMETIC and not (isinstance(left, float) and isinstance(right, float)):
+        raise _json_refusal()
     is_equality = symbol in (b"==", b"!=")
     if symbol not in _ARITHMETIC and (left is None or right is None):
         left, right = left is not None, right is not None  # null is less than any other value
@@ -196,6 +220,8 @@ def _operate(symbol: bytes, left: Any, right: Any) -> float:
         left, right = as_number(left), as_number(right)
         if not is_equality and None in (left, right):
             raise Err("Could not convert value to a number")
+    elif isinstance(left, bytes):
+        left, right = string_order(left), string_order(right)
     if symbol in _ARITHMETIC:
         return _calculate(_ARITHMETIC[symbol], left, right)
     if isinstance(left, float) and isinstance(right, float) and (math.isnan(left) or math.isnan(right)):

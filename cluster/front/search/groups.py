@@ -1,21 +1,20 @@
 """Runs the GROUPBY of FT.AGGREGATE across shards: each shard reduces its own documents to partial results,
 and the node combines those of equal groups."""
 
-import json
 import math
-import re
-from collections import Counter
+import struct
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.search.distinct import add_kind, count_distinct, merge_lists, needs_kinds
 from azimuth.cluster.front.search.options import Option
 from azimuth.cluster.front.search.plan import Words, not_mergeable, quoted
-from azimuth.cluster.front.search.rows import Value, as_number, display, from_typed
+from azimuth.cluster.front.search.rows import JsonMatches, Value, as_number, display, first_match, from_typed
 
-SHOWN_DIGITS: Final = 12  # of a number that is not whole, in a reply
-_DECIMAL: Final = re.compile(rb"[-+]?\d{1,99}(?:\.\d*)?")
-_MAY_BE_NUMBER: Final = re.compile(rb"\s*(?:[-+]?(?:[\d.]|inf|nan)|\Z)", re.IGNORECASE)  # for C's strtod
+_SELECT_NUMBERS: Final = (
+    "select the documents that have a number, for example with @field:[-inf +inf] on a NUMERIC field"
+)
 
 
 class Row(NamedTuple):
@@ -25,68 +24,8 @@ class Row(NamedTuple):
     values: dict[bytes, Value]  # the exact values of the fields that the merge needs
 
 
-def _distinct(partials: Sequence[Any]) -> list[Any]:
-    """Return the union of the shards' lists of distinct values. Each of `partials` begins with a shard's list
-    and one of its typed values. Raises Err if the union cannot be determined exactly."""
-    lists = [partial[0] for partial in partials]
-    if any(isinstance(item, list | dict) for items in lists for item in items):
-        raise not_mergeable("A list of lists", "reduce a field with simple values")
-    counts = Counter(item for items in lists for item in items)
-    for item, count in counts.items():
-        if count > 1 and _may_be_rounded(item):
-            raise not_mergeable(
-                f"A list of numbers with {SHOWN_DIGITS} or more digits",
-                "scale or round them with APPLY before GROUPBY",
-            )
-    # A multi-value field has its first value as its typed value. A string is its own typed value.
-    has_json_strings = any(
-        _first_json_value(sample) is not None and sample in items for items, sample, *_ in partials
-    )
-    if not has_json_strings and _has_equal_first_values(counts):
-        raise not_mergeable(
-            "TOLIST or COUNT_DISTINCT of JSON arrays with the same first value",
-            "LOAD the field and use DIALECT 2",
-        )
-    return list(counts)
-
-
-def _has_equal_first_values(items: Collection[bytes | None]) -> bool:
-    """Return whether a JSON array among `items` has the first value of another item. The engine compares the
-    values of a multi-value JSON field by the first only, and keeps the array that it finds first."""
-    firsts = [first for first in map(_first_json_value, items) if first is not None]
-    return len(set(firsts)) < len(firsts) or any(display(first) in items for first in firsts)
-
-
-def _first_json_value(shown: object) -> float | bytes | None:
-    """Return the value by which the engine compares the JSON array `shown`. Returns None if
-    `shown` is not a JSON array with elements."""
-    if not isinstance(shown, bytes) or shown[:1] != b"[":
-        return None
-    try:
-        first = json.loads(shown, parse_int=float)[0]
-        first = first[0] if isinstance(first, list) else first
-        if isinstance(first, float | bool):
-            return float(first)
-        return (first if isinstance(first, str) else json.dumps(first)).encode()
-    except (ValueError, IndexError, RecursionError):
-        return None
-
-
-def _may_be_rounded(shown: bytes | None) -> bool:
-    """Return whether `shown` looks like a number that was rounded for a reply."""
-    if shown is None or not (b"." in shown or b"e+" in shown) or as_number(shown) is None:
-        return False
-    return b"e+" in shown or len(shown.partition(b"e")[0].replace(b".", b"").lstrip(b"-0")) >= SHOWN_DIGITS
-
-
-def _count_distinct(partials: Sequence[Any]) -> float:
-    if any(len(set(filter(_is_simple, items))) != count for items, _, count in partials):
-        raise not_mergeable("COUNT_DISTINCT of lists or long numbers", "group by the field instead")
-    return float(sum(item is not None for item in _distinct(partials)))
-
-
-def _is_simple(item: object) -> bool:
-    return isinstance(item, bytes)
+class KindsNeeded(Exception):
+    """The shards must be asked again, with the kinds of the values in the fields `args`."""
 
 
 class _Reducer(NamedTuple):
@@ -104,44 +43,53 @@ def _extreme(choose: Callable[[Iterable[float]], float], partials: Sequence[Any]
     not, and the result depends on it."""
     numbers, may_have_zero = list[float](), False
     for extreme, distinct, total, sample in partials:
-        is_text = isinstance(sample, bytes) and not _MAY_BE_NUMBER.match(sample)
-        is_number = isinstance(sample, float) or (isinstance(sample, bytes) and _DECIMAL.fullmatch(sample))
-        if not extreme and sample in (math.inf, -math.inf):
-            numbers.append(sample)
-        elif extreme or total or is_number:
+        if math.isnan(total):  # the engine forgets the values before a NaN
+            raise not_mergeable("MIN or MAX of a field that holds nan, or both infinities", _SELECT_NUMBERS)
+        number = as_number(sample)
+        if not extreme and math.isinf(total) and (distinct == 1 or choose([total, 0.0]) == total):
+            numbers.append(total)
+        elif extreme or (total and math.isfinite(total)) or (number is not None and math.isfinite(number)):
             numbers.append(extreme)
-        elif distinct > is_text:
+        elif distinct > (isinstance(sample, bytes) and number is None):
             may_have_zero = True
     result = choose(numbers or [0.0])
     if may_have_zero and choose([result, 0.0]) != result:
-        raise not_mergeable(
-            "MIN or MAX of a field that also holds text or null",
-            "select the documents that have a number, for example with @field:[-inf +inf] on a NUMERIC field",
-        )
+        raise not_mergeable("MIN or MAX of a field that also holds text or null", _SELECT_NUMBERS)
     return 0.0 if math.isinf(result) else result
 
 
 # These partial results are the group's smallest and largest value, of any type.
 _SAMPLES: Final = (b"ASC", b"DESC")
+_LIST_PARTIALS: Final = (b"TOLIST", b"COUNT_DISTINCT", b"ASC")
 _REDUCERS: Final = {
     b"COUNT": _Reducer((b"COUNT",), _sum),
     b"SUM": _Reducer((b"SUM",), _sum),
     b"AVG": _Reducer((b"SUM", b"COUNT"), lambda partials: _sum(partials) / _sum(partials, 1)),
     b"MIN": _Reducer((b"MIN", b"COUNT_DISTINCT", b"SUM", b"ASC"), lambda partials: _extreme(min, partials)),
     b"MAX": _Reducer((b"MAX", b"COUNT_DISTINCT", b"SUM", b"DESC"), lambda partials: _extreme(max, partials)),
-    b"TOLIST": _Reducer((b"TOLIST", b"ASC"), _distinct),
-    b"COUNT_DISTINCT": _Reducer((b"TOLIST", b"ASC", b"COUNT_DISTINCT"), _count_distinct),
-    b"COUNT_DISTINCTISH": _Reducer((b"TOLIST", b"ASC", b"COUNT_DISTINCT"), _count_distinct),
+    b"TOLIST": _Reducer(_LIST_PARTIALS, merge_lists),
+    b"COUNT_DISTINCT": _Reducer(_LIST_PARTIALS, count_distinct),
+    b"COUNT_DISTINCTISH": _Reducer(_LIST_PARTIALS, count_distinct),
 }
 
 
 class Grouping:
     """One GROUPBY with its reducers."""
 
-    def __init__(self, group_by: Option, reducers: Sequence[Option]) -> None:
-        """Plan the shards' part. Raises Err if a reducer is invalid or cannot be merged."""
+    def __init__(self, group_by: Option, reducers: Sequence[Option], with_kinds: Collection[bytes]) -> None:
+        """Plan the shards' part. `with_kinds` are the fields whose lists need the kinds of their values
+        (distinct.py). Raises Err if a reducer is invalid or cannot be merged."""
         self._keys = [name.removeprefix(b"@") for name in group_by.arguments]
-        self.words = [*group_by.words]  # what the shards execute
+        self._kinds = {field: b"__azimuth_kind_%d" % at for at, field in enumerate(with_kinds)}
+        # What the shards execute.
+        self.words = [word for field, name in self._kinds.items() for word in add_kind(field, name)]
+        self.words += group_by.words
+        self.words += (
+            word
+            for name in self._kinds.values()
+            for word in (b"REDUCE", b"TOLIST", b"1", b"@" + name, b"AS", name)
+        )
+        self._unchecked: dict[bytes, list[bytes]] = {}  # the partial results of the other lists, by field
         self.typed = [*self._keys]  # the fields whose typed values the shards must return
         self._outputs: dict[bytes, tuple[_Reducer, list[bytes]]] = {}  # with the names of the partial results
         for option in reducers:
@@ -168,33 +116,62 @@ class Grouping:
                 call = (partial, b"0") if partial == b"COUNT" else (partial, b"1", *arguments)
             self.words += (b"REDUCE", *call, b"AS", name)
             self.typed += [] if partial == b"TOLIST" else [name]
+        if reducer.partials == _LIST_PARTIALS:
+            field = arguments[0].removeprefix(b"@")
+            if field in self._kinds:
+                names.append(self._kinds[field])
+            else:
+                self._unchecked[field] = names
         self._outputs[alias] = reducer, names
 
-    def merge(self, rows: Iterable[Row]) -> list[Row]:
-        """Combine the shards' rows that belong to the same group."""
+    def merge(self, rows: Iterable[Row], untyped: Collection[bytes]) -> list[Row]:
+        """Combine the shards' rows that belong to the same group. `untyped` are the fields that may hold both
+        numbers and strings. Raises KindsNeeded, or Err."""
         groups: dict[tuple[Any, ...], list[Row]] = {}
         for row in rows:
             groups.setdefault(tuple(_group_key(row, key) for key in self._keys), []).append(row)
+        if fields := [
+            field
+            for field, names in self._unchecked.items()
+            if any(
+                needs_kinds(_partials(parts, names), has_one_type=field not in untyped)
+                for parts in groups.values()
+            )
+        ]:
+            raise KindsNeeded(*self._kinds, *fields)
         return [self._combine(parts) for parts in groups.values()]
 
     def _combine(self, parts: Sequence[Row]) -> Row:
         first = parts[0]
         merged = Row(
-            {key: first.shown.get(key) for key in self._keys}, {key: first.values[key] for key in self._keys}
+            {key: first.shown.get(key) for key in self._keys},
+            {key: _key_value(first, key) for key in self._keys},
         )
         for alias, (reducer, names) in self._outputs.items():
-            partials = [[part.values.get(name, part.shown[name]) for name in names] for part in parts]
-            merged.values[alias] = reducer.combine(partials)
+            merged.values[alias] = reducer.combine(_partials(parts, names))
             merged.shown[alias] = display(merged.values[alias])
         return merged
 
 
-def _group_key(row: Row, name: bytes) -> object:
-    """Return a hashable form of a row's field `name`, in which NaN equals NaN."""
+def _partials(parts: Sequence[Row], names: Sequence[bytes]) -> list[list[Any]]:
+    """Return each shard's partial results `names` for a group. They are typed, except for lists."""
+    return [[part.values.get(name, part.shown[name]) for name in names] for part in parts]
+
+
+def _key_value(row: Row, name: bytes) -> Value:
     value, shown = row.values[name], row.shown.get(name)
     if isinstance(value, bytes) and isinstance(shown, bytes) and shown.startswith(value + b"\0"):
         return shown  # a typed string ends at its first null byte
-    return (value.hex(),) if isinstance(value, float) else value
+    if isinstance(shown, bytes) and shown != display(value):
+        assert not isinstance(value, list | JsonMatches), "a typed value is simple"
+        return JsonMatches(value, shown)
+    return value
+
+
+def _group_key(row: Row, name: bytes) -> object:
+    """Return a hashable form of a row's field `name`. Like the engine, it compares numbers bit by bit."""
+    value = first_match(_key_value(row, name))
+    return (struct.pack("d", value),) if isinstance(value, float) else value
 
 
 def read_row(shown: dict[bytes, Any], typed: Mapping[bytes, bytes | None]) -> Row:

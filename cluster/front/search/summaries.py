@@ -49,7 +49,8 @@ def _merge_statistic(name: bytes, values: Sequence[bytes], protocol: int) -> byt
     if first[:1] in b"*%":
         return _merge_statistics(values, protocol)
     decoded = [
-        float(value[1:-2]) if value[:1] in b":," else as_number(replies.decode(value)) for value in values
+        float(value[1:-2]) if value[:1] in b":," else as_number(replies.decode(value) or None)
+        for value in values
     ]
     numbers = [number for number in decoded if number is not None and abs(number) < float("inf")]
     if not numbers:

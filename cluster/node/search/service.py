@@ -37,7 +37,7 @@ from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.index_state import IndexState
 from azimuth.cluster.front.search.options import Option
 from azimuth.cluster.front.search.permissions import KeyAccess
-from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Plan, only_reply, reply_too_large
+from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Plan, Repeat, only_reply, reply_too_large
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.search.definitions import DROP_ALL, ClusterDefinitions
 from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
@@ -169,7 +169,7 @@ class Search:
                 reply = self._cursors.answer(args, call.user, call.protocol, call.access.check)
                 self._context.host.call_soon(partial(on_done, reply))
             else:
-                self._read(call)
+                self._read(call, self._plan(call))
         except ReplyError as error:
             self._context.host.call_soon(partial(on_done, error.resp()))
 
@@ -247,8 +247,8 @@ class Search:
         needs_filled = query.reads_documents and call.name != "ft.info"
         self._fan_out.start(Request(query, timeout_us, authorize, on_done, fail, needs_filled))
 
-    def _read(self, call: _Call) -> None:
-        plan, index = self._plan(call), None if call.name in _WITHOUT_INDEX else call.args[1]
+    def _read(self, call: _Call, plan: Plan) -> None:
+        index = None if call.name in _WITHOUT_INDEX else call.args[1]
 
         def on_gathered(gathered: Gathered) -> None:
             if error := _first_error(gathered.replies):
@@ -261,7 +261,12 @@ class Search:
                 if call.reply_bytes > REPLY_BYTES_MAX:
                     raise reply_too_large()
                 self._clients.turns.expect(MERGE_COST * call.reply_bytes)
-                call.on_done(plan.reply_from(gathered.replies))
+                try:
+                    reply = plan.reply_from(gathered.replies)
+                except Repeat as repeat:
+                    self._read(call, repeat.plan)
+                else:
+                    call.on_done(reply)
 
         reads_documents = call.name not in _ABOUT_DEFINITIONS
         query = ShardQuery(0, index, plan.words, call.protocol, plan.expiry_check, reads_documents)
