@@ -188,6 +188,19 @@ def test_oversized_header_of_a_bloom_filter_is_refused(front, way):
 
 
 @pytest.mark.parametrize("way", WAYS)
+def test_oversized_header_of_a_cuckoo_filter_is_refused(front, way):
+    def load(buckets, filters, expansion):
+        header = struct.pack("<4Q3H", 1, buckets, 0, filters, 2, 20, expansion)
+        return front(way, [b"CF.LOADCHUNK", b"k", b"1", header])
+
+    for sizes in ((1 << 29, 1, 1), (1 << 40, 1, 1), (1 << 20, 300, 1), (1024, 65_535, 2)):
+        assert "limit is 512 MB" in str(load(*sizes)), sizes
+    assert "OOM" in str(load(1 << 26, 1, 1))
+    assert front.engine.call(b"EXISTS", b"k") == 0
+    assert load(1 << 20, 2, 2) == b"OK"
+
+
+@pytest.mark.parametrize("way", WAYS)
 def test_oversized_filter_is_refused(front, way):
     for command, error in OVERSIZED.items():
         assert error in str(front(way, command)), command

@@ -102,9 +102,16 @@ for name in ('arrinsert arrtrim numincrby nummultby numpowby'):gmatch('%a+') do
 end
 """
 )
-_CUCKOO_CHUNK: Final = b"""
+_CUCKOO_CHUNK: Final = (
+    filter_guards.CUCKOO_HEADER
+    + b"""
 rewrites['cf.loadchunk'] = function(run, words)
-  if is_refused(words, 4, 4) or tostring(words[3]) == '1' then return run(unpack(words)) end
+  if is_refused(words, 4, 4) then return run(unpack(words)) end
+  if tonumber(words[3]) == 1 then
+    local refusal = header_too_big(words)
+    if refusal then return nil, refusal end
+    return run(unpack(words))
+  end
   local key = words[2]
   local refusal = lacks(words, {'memory', 'usage', key}, {'pexpiretime', key}, {'dump', key},
     {'restore', key, 0, ''})
@@ -117,6 +124,7 @@ rewrites['cf.loadchunk'] = function(run, words)
   return reply
 end
 """
+)
 # The engine's user decides whether an unknown command is allowed, so a script needs no new edit if that
 # changes.
 _REFUSE: Final = b"""
