@@ -18,7 +18,7 @@ $(VENV)/.installed: pyproject.toml constraints.txt setup.py cluster/native/build
 	$(PYTHON) -m venv $(VENV)
 	$(PIP_INSTALL) setuptools cffi
 	$(PIP_INSTALL) --no-build-isolation --editable .
-	@# pip does this for a wheel. Where Python writes no byte code, every node would compile its source anew.
+	@# pip does this for a wheel. Where Python writes no byte code, every node would compile its source again.
 	@$(BIN)/python -m compileall -q cluster cli
 	@$(BIN)/python -c "from azimuth.cluster.native import core; \
 		core or print('azimuth: no C compiler, so nodes run as plain Python (slower, otherwise the same)')"

@@ -62,7 +62,7 @@ class NoSuchCluster(AzimuthError):
 class Cluster:
     """A cluster that `azimuth serve` manages, with its database record and its cached status.
 
-    The record is read anew for each request.
+    The record is read again for each request.
     """
 
     record: ClusterRecord

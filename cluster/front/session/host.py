@@ -126,7 +126,7 @@ class SessionHost(Protocol):
         ...
 
     @property
-    def blocks_keyless_writes(self) -> bool:
+    def blocks_writes_to_any_key(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
         migrated."""
         ...

@@ -49,7 +49,7 @@ class SearchCommands:
             return False
         if [word.upper() for word in command.args[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             return False
-        if host.blocks_keyless_writes or host.route(None, write=True, readonly=False) is not Route.PRIMARY:
+        if host.blocks_writes_to_any_key or host.route(None, write=True, readonly=False) is not Route.PRIMARY:
             return False
         is_allowed = host.may(self._client.user, spec)
         if is_allowed is None:

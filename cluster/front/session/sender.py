@@ -53,7 +53,7 @@ class Sender:
         write = write and not (readonly and spec.name in command_sets.MAY_ONLY_READ)
         if host.write_refusal and host.is_primary and spec.name in read_only.ALLOWED:
             write = False
-        if slot is None and spec.name in command_sets.CHANGES_ANY and host.blocks_keyless_writes:
+        if slot is None and spec.name in command_sets.CHANGES_ANY and host.blocks_writes_to_any_key:
             self._pipeline.wait_for_primary(command)
             return False
         try:

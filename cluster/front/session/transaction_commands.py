@@ -219,7 +219,7 @@ class TransactionCommands:
         except ReplyError:
             self.discard()
             raise
-        if route is Route.WAIT or (transaction.changes_any and host.blocks_keyless_writes):
+        if route is Route.WAIT or (transaction.changes_any and host.blocks_writes_to_any_key):
             self._pipeline.wait_for_primary(command)
             return
         is_local, digests = route is not Route.LEADER, transaction.script_digests

@@ -370,8 +370,8 @@ class Clients:
         return self._context.replica.engine_version
 
     @property
-    def blocks_keyless_writes(self) -> bool:
-        return self._context.moves.blocks_keyless_writes
+    def blocks_writes_to_any_key(self) -> bool:
+        return self._context.moves.blocks_writes_to_any_key
 
     def owns(self, slot: Slot) -> bool:
         return self.shard_map.owner(slot) == self._context.shard.id
@@ -482,7 +482,7 @@ class Clients:
         retried when this value changes."""
         context, replica = self._context, self._context.replica
         held = self._holds_back(write=True), self._holds_back(write=False)
-        moving = context.moves.held, context.moves.blocks_keyless_writes
+        moving = context.moves.held, context.moves.blocks_writes_to_any_key
         return (
             replica.serving,
             replica.draining_to,

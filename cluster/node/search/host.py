@@ -74,7 +74,7 @@ class SearchHost:
         return self._context.moves.has_foreign_keys
 
     def is_copying_slots(self) -> bool:
-        return self._context.moves.blocks_keyless_writes
+        return self._context.moves.blocks_writes_to_any_key
 
     def unavailable(self, text: str) -> ReplyError:
         return ClusterDown(text) if self._clients.cluster_enabled else Loading(text)

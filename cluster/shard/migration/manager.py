@@ -145,15 +145,15 @@ class SlotMoves(SlotLedger):
             self.host.on_route_changed()
 
     @property
-    def blocks_keyless_writes(self) -> bool:
+    def blocks_writes_to_any_key(self) -> bool:
         """Whether a slot migration currently blocks commands that can change any key, such as FLUSHALL."""
-        return (self.export is not None and bool(self.export.step)) or self.incoming.blocks_keyless_writes
+        return (self.export is not None and bool(self.export.step)) or self.incoming.blocks_writes_to_any_key
 
     @property
     def has_foreign_keys(self) -> bool:
         """Whether the primary's engine may hold keys of slots that this shard does not serve, because they
         are arriving or have not been deleted yet."""
-        are_arriving = self.incoming.blocks_keyless_writes
+        are_arriving = self.incoming.blocks_writes_to_any_key
         return are_arriving or bool(self.unclaimed) or not self.record.leftovers <= self.emptied
 
     @property

@@ -64,7 +64,7 @@ class Import:
         self._saw_offer = False  # this primary accepted the offer, so it has seen every piece
 
     @property
-    def blocks_keyless_writes(self) -> bool:
+    def blocks_writes_to_any_key(self) -> bool:
         """Whether an incoming slot migration blocks commands that can change any key, such as FLUSHALL. They
         are blocked while the engine may hold migrated keys whose ownership is still undecided."""
         return self._has_keys and self._ledger.record.incoming is not None

@@ -100,7 +100,7 @@ export class Actions {
   clusterItems() {
     const shards = this.cluster?.shards.length ?? 0;
     return [
-      { label: "Add a shard", hint: `now ${shards}; slots are spread anew`, run: () => this.work("shards", { count: shards + 1 }), off: !shards || this.cluster.plain },
+      { label: "Add a shard", hint: `now ${shards}; slots are rebalanced`, run: () => this.work("shards", { count: shards + 1 }), off: !shards || this.cluster.plain },
       { label: "Remove the last shard", hint: "its slots move to the others first", run: () => this.removeShard(shards), off: shards < 2 },
       { label: "Spread slots evenly", run: () => this.work("balance"), off: shards < 2 },
       null,

@@ -49,7 +49,7 @@ export class Stream {
       first = false;
     };
     this.source.onerror = () => {
-      first = true; // it connects again by itself, and is told everything anew
+      first = true; // it reconnects by itself, and then receives the whole state again
       this.onState("lost");
       if (this.source?.readyState === EventSource.CLOSED) {
         this.disconnect();
