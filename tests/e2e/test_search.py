@@ -121,6 +121,9 @@ def test_any_node_answers_like_one_engine(secured):
         for _ in range(60):
             check_search(rng, merged, single.call, 60)
             check_aggregate(rng, merged, single.call)
+        # Every shard has the same few numbers, so the node asks the shards twice.
+        distinct = "FT.AGGREGATE idx * GROUPBY 0 REDUCE COUNT_DISTINCT 1 @size AS sizes DIALECT 2"
+        assert merged(distinct, protocol=2) == [1, [b"sizes", b"4"]]
 
 
 @pytest.mark.parametrize("options", [{}, {"protocol": 2}])

@@ -10,7 +10,7 @@ from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.front.search import replies, summaries
 from azimuth.cluster.front.search.aggregation import plan_aggregate
 from azimuth.cluster.front.search.hits import plan_search
-from azimuth.cluster.front.search.plan import Repeat
+from azimuth.cluster.front.search.plan import RetryWithPlan
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.modules import JSON, SEARCH
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -89,8 +89,8 @@ class Shards:
         errors = [answer for answer in answers if answer[:1] == b"-"]
         try:
             return errors[0] if errors else plan.merge(answers)
-        except Repeat as repeat:
-            return self._run(repeat.plan, protocol)
+        except RetryWithPlan as retry:
+            return self._run(retry.plan, protocol)
 
     def _plan(self, words, protocol):
         has_one_shard = len(self.engines) == 1

@@ -34,6 +34,7 @@ TEXTS = [
 ]
 FUNCTIONS = ["abs", "ceil", "floor", "sqrt", "exp", "log", "log2", "lower", "upper", "exists"]
 OPERATORS = ["+", "-", "*", "/", "^", "==", "!=", "<", "<=", ">", ">=", "&&", "||"]
+AS_TEXT = "LOAD 1 @f FILTER exists(@f) APPLY format('%s',@f) AS f"
 ANY_JSON = "ON JSON SCHEMA $.v AS v NUMERIC"
 
 
@@ -105,7 +106,7 @@ def test_random_grouping_is_that_of_one_engine_or_an_error(engines, seed):
     [
         (([1, 2.5, -7], [1, 2.5, 2**62], [...]), True),
         (([1 / 3, 1e19], [2 / 3], [5e-324]), True),
-        (([1], [1 + 2**-50]), False),
+        (([1, ...], [1 + 2**-50]), False),
         (([1.5, 1.5 + 2**-48], [2]), False),
         (([0.1 + 0.2], [0.3]), False),
         (([1e19], [1e19 + 4096]), False),
@@ -122,13 +123,39 @@ def test_numbers_with_the_same_text_are_joined_only_if_they_are_equal(
         if is_merged:
             assert_same_rows(shards, single, command)
         else:
-            assert_error(shards.call(command), "APPLY format('%s', @field)")
+            assert_error(shards.call(command), AS_TEXT)
+            steps = AS_TEXT.replace("@f", "@v").replace("AS f", "AS v")
+            assert_same_rows(shards, single, command.replace("GROUPBY", f"{steps} GROUPBY"))
 
 
-@pytest.mark.parametrize("steps", ["", "LOAD 1 @v", "APPLY upper(@v) AS v"])
+@pytest.mark.parametrize(
+    "steps", ["", "LOAD 1 @v", "APPLY upper(@v) AS v", "LOAD 3 @v AS w", "APPLY @v AS w"]
+)
 def test_numeric_strings_of_a_sortable_field_keep_their_letter_case(engines, steps):
     shards, single = placed(engines, "SCHEMA v TAG SORTABLE", ["1", "Ab"], ["1", "aB"])
     assert_same_rows(shards, single, f"FT.AGGREGATE idx * {steps} GROUPBY 0 REDUCE TOLIST 1 @v")
+
+
+@pytest.mark.parametrize(
+    ("definition", "documents", "steps", "field"),
+    [
+        ("ON JSON SCHEMA $.v[*] AS v NUMERIC SORTABLE", ([[1], [2, 3]], [[1], [4, 5]]), "", "v"),
+        ("SCHEMA v AS unit-price NUMERIC", ([1, 2], [1]), "", "unit-price"),
+        (ANY_JSON, ([1, 2], [1]), "LOAD 1 $.v", "$.v"),
+        (ANY_JSON, ([1, 2], [1]), "LOAD 3 $.v as a.b", "a.b"),
+    ],
+)
+def test_check_of_repeated_numbers_neither_changes_nor_refuses_a_field(
+    engines, definition, documents, steps, field
+):
+    command = f"FT.AGGREGATE idx * {steps} GROUPBY 0 REDUCE TOLIST 1 @{field} AS list DIALECT 2"
+    assert_same_rows(*placed(engines, definition, *documents), command)
+
+
+def test_documents_may_be_grouped_by_each_of_their_tags(engines):
+    shards, single = placed(engines, "SCHEMA v TAG other NUMERIC", ["a,b", "b"], ["b,c"])
+    steps = "APPLY split(@v) AS tag GROUPBY 1 @tag REDUCE COUNT_DISTINCT 1 @other REDUCE TOLIST 1 @v"
+    assert_same_rows(shards, single, f"FT.AGGREGATE idx * LOAD 1 @v {steps} SORTBY 1 @tag")
 
 
 @pytest.mark.parametrize("reducer", ["TOLIST", "COUNT_DISTINCT"])
@@ -136,7 +163,7 @@ def test_number_and_string_with_the_same_text_are_an_error_until_converted(engin
     shards, single = placed(engines, "ON JSON SCHEMA $.other AS other TAG", ["a", 0], ["a", "0"])
     loaded = ("FT.AGGREGATE", "idx", "*", "LOAD", 3, "$.v", "AS", "v")
     grouped = ("GROUPBY", 0, "REDUCE", reducer, 1, "@v", "DIALECT", 2)
-    assert_error(shards.call(*loaded, *grouped), "APPLY format('%s', @field)")
+    assert_error(shards.call(*loaded, *grouped), AS_TEXT)
     assert_same_rows(shards, single, *loaded, "APPLY", "format('%s', @v)", "AS", "v", *grouped)
 
 
@@ -167,7 +194,12 @@ def test_nan_has_the_sign_that_one_engine_shows(engines):
         ((["nan"], [1]), "GROUPBY 0 REDUCE MIN 1 @v", "holds nan"),
         ((["a"], ["b"]), "GROUPBY 1 @v FILTER @v=='a' DIALECT 3", "use DIALECT 2"),
         (([1], [2]), "GROUPBY 1 @v FILTER @v DIALECT 3", "use DIALECT 2"),
-        (([1], [1]), "LOAD 3 $.v AS my-v GROUPBY 0 REDUCE TOLIST 1 @my-v DIALECT 2", "LOAD … AS"),
+        (([1], [1]), "APPLY @v*2 AS my-v GROUPBY 0 REDUCE TOLIST 1 @my-v DIALECT 2", "name of letters"),
+        (
+            (["a"], ["b"]),
+            "APPLY split(@v) AS a APPLY (@a) AS b GROUPBY 2 @a @b REDUCE MAX 1 @v",
+            "one such field",
+        ),
     ],
 )
 def test_step_without_one_defined_result_is_an_error(engines, documents, steps, error):
@@ -179,6 +211,7 @@ def test_step_without_one_defined_result_is_an_error(engines, documents, steps, 
     "steps",
     [
         "FILTER 'NULL'!='' GROUPBY 1 @v APPLY exists(@v) AS x SORTBY 1 @v",
+        "FILTER exists(@v) GROUPBY 1 @v APPLY 1/(2-@v) AS x SORTBY 2 @v @x",
         "GROUPBY 1 @v APPLY @v AS x APPLY abs(@v) AS y SORTBY 1 @v DIALECT 3",
         "FILTER exists(@v) GROUPBY 1 @v FILTER @v*2>2 FILTER @v<3 SORTBY 1 @v DIALECT 3",
     ],

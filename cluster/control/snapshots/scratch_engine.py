@@ -37,6 +37,9 @@ BATCH_KEYS: Final = 4096  # large, because each batch waits for one commit on it
 BATCH_BYTES: Final = 1 << 20
 FREE_DATABASE = DATABASES
 NO_PRIMARY: Final = ("127.0.0.1", "1")  # nothing listens there
+# A primary deletes each expired key that SCAN finds.
+_SCAN_ALL: Final = """redis.call('SELECT', ARGV[1]) local cursor = '0'
+repeat cursor = redis.call('SCAN', cursor, 'COUNT', 1000)[1] until cursor == '0'"""
 _BULK_BYTES_MAX: Final = 4 << 30
 _REASONS: Final = (
     re.compile(r"Can't handle RDB format version .*"),
@@ -167,6 +170,14 @@ class Scratch:
         shown = "redis.call('SELECT', ARGV[1]) return #redis.call('KEYS', '*')"
         counts = self.key_counts().items()
         return sum(keys - self.client.eval(shown, 0, database) for database, (keys, some) in counts if some)
+
+    def remove_expired(self) -> None:
+        """Delete the expired keys of all databases. From then on the engine is a primary."""
+        self.client.config_set("lazyfree-lazy-expire", "no")
+        self.client.execute_command("REPLICAOF", "NO", "ONE")
+        for database, (_, expiring) in self.key_counts().items():
+            if expiring:
+                self.client.eval(_SCAN_ALL, 0, database)
 
     def has_expiring_fields(self) -> bool:
         return any(stats.get("keys_with_volatile_items") for stats in self.client.info("keyspace").values())

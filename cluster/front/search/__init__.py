@@ -5,7 +5,8 @@
 | plan.py | the interface of a planned query, and the limits on replies |
 | options.py | the options of FT.SEARCH and FT.AGGREGATE, and the KNN clause of a query |
 | hits.py | FT.SEARCH |
-| aggregation.py, rows.py, groups.py, distinct.py, expressions.py | FT.AGGREGATE |
+| aggregation.py, rows.py, expressions.py | FT.AGGREGATE |
+| groups.py, distinct.py, added_fields.py | its GROUPBY |
 | cursors.py | FT.CURSOR |
 | summaries.py | FT.INFO, FT.TAGVALS and FT.SPELLCHECK |
 | index_state.py | the check of an index that precedes each query in the engine |

@@ -22,8 +22,9 @@ from typing import Any, Final, NamedTuple
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_array, encode_integer
 from azimuth.cluster.front.search import replies
+from azimuth.cluster.front.search.added_fields import AddedFields
 from azimuth.cluster.front.search.expressions import Expression, check_no_null, compile_expression, is_true
-from azimuth.cluster.front.search.groups import Grouping, KindsNeeded, Row, read_row
+from azimuth.cluster.front.search.groups import Grouping, Row, TypesNeeded, read_row
 from azimuth.cluster.front.search.hits import page_of
 from azimuth.cluster.front.search.options import (
     AGGREGATE_OPTIONS,
@@ -39,7 +40,7 @@ from azimuth.cluster.front.search.options import (
 from azimuth.cluster.front.search.plan import (
     MERGED_ROWS_MAX,
     Plan,
-    Repeat,
+    RetryWithPlan,
     Words,
     check_row_count,
     not_mergeable,
@@ -94,10 +95,10 @@ def plan_aggregate(
     open_cursor: OpenCursor,
     *,
     has_one_shard: bool,
-    with_kinds: Collection[bytes] = (),
+    with_types: Collection[bytes] = (),
 ) -> Plan:
-    """Plan `FT.AGGREGATE index query …`. `with_kinds` is for a repeated query (distinct.py). Raises Err if
-    the arguments are invalid, or if the shards' results could not be merged exactly."""
+    """Plan `FT.AGGREGATE index query …`. For the fields `with_types`, the shards also report the types of the
+    values. Raises Err if the arguments are invalid, or if the shards' results could not be merged exactly."""
     options = split_options(args[3:], AGGREGATE_OPTIONS)
     named = {option.name: option for option in options}
     steps = [option for option in options if option.name in _STEPS]
@@ -114,7 +115,7 @@ def plan_aggregate(
         if b"GROUPBY" in named and b"FORMAT" in named and named[b"FORMAT"].arguments[0].upper() != b"STRING":
             raise not_mergeable("GROUPBY with FORMAT EXPAND", "leave out FORMAT")
         pipeline = _Pipeline(
-            steps, find_knn(args[2], named), protocol, with_kinds, has_cursor=cursor is not None
+            steps, find_knn(args[2], named), protocol, with_types, has_cursor=cursor is not None
         )
         words, merge = tuple(pipeline.words), partial(pipeline.merge)
 
@@ -123,9 +124,9 @@ def plan_aggregate(
             return only_reply(shard_replies)
         try:
             result = merge(shard_replies)
-        except KindsNeeded as needed:
-            plan = plan_aggregate(args, protocol, open_cursor, has_one_shard=False, with_kinds=needed.args)
-            raise Repeat(plan) from None
+        except TypesNeeded as needed:
+            plan = plan_aggregate(args, protocol, open_cursor, has_one_shard=False, with_types=needed.fields)
+            raise RetryWithPlan(plan) from None
         return result.encode(protocol) if cursor is None else open_cursor(cursor, result)
 
     return Plan((*head, *words), reply_to, expiry_check, timeout_ms)
@@ -198,14 +199,26 @@ class _Arrangement:
         return tuple(words)
 
     def run(self, rows: list[Row]) -> list[Row]:
+        self._check_keys(rows)
         for name, descending in reversed(self.keys):
-            _check_ordered(name, [self._sort_value(name, row) for row in rows])
             rows = sort_by(rows, partial(self._sort_value, name), descending=descending)
         rows = rows[self.offset : self.end]
         for row in rows:
             for flag in self.string_flags.values():
                 del row.shown[flag]
         return rows
+
+    def _check_keys(self, rows: Sequence[Row]) -> None:
+        """Raise Err if a sort key has no consistent order among the rows that tie on the earlier keys."""
+        ties = [rows]
+        for name, _ in self.keys:
+            by_value: dict[tuple[int, object], list[Row]] = {}
+            for number, tied in enumerate(ties):
+                values = [self._sort_value(name, row) for row in tied]
+                _check_ordered(name, values)
+                for row, value in zip(tied, values, strict=True):
+                    by_value.setdefault((number, value), []).append(row)
+            ties = [tied for tied in by_value.values() if len(tied) > 1]
 
     def _value_after_load_all(self, name: bytes, row: Row) -> Value:
         """Return the value by which a shard has sorted a numeric field: its number or its string. Raises Err
@@ -273,7 +286,7 @@ class _Pipeline:
         steps: Sequence[Option],
         knn: Knn | None,
         protocol: int,
-        with_kinds: Collection[bytes],
+        with_types: Collection[bytes],
         *,
         has_cursor: bool,
     ) -> None:
@@ -282,7 +295,7 @@ class _Pipeline:
         self._typed = [] if knn is None else [knn.distance]  # the fields whose typed values the node needs
         self._grouping: Grouping | None = None
         self._steps: list[Step] = []  # the node's steps
-        self._untyped: set[bytes] = set()  # the fields that LOAD and APPLY name, which no schema constrains
+        self._added = AddedFields()
         self._is_limited = knn is not None  # the steps so far leave out rows because of other shards' rows
         for step in steps:
             if step.name in (b"APPLY", b"FILTER"):
@@ -290,7 +303,7 @@ class _Pipeline:
         before = list(takewhile(lambda step: step.name != b"GROUPBY", steps))
         self._plan_rows(_join_arrangements(before))
         if len(before) < len(steps):
-            self._plan_groups(steps[len(before)], steps[len(before) + 1 :], with_kinds)
+            self._plan_groups(steps[len(before)], steps[len(before) + 1 :], with_types)
         self._rows_max = (
             CURSOR_ROWS_MAX if has_cursor and not (self._typed or self._steps) else MERGED_ROWS_MAX
         )
@@ -322,12 +335,11 @@ class _Pipeline:
                 if step.name == b"LOAD" and arrangement is not None:
                     arrangement.is_loaded_later = True
                     arrangement.loaded_later.update(name.removeprefix(b"@") for name in step.arguments)
-                if step.name != b"FILTER":
-                    self._untyped.update(word.removeprefix(b"@") for word in step.words)
+                self._added.add(step)
                 has_loaded_all |= step.name == b"LOAD" and step.words[1] == b"*"
                 self.words += step.words
 
-    def _plan_groups(self, group_by: Option, later: Sequence[Option], with_kinds: Collection[bytes]) -> None:
+    def _plan_groups(self, group_by: Option, later: Sequence[Option], with_types: Collection[bytes]) -> None:
         if self._is_limited:
             raise not_mergeable(
                 "GROUPBY after KNN, SORTBY or LIMIT",
@@ -336,7 +348,7 @@ class _Pipeline:
         if any(step.name == b"GROUPBY" for step in later):
             raise not_mergeable("A second GROUPBY", "group the rows of the first one in the client")
         reducers = list(takewhile(lambda step: step.name == b"REDUCE", later))
-        grouping = self._grouping = Grouping(group_by, reducers, with_kinds)
+        grouping = self._grouping = Grouping(group_by, reducers, self._added, with_types)
         self.words += grouping.words
         self._typed += grouping.typed
         fields = set(grouping.fields)
@@ -375,7 +387,7 @@ class _Pipeline:
             total, distance = min(total, self._knn.nearest), self._knn.distance
             rows = sorted(rows, key=lambda row: checked_distance(row.values[distance]))[: self._knn.nearest]
         if self._grouping is not None:
-            rows = self._grouping.merge(rows, self._untyped)
+            rows = self._grouping.merge(rows)
             total = len(rows)
         for step in self._steps:
             rows = step(rows)

@@ -1,21 +1,20 @@
 """Merges the TOLIST and COUNT_DISTINCT of several shards.
 
 A shard's list shows numbers with 12 digits and without a type. So if a text that looks like a number occurs
-twice, the values may still differ. The query is then repeated with steps that report the *kinds* of values in
-each group, and it is refused unless they prove that equal texts are equal values.
+twice, the values may still differ. The query is then repeated with steps that report the types of the values
+in each group, and it is refused unless they prove that equal texts are equal values.
 
-Those steps are not in the first query, because loading a SORTABLE string field would change its letter case.
+Those steps are not in the first query, because they would slow down the usual case, a field of strings.
 Grouping again by the list's items would give exact values, but crashes RediSearch 2.10 beyond 65,535 items.
 """
 
 import json
-import re
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.plan import Words, not_mergeable, quoted
+from azimuth.cluster.front.search.plan import Words, not_mergeable
 from azimuth.cluster.front.search.rows import as_number, display
 
 # The engine's NaN equals every number, and abs() returns it for anything but a number or a numeric string.
@@ -23,25 +22,17 @@ _IS_NUMERIC: Final = b"exists(@x) && abs(@x) != -1"
 _IS_NUMBER: Final = _IS_NUMERIC + b" && lower(@x) < ''"  # lower() returns null for a number
 # The text of the number is rounded, or hides the sign of -0.
 _IS_INEXACT: Final = _IS_NUMBER + b" && (abs(@x) != abs(to_str(@x)) || sqrt(@x) ^ -1 < 0)"
-_KIND: Final = b"(%b) + (%b) + (%b)" % (_IS_NUMERIC, _IS_NUMBER, _IS_INEXACT)
-_STRING, _NUMBER, _INEXACT_NUMBER = b"1", b"2", b"3"  # results of `_KIND`
-_PLAIN_NAME: Final = re.compile(rb"[\w\x80-\xff]+")
+_TYPE: Final = b"(%b) + (%b) + (%b)" % (_IS_NUMERIC, _IS_NUMBER, _IS_INEXACT)
+_OTHER, _STRING, _NUMBER = b"0", b"1", b"2"  # results of `_TYPE`; 3 is a number with an inexact text
 
 
-def add_kind(field: bytes, name: bytes) -> Words:
-    """Return the steps that store the kind of a document's `field` as `name`. Raises Err if an expression
-    cannot refer to the field."""
-    if not _PLAIN_NAME.fullmatch(field):
-        raise not_mergeable(
-            f"TOLIST or COUNT_DISTINCT of the numbers in {quoted(field)}",
-            "give the field a name of letters and digits with LOAD … AS",
-        )
-    # LOAD leaves a field alone that an earlier step has loaded or computed.
-    return b"LOAD", b"1", b"@" + field, b"APPLY", _KIND.replace(b"@x", b"@" + field), b"AS", name
+def apply_type(field: bytes, name: bytes) -> Words:
+    """Return the step that stores the type of a document's `field` as `name`."""
+    return b"APPLY", _TYPE.replace(b"@x", b"@" + field), b"AS", name
 
 
-def needs_kinds(partials: Sequence[Any], *, has_one_type: bool) -> bool:
-    """Return whether the shards' lists for a group cannot be merged without the kinds of their values.
+def needs_types(partials: Sequence[Any], *, has_one_type: bool) -> bool:
+    """Return whether the shards' lists for a group cannot be merged without the types of their values.
     `has_one_type` is whether the field holds either numbers or strings, as a field of the schema does."""
     if has_one_type and not any(isinstance(sample, float) for _, _, sample, *_ in partials):
         return False
@@ -52,14 +43,14 @@ def merge_lists(partials: Sequence[Any]) -> list[Any]:
     """Return the distinct values of a group. Raises Err if they cannot be determined exactly.
 
     Each of `partials` holds a shard's list, its exact count of distinct values, one of its typed values, and
-    the list of the values' kinds if that was asked for.
+    the list of the values' types if that was asked for.
     """
     counts = _count_items(partials)
     # The engine may drop a list's item that compares as equal to another one, such as "1" and 1.
     if any(len(items) - items.count(None) != count for items, count, *_ in partials):
         raise _ambiguous_numbers()
-    kinds = {kind for partial in partials for listed in partial[3:] for kind in listed}
-    if (_INEXACT_NUMBER in kinds or kinds >= {_STRING, _NUMBER}) and _has_repeated_number(counts):
+    types = {code for partial in partials for listed in partial[3:] for code in listed}
+    if types and types - {_OTHER} not in ({_STRING}, {_NUMBER}) and _has_repeated_number(counts):
         raise _ambiguous_numbers()
     # A multi-value field has its first value as its typed value. A string is its own typed value.
     has_json_strings = any(
@@ -93,7 +84,8 @@ def _has_repeated_number(counts: Counter[bytes | None]) -> bool:
 def _ambiguous_numbers() -> Err:
     return not_mergeable(
         'TOLIST or COUNT_DISTINCT of numbers with more than 12 digits, of -0, or of both 1 and "1"',
-        "convert the field to text before GROUPBY with APPLY format('%s', @field)",
+        "compare the values by their first 12 digits, with LOAD 1 @f FILTER exists(@f) APPLY format('%s',@f) "
+        "AS f before GROUPBY",
     )
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.search.plan import not_mergeable, quoted
+from azimuth.cluster.front.search.query_guards import without_strings
 from azimuth.cluster.front.search.rows import JsonMatches, Value, as_number, first_match, string_order
 
 Expression = Callable[[Mapping[bytes, Value]], Value]
@@ -21,6 +22,7 @@ _TOKEN: Final = re.compile(
     rb"|[=!<>]=|&&|\|\||[-+*/%^<>!(),])"
 )
 _NUMBER: Final = re.compile(rb"[-+]?(?:\d+(?:\.\d+)?(?:[eE]-?\d+)?|inf)")
+_NULL: Final = re.compile(rb"(?<![@\w\x80-\xff])NULL\b")
 _ESCAPE: Final = re.compile(rb"\\([^\w\x80-\xff]|_)")
 # From the lowest precedence to the highest. All are left-associative.
 _LEVELS: Final = [level.split() for level in (b"&& ||", b"== != < <= > >=", b"+ -", b"* / % ^")]
@@ -102,7 +104,7 @@ def compile_expression(text: bytes, fields: Collection[bytes]) -> Expression:
 def check_no_null(text: bytes) -> None:
     """Raise Err if an expression uses NULL. RediSearch 2.10.5 evaluates it correctly for one row only, so the
     result would depend on the number of shards."""
-    if b"NULL" in text and b"NULL" in _TOKEN.findall(text):
+    if _NULL.search(without_strings(text)):
         raise not_mergeable("An expression with NULL", "use exists(@field) before any GROUPBY")
 
 

@@ -7,11 +7,15 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import Err
-from azimuth.cluster.front.search.distinct import add_kind, count_distinct, merge_lists, needs_kinds
+from azimuth.cluster.front.search.added_fields import AddedFields
+from azimuth.cluster.front.search.distinct import apply_type, count_distinct, merge_lists, needs_types
 from azimuth.cluster.front.search.options import Option
 from azimuth.cluster.front.search.plan import Words, not_mergeable, quoted
 from azimuth.cluster.front.search.rows import JsonMatches, Value, as_number, display, first_match, from_typed
 
+# RediSearch 2.10 frees a value that is still in use if more groups than this refer to it.
+REFERENCES_MAX: Final = 65_000
+ARRAY_ITEMS_MAX: Final = 1_024  # in the result of split()
 _SELECT_NUMBERS: Final = (
     "select the documents that have a number, for example with @field:[-inf +inf] on a NUMERIC field"
 )
@@ -24,8 +28,11 @@ class Row(NamedTuple):
     values: dict[bytes, Value]  # the exact values of the fields that the merge needs
 
 
-class KindsNeeded(Exception):
-    """The shards must be asked again, with the kinds of the values in the fields `args`."""
+class TypesNeeded(Exception):
+    """The shards' lists of some fields cannot be merged without the types of their values (distinct.py)."""
+
+    def __init__(self, fields: list[bytes]) -> None:
+        self.fields = fields
 
 
 class _Reducer(NamedTuple):
@@ -76,25 +83,40 @@ _REDUCERS: Final = {
 class Grouping:
     """One GROUPBY with its reducers."""
 
-    def __init__(self, group_by: Option, reducers: Sequence[Option], with_kinds: Collection[bytes]) -> None:
-        """Plan the shards' part. `with_kinds` are the fields whose lists need the kinds of their values
-        (distinct.py). Raises Err if a reducer is invalid or cannot be merged."""
-        self._keys = [name.removeprefix(b"@") for name in group_by.arguments]
-        self._kinds = {field: b"__azimuth_kind_%d" % at for at, field in enumerate(with_kinds)}
-        # What the shards execute.
-        self.words = [word for field, name in self._kinds.items() for word in add_kind(field, name)]
+    def __init__(
+        self, group_by: Option, reducers: Sequence[Option], added: AddedFields, with_types: Collection[bytes]
+    ) -> None:
+        """Plan the shards' part. `added` describes the earlier steps. For the fields `with_types`, the shards
+        also report the types of the values. Raises Err if a reducer is invalid or cannot be merged."""
+        self._keys, self._added = [name.removeprefix(b"@") for name in group_by.arguments], added
+        self.words: list[bytes] = []  # what the shards execute
+        self._type_lists = {field: b"__azimuth_type_%d" % at for at, field in enumerate(with_types)}
+        for field, name in self._type_lists.items():
+            loading, readable = added.make_readable(field, copy=name + b"_value")
+            self.words += (*loading, *apply_type(readable, name))
         self.words += group_by.words
-        self.words += (
-            word
-            for name in self._kinds.values()
-            for word in (b"REDUCE", b"TOLIST", b"1", b"@" + name, b"AS", name)
-        )
-        self._unchecked: dict[bytes, list[bytes]] = {}  # the partial results of the other lists, by field
+        for name in self._type_lists.values():
+            self.words += (b"REDUCE", b"TOLIST", b"1", b"@" + name, b"AS", name)
         self.typed = [*self._keys]  # the fields whose typed values the shards must return
         self._outputs: dict[bytes, tuple[_Reducer, list[bytes]]] = {}  # with the names of the partial results
+        self._lists_without_types: dict[
+            bytes, list[bytes]
+        ] = {}  # the names of their partial results, by field
         for option in reducers:
             self._add(option)
+        self._check_references()
         self.fields = [*self._keys, *self._outputs]  # of a merged row
+
+    def _check_references(self) -> None:
+        """Raise Err if one document's value could be kept by too many groups of a shard. That needs arrays
+        among the keys. A partial result of TOLIST keeps the value once, and a sample keeps it twice."""
+        arrays = sum(key in self._added.arrays for key in self._keys)
+        keeping = sum(reducer.partials[-1] in _SAMPLES for reducer, _ in self._outputs.values())
+        if arrays and 3 * keeping * ARRAY_ITEMS_MAX ** min(arrays, 2) > REFERENCES_MAX:
+            raise not_mergeable(
+                "A GROUPBY of results of split() with these MIN, MAX, TOLIST or COUNT_DISTINCT",
+                "group by one such field, with at most 20 of these reducers",
+            )
 
     def _add(self, option: Option) -> None:
         function, *arguments = option.arguments
@@ -118,27 +140,26 @@ class Grouping:
             self.typed += [] if partial == b"TOLIST" else [name]
         if reducer.partials == _LIST_PARTIALS:
             field = arguments[0].removeprefix(b"@")
-            if field in self._kinds:
-                names.append(self._kinds[field])
+            if field in self._type_lists:
+                names.append(self._type_lists[field])
             else:
-                self._unchecked[field] = names
+                self._lists_without_types[field] = names
         self._outputs[alias] = reducer, names
 
-    def merge(self, rows: Iterable[Row], untyped: Collection[bytes]) -> list[Row]:
-        """Combine the shards' rows that belong to the same group. `untyped` are the fields that may hold both
-        numbers and strings. Raises KindsNeeded, or Err."""
+    def merge(self, rows: Iterable[Row]) -> list[Row]:
+        """Combine the shards' rows that belong to the same group. Raises TypesNeeded, or Err."""
         groups: dict[tuple[Any, ...], list[Row]] = {}
         for row in rows:
             groups.setdefault(tuple(_group_key(row, key) for key in self._keys), []).append(row)
         if fields := [
             field
-            for field, names in self._unchecked.items()
+            for field, names in self._lists_without_types.items()
             if any(
-                needs_kinds(_partials(parts, names), has_one_type=field not in untyped)
+                needs_types(_partials(parts, names), has_one_type=field not in self._added)
                 for parts in groups.values()
             )
         ]:
-            raise KindsNeeded(*self._kinds, *fields)
+            raise TypesNeeded([*self._type_lists, *fields])
         return [self._combine(parts) for parts in groups.values()]
 
     def _combine(self, parts: Sequence[Row]) -> Row:
@@ -159,6 +180,7 @@ def _partials(parts: Sequence[Row], names: Sequence[bytes]) -> list[list[Any]]:
 
 
 def _key_value(row: Row, name: bytes) -> Value:
+    """Return the whole value of the group key `name` in a shard's row."""
     value, shown = row.values[name], row.shown.get(name)
     if isinstance(value, bytes) and isinstance(shown, bytes) and shown.startswith(value + b"\0"):
         return shown  # a typed string ends at its first null byte

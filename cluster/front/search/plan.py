@@ -14,7 +14,7 @@ Words = tuple[bytes, ...]
 
 class Plan(NamedTuple):
     words: Words
-    # Takes the shards' replies, none of which is an error. Raises ReplyError or Repeat.
+    # Takes the shards' replies, none of which is an error. Raises ReplyError or RetryWithPlan.
     merge: Callable[[Sequence[bytes]], bytes]
     # An FT.SEARCH for the keys that the query is about. Those that have expired are removed first.
     expiry_check: Words = ()
@@ -22,14 +22,14 @@ class Plan(NamedTuple):
 
     def reply_from(self, replies: Sequence[bytes]) -> bytes:
         """Return the client's reply, given the shards' `replies`. Raises ReplyError if they cannot be
-        merged, or Repeat."""
+        merged, or RetryWithPlan."""
         try:
             return self.merge(replies)
         except UNEXPECTED_SHAPE as error:
             raise unexpected_reply(error) from error
 
 
-class Repeat(Exception):
+class RetryWithPlan(Exception):
     """The shards' replies do not suffice for an exact merge. The query must be repeated with another plan."""
 
     def __init__(self, plan: Plan) -> None:

@@ -20,14 +20,14 @@ _OPERATOR: Final = re.compile(rb"[=!<>]=|&&|\|\||[-+*/%^<>!(]")
 def check_expression(expression: bytes) -> None:
     """Raise Err if the expression of an APPLY or FILTER step can crash the engine."""
     check_divisors(expression)
-    if sum(1 for _ in _OPERATOR.finditer(_without_strings(expression))) > OPERATORS_MAX:
+    if sum(1 for _ in _OPERATOR.finditer(without_strings(expression))) > OPERATORS_MAX:
         raise Err(
             f"The expression has more than {OPERATORS_MAX:,} operators, which can crash the search module: "
             "split it into several steps"
         )
 
 
-def _without_strings(expression: bytes) -> bytes:
+def without_strings(expression: bytes) -> bytes:
     """Return `expression` with empty string literals, unless an escaped quote makes their ends unclear."""
     has_escaped_quote = b'\\"' in expression or b"\\'" in expression
     return expression if has_escaped_quote else _STRING.sub(b'""', expression)
@@ -36,7 +36,7 @@ def _without_strings(expression: bytes) -> bytes:
 def check_divisors(expression: bytes) -> None:
     """Raise Err unless the divisor of each `%` in `expression` is a number that cannot crash the engine.
     RediSearch 2.10 truncates both operands, and then divides by 0, or the smallest integer by -1."""
-    for found in _MODULO.finditer(_without_strings(expression)):
+    for found in _MODULO.finditer(without_strings(expression)):
         if found[1] is None or -2 < float(found[1]) < 1:
             raise Err(
                 "The divisor of % must be a constant of at least 1, because others can crash the search "

@@ -37,7 +37,13 @@ from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.index_state import IndexState
 from azimuth.cluster.front.search.options import Option
 from azimuth.cluster.front.search.permissions import KeyAccess
-from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Plan, Repeat, only_reply, reply_too_large
+from azimuth.cluster.front.search.plan import (
+    REPLY_BYTES_MAX,
+    Plan,
+    RetryWithPlan,
+    only_reply,
+    reply_too_large,
+)
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.search.definitions import DROP_ALL, ClusterDefinitions
 from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
@@ -263,8 +269,8 @@ class Search:
                 self._clients.turns.expect(MERGE_COST * call.reply_bytes)
                 try:
                     reply = plan.reply_from(gathered.replies)
-                except Repeat as repeat:
-                    self._read(call, repeat.plan)
+                except RetryWithPlan as retry:
+                    self._read(call, retry.plan)
                 else:
                     call.on_done(reply)
 

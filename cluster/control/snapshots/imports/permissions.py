@@ -43,7 +43,7 @@ def restricted_user(launcher: Launcher, login: Login | None) -> User | None:
     if launcher.config.durability == "async":
         return None
     user = read_access(launcher).admitted().get(DEFAULT if login is None else login.user)
-    return None if user is None or user.access.removeprefix("on ") == ALL_PERMISSIONS else user
+    return None if user is None or user.access == ALL_PERMISSIONS else user
 
 
 class PermissionCheck:
@@ -102,6 +102,7 @@ class PermissionCheck:
                 self._engine.client.flushall()
 
     def _check_batch(self, batch: Batch) -> None:
+        """Check the commands that write and read back one batch of keys."""
         if self._first_denial([*batch.writes(), *batch.reads()]):
             for at, key in enumerate(batch.keys):  # the engine's error need not name the key
                 single = batch.only([at])

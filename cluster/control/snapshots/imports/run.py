@@ -102,15 +102,16 @@ def import_files(
                     check_keys = partial(check.check_keys, target)
         check_no_duplicates(survey.files, engine, report)
         sources = stack.enter_context(_converted(survey, engine, report, encrypts=bool(config.encryption)))
-        # A restore loads every file into an engine before it writes, except that with commands it writes one
-        # file before it loads the next.
-        if dry_run or check_keys is not None or (uses_commands and len(sources) > 1):
+        # A restore of whole files makes these checks itself, before it writes.
+        if dry_run or uses_commands:
             memory = _load_each(sources, engine, check_keys, report)
             if target is not None:
                 _check_memory(launcher, target, memory)
         restored = None
         if not dry_run:
-            restored = restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
+            restored = restore_sources(
+                sources, launcher, options, report, login, begin, may_pause=not uses_commands
+            )
     keys = sum(file.keys.total() for file in survey.files)
     return Imported([file.label for file in files], size, keys, survey.warnings, restored)
 
@@ -182,17 +183,18 @@ def _load_each(
     report: Report,
 ) -> int:
     """Load each file into a temporary engine, which validates every value, and pass that engine and the
-    file's label to `check_keys`. Returns the bytes of memory that all data need. Raises AzimuthError if a
-    file is refused."""
+    file's label to `check_keys`. Returns the bytes of memory that the unexpired keys need. Raises
+    AzimuthError if a file is refused."""
     memory = 0
     for source in sources:
         with (
             source.open(report) as file,
             loaded(engine.binary, file, source.label, report, modules=engine.modules) as scratch,
         ):
-            memory += int(scratch.client.info("memory")["used_memory_dataset"])
             if check_keys is not None:
                 check_keys(scratch, source.label, report)
+            scratch.remove_expired()
+            memory += int(scratch.client.info("memory")["used_memory_dataset"])
     return memory
 
 

@@ -33,7 +33,7 @@ IN_DOUBT: Final = object()  # in place of the reply to a command that may or may
 
 
 class Login(NamedTuple):
-    """The credentials for the target cluster. The user needs all permissions."""
+    """The credentials for the target cluster."""
 
     user: str
     password: str

@@ -19,7 +19,7 @@ from azimuth.cluster.control.snapshots.imports import duplicates
 from azimuth.cluster.control.snapshots.imports.convert import convert
 from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
 from azimuth.cluster.control.snapshots.imports.inputs import InputFile
-from azimuth.cluster.control.snapshots.imports.run import import_files
+from azimuth.cluster.control.snapshots.imports.run import _load_each, import_files
 from azimuth.cluster.control.snapshots.imports.survey import Survey
 from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, read_indexes
 from azimuth.cluster.control.snapshots.restore.run import file_source
@@ -215,6 +215,23 @@ def test_dry_run_and_restore_both_compare_indexes_with_those_of_a_running_cluste
         engine.must("FT.DROPINDEX i")
         IndexRestore(target, read_indexes(target, sources, no_report)).finish()
         assert engine.must("FT.SEARCH alias *") == [0]
+
+
+def test_expired_keys_need_no_memory(valkey):
+    server, engine = valkey(), TargetEngine(find_engine(None), ())
+    server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+    server.client.set("kept", bytes(5 << 20))
+    for database in (0, 3):
+        with server.client.client() as client:
+            client.select(database)
+            for number in range(10):
+                client.set(number, bytes(1 << 20), px=1)
+            while client.keys("[0-9]"):
+                pass
+    server.client.save()
+    sources = [file_source(server.directory / "dump.rdb")]
+    assert sources[0].size > 200_000
+    assert 5 << 20 < _load_each(sources, engine, None, no_report) < 8 << 20
 
 
 def surveyed(path, data, **options):
