@@ -60,15 +60,18 @@ def payload_module_type(payload: bytes) -> str:
 
 
 def has_expiring_fields(payload: bytes) -> bool:
-    """Return whether the value in a payload of the engine is a hash with fields that expire."""
-    return payload[0] == Type.HASH_EXPIRING
+    """Return whether the value in a payload of Valkey or Redis is a hash with fields that expire."""
+    if payload[0] not in _REDIS_EXPIRING_TYPES:  # Valkey's type is the first of them
+        return False
+    return payload[0] == Type.HASH_EXPIRING or payload_version(payload) < VALKEY_VERSION
 
 
 def last_field_expiry(payload: bytes) -> int | None:
-    """Return the Unix time in ms at which the hash in a payload of the engine loses its last field. Returns
+    """Return the Unix time in ms at which the hash in a payload loses its last field. Returns
     None if a field never expires, or if the value is no hash."""
     if not has_expiring_fields(payload):
         return None
+    payload = convert_payload(payload)
     (count, at), last = read_length(payload, 1), 0
     for _ in range(count):
         expire_ms, at = read_time(payload, skip_string(payload, skip_string(payload, at)))

@@ -159,7 +159,7 @@ class Scratch:
         return {
             int(name.removeprefix("db")): (
                 stats["keys"],
-                min(stats["keys"], stats["expires"] + stats.get("keys_with_volatile_items", 0)),
+                min(stats["keys"], stats["expires"] + _hashes_with_expiry(stats)),
             )
             for name, stats in self.client.info("keyspace").items()
         }
@@ -180,7 +180,7 @@ class Scratch:
                 self.client.eval(_SCAN_ALL, 0, database)
 
     def has_expiring_fields(self) -> bool:
-        return any(stats.get("keys_with_volatile_items") for stats in self.client.info("keyspace").values())
+        return any(map(_hashes_with_expiry, self.client.info("keyspace").values()))
 
     def other_databases(self) -> list[int]:
         """Return the non-empty databases other than 0."""
@@ -213,6 +213,11 @@ class Scratch:
         ) as free:
             *_, digests, _, of_modules, _, _ = _checked(_checked(ask_raw(free, commands))[-1])
         return [digest + of_module for digest, of_module in zip(digests, of_modules, strict=True)]
+
+
+def _hashes_with_expiry(stats: dict[str, int]) -> int:
+    """Return the number of hashes with expiring fields, from a database's line in INFO of Valkey or Redis."""
+    return stats.get("keys_with_volatile_items", stats.get("subexpiry", 0))
 
 
 def _each(client: Any, command: bytes, keys: Sequence[bytes]) -> list[Any]:

@@ -9,7 +9,9 @@ import pytest
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import large_values, run, shard_link
 from azimuth.cluster.rdb.payload import last_field_expiry
+from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.conftest import fake_launcher, use_as_cluster
+from tests.support.stock_engine import redis8_binary
 
 FIELDS = {b"field-%d" % number: os.urandom(20) for number in range(100)}
 FAR_MS = 2**45
@@ -43,17 +45,27 @@ def after_each_command(monkeypatch, action):
     monkeypatch.setattr(shard_link, "ask_raw", ask)
 
 
+@pytest.fixture(params=["valkey", "redis8"])
+def binary(request, monkeypatch):
+    """Return the engine of the source, the temporary engine and the cluster."""
+    path = find_engine(None) if request.param == "valkey" else redis8_binary()
+    if path is None:
+        pytest.skip("needs Redis 8: run `make redis8`")
+    monkeypatch.setattr(run, "find_engine", lambda configured: path)
+    return path
+
+
 @pytest.fixture
-def source(valkey):
-    server = valkey("source")
+def source(valkey, binary):
+    server = valkey("source", binary=binary)
     server.client.execute_command("DEBUG", "SET-ACTIVE-EXPIRE", 0)
     server.client.hset("hash", mapping=FIELDS)
     return server
 
 
 @pytest.fixture
-def cluster(valkey, monkeypatch):
-    server = valkey("target")
+def cluster(valkey, binary, monkeypatch):
+    server = valkey("target", binary=binary)
     server.client.config_set("hz", 500)
     use_as_cluster(server, monkeypatch)
     return server
