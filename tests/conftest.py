@@ -15,6 +15,7 @@ import pytest
 import uvloop
 from hypothesis import HealthCheck, settings
 
+from azimuth.cluster.control.local import up
 from azimuth.cluster.control.slowness import VARIABLE, measured, slowness
 
 # All waiting times, also those of processes that tests start, are multiplied by this. It is measured once a
@@ -47,6 +48,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     _configure_hypothesis(has_seed=config.getoption("hypothesis_seed", None) is not None)
     _handle_signals()
+    _take_own_ports(config)
+
+
+def _take_own_ports(config: pytest.Config) -> None:
+    """Give each xdist worker its own range of ports for clusters. Otherwise one worker could take the ports
+    of another's node that is starting or stopped."""
+    if worker := getattr(config, "workerinput", None):
+        ranges = up.ports_apart(worker["workercount"])
+        up.BASE_PORTS = ranges[int(worker["workerid"].removeprefix("gw")) % len(ranges)]
 
 
 def _configure_hypothesis(*, has_seed: bool) -> None:
@@ -157,6 +167,17 @@ def runner() -> Iterator[asyncio.Runner]:
 def short_path() -> Iterator[Path]:
     """Like `tmp_path`, but short enough for the sockets of engines."""
     with tempfile.TemporaryDirectory(prefix="azt-", ignore_cleanup_errors=True) as name:
+        yield Path(name)
+
+
+@pytest.fixture
+def memory_path() -> Iterator[Path]:
+    """Yield a directory on a memory file system, if there is one.
+
+    An engine uses no CPU while it waits for the disk, so a busy disk would exceed a short `hung_after_s`.
+    """
+    parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+    with tempfile.TemporaryDirectory(prefix="azt-", dir=parent, ignore_cleanup_errors=True) as name:
         yield Path(name)
 
 

@@ -31,7 +31,6 @@ from pathlib import Path
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.processes import uninterrupted
-from azimuth.cluster.control.local.up import BASE_PORTS
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
 from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
@@ -275,7 +274,7 @@ class LiveRun:
 
     def __init__(
         self, scenario: Scenario, *, seed: int, durability: Durability = "journal", netns: bool = False,
-        keep: Path | None = None, ports: Sequence[int] = BASE_PORTS,
+        keep: Path | None = None, ports: Sequence[int] = (),
     ) -> None:  # fmt: skip
         """Prepare a run of `scenario`. If `keep` is given, the nodes' logs and the clients' operation logs
         are copied to that directory at the end. `ports` are the candidates for the cluster's first client

@@ -415,15 +415,16 @@ def asked_provider(asked: str, config: ClusterConfig) -> str:
 
 
 def free_base_port(
-    shards: int, replicas: int, azs: Sequence[str], within: Sequence[int] = BASE_PORTS, host: str = HOST
+    shards: int, replicas: int, azs: Sequence[str], within: Sequence[int] = (), host: str = HOST
 ) -> int:
     """Find a free range of ports for a new cluster of this size, and return the first client port.
 
-    The range suits both a durable and an asynchronous cluster. The client ports are chosen from `within`.
+    The range suits both a durable and an asynchronous cluster. The client ports are chosen from `within`,
+    by default from `BASE_PORTS`.
     Ephemeral ports are avoided, because an outgoing connection could take the port of a stopped node. Raises
     ConfigError if no range is found.
     """
-    chance = random.Random()
+    chance, within = random.Random(), within or BASE_PORTS
     for _ in range(100):
         port = chance.choice(within)
         topology = plan_topology(
@@ -431,7 +432,7 @@ def free_base_port(
             azs=[Az(az) for az in azs], host=host, base_port=port,
         )  # fmt: skip
         ports = [p for node in topology.nodes for p in (node.port, node.peer_port, bus_port(node))]
-        fits = within is BASE_PORTS or topology.nodes[-1].port in within
+        fits = topology.nodes[-1].port in within
         if fits and max(ports) < EPHEMERAL_PORT_LEAST and all(port_is_free(host, port) for port in ports):
             return port
     raise ConfigError("no free range of ports found")

@@ -30,7 +30,7 @@ from azimuth.cluster.az.topology import NodeSpec, Topology, links_between_region
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher, Progress
 from azimuth.cluster.control.local.processes import ProcessRef, identify, kill_families, send_signal
-from azimuth.cluster.control.local.up import BASE_PORTS, HOST, free_base_port, without_journals
+from azimuth.cluster.control.local.up import HOST, free_base_port, without_journals
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
@@ -165,7 +165,7 @@ class LiveCluster:
 
     def __init__(
         self, scenario: Scenario, directory: Path, *, durability: Durability, tools: FaultTools, seed: int,
-        ports: Sequence[int] = BASE_PORTS,
+        ports: Sequence[int] = (),
     ) -> None:  # fmt: skip
         self.scenario = scenario
         self.tools = tools

@@ -16,9 +16,9 @@ from tests.support.engine_driver import (
 )
 
 
-def test_replica_applying_a_long_effect_is_not_killed(tmp_path: Path) -> None:
+def test_replica_applying_a_long_effect_is_not_killed(memory_path: Path) -> None:
     async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
+        async with engines("valkey", memory_path) as make:
             engine, recorder = await make(ping_interval_s=0.02)
             await feed_empty(engine, recorder)
             await until_loaded(engine)
@@ -30,9 +30,9 @@ def test_replica_applying_a_long_effect_is_not_killed(tmp_path: Path) -> None:
     run(story())
 
 
-def test_replica_is_killed_once_an_effect_exceeds_the_script_timeout(tmp_path: Path) -> None:
+def test_replica_is_killed_once_an_effect_exceeds_the_script_timeout(memory_path: Path) -> None:
     async def story() -> None:
-        async with engines("valkey", tmp_path) as make:
+        async with engines("valkey", memory_path) as make:
             engine, recorder = await make(ping_interval_s=0.02, busy_timeout_s=0.05)
             await feed_empty(engine, recorder)
             await until_loaded(engine)
@@ -44,8 +44,8 @@ def test_replica_is_killed_once_an_effect_exceeds_the_script_timeout(tmp_path: P
     run(story())
 
 
-async def test_primary_running_a_long_command_is_not_killed(tmp_path: Path) -> None:
-    async with engines("valkey", tmp_path) as make:
+async def test_primary_running_a_long_command_is_not_killed(memory_path: Path) -> None:
+    async with engines("valkey", memory_path) as make:
         engine, _, client = await new_primary(make, ping_interval_s=0.02)
         engine.hung_after_s = 0.3
         assert await client.call("EVAL", "for i = 1, 2e8 do end return 1", 0) == 1

@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -345,17 +344,6 @@ async def test_node_detects_a_damaged_snapshot_by_its_crc32c(make_valkey: Maker,
 # ---------------------------------------------------------------- large ones
 
 
-@pytest.fixture
-def memory_path() -> Iterator[Path]:
-    """Yield a directory on a memory file system, if there is one.
-
-    An engine uses no CPU while it waits for fsync, so a busy disk would exceed a short `hung_after_s`.
-    """
-    parent = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-    with tempfile.TemporaryDirectory(prefix="azt-", dir=parent, ignore_cleanup_errors=True) as name:
-        yield Path(name)
-
-
 @pytest.mark.parametrize("kind", REAL)
 async def test_long_digest_dump_or_load_is_not_treated_as_a_hang(memory_path: Path, kind: str) -> None:
     async with engines(kind, memory_path) as make:
@@ -403,10 +391,11 @@ async def test_engine_waiting_for_a_slow_disk_is_not_treated_as_hung(make_valkey
     second, recorder = await make_valkey(ping_interval_s=0.02)
     assert isinstance(second, ValkeyEngine)
     await recorder.until_event("feed_requested", None)
-    second.hung_after_s = 0.2
+    usual_s, second.hung_after_s = second.hung_after_s, 0.2
     with sending(slowly):
         second.feed_full(Offset(offset), "one")
         await until_offset(second, recorder, offset)
+    second.hung_after_s = usual_s
     assert await digest_of(second) == await digest_of(first)
 
 
