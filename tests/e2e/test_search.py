@@ -126,6 +126,17 @@ def test_any_node_answers_like_one_engine(secured):
         assert merged(distinct, protocol=2) == [1, [b"sizes", b"4"]]
 
 
+def test_large_reply_to_a_replica_breaks_no_connection_between_nodes(secured):
+    client, launcher = secured.client(), secured.cluster.launcher
+    secured.at()("FT.CREATE idx PREFIX 1 doc: SCHEMA n NUMERIC")
+    for number in range(12):
+        client.hset(f"doc:{number}", mapping={"n": number, "text": "x" * 1_200_000})
+    for node in secured.nodes:
+        assert len(secured.at(node)("FT.SEARCH idx * LIMIT 0 12")) == 25
+    for node in secured.nodes:
+        assert "a frame of" not in (launcher.node_directory(node) / "node.log").read_text()
+
+
 @pytest.mark.parametrize("options", [{}, {"protocol": 2}])
 def test_redis_py_works_unchanged(secured, options):
     client = secured.client(**options)

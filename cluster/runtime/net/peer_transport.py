@@ -64,6 +64,7 @@ PATH = "/azimuth.raft.Peer/Exchange"
 GRPC_BYTES_MAX = 80 << 20
 MESSAGE_BYTES_MAX = 76 << 20  # an entry of 64 MB plus a margin
 FRAME_BYTES_MAX = 4 << 20  # messages are batched into a frame up to this size
+NATIVE_MESSAGE_BYTES_MAX = 1000 << 10  # the C extension cannot split a message over HTTP/2 frames
 QUEUE_BYTES_MAX = 16 << 20  # a message larger than a frame is accepted if a frame would fit
 QUEUE_COUNT_MAX = 4096
 BACKOFF_MIN_S = 0.05
@@ -107,10 +108,10 @@ class Link:
 
     def push(self, *pieces: bytes) -> bool:
         """Queue one message for sending. Returns False if the queue is full."""
-        if self._send_native is not None:
+        size = sum(map(len, pieces))
+        if self._send_native is not None and size <= NATIVE_MESSAGE_BYTES_MAX and not self.queued:
             self._send_native(b"".join(pieces))
             return True
-        size = sum(map(len, pieces))
         free_bytes = QUEUE_BYTES_MAX - self.queued_bytes
         if len(self.queued) >= QUEUE_COUNT_MAX or free_bytes < min(size, FRAME_BYTES_MAX):
             return False
@@ -118,8 +119,15 @@ class Link:
         self.queued_bytes += size
         if not self._is_woken:
             self._is_woken = True
-            self._call_soon(self.flush)
+            self._call_soon(self._reclaim_and_flush)
         return True
+
+    def _reclaim_and_flush(self) -> None:
+        """Send the queued messages. If the C extension has the connection, take it back first."""
+        self._is_woken = False
+        if self.queued and self.wire.reclaim is not None:
+            self.wire.reclaim()
+        self.flush()
 
     def clear(self) -> int:
         """Drop all queued messages and return their number."""
@@ -130,8 +138,7 @@ class Link:
 
     def flush(self) -> None:
         """Send queued messages until the queue is empty or the connection applies backpressure."""
-        self._is_woken = False
-        while self.queued and self.wire.has_room:  # the connection may have filled up since the wake-up
+        while self.queued and self._send_native is None and self.wire.has_room:
             frame = self.next_frame()
             self.wire.send(*frame)
             self._on_frame_sent(sum(map(len, frame)))
@@ -155,7 +162,7 @@ class Link:
         Returns the socket and its protocol state, or None if messages are queued or in flight.
 
         While the extension has the connection, Python sends its own messages through the callback
-        `say(data)`. Python calls `reclaim()` when it needs the connection back.
+        `say(data)`. Python calls `reclaim()` when it needs the connection back, such as for a large message.
         """
         handed_off = None if self.queued else self.wire.hand_off(reclaim)
         if handed_off is None:

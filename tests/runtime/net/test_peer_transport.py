@@ -530,6 +530,17 @@ async def test_link_is_not_handed_off_again_before_its_unread_bytes_are_processe
         link.resume(handed_off, b"", b"")
 
 
+async def test_message_too_large_for_the_c_core_takes_the_link_back_and_keeps_its_order() -> None:
+    async with pair() as (a, b):
+        link, sent_natively = a.transport._links[B], []
+        handed_off = link.hand_off(lambda: link.resume(handed_off, b"", b""), sent_natively.append)
+        messages = [big(900 << 10), big(1 << 20), big(10)]
+        for message in messages:
+            a.transport.send(B, message)
+        await until(lambda: len(b.got) == 2)
+        assert len(sent_natively) == 1 and b.got == [(A, message) for message in messages[1:]]
+
+
 async def test_handoff_returns_pending_flow_control_credit() -> None:
     """The C core withholds up to half a window itself. If Python withheld credit too, the sender would
     stall."""
