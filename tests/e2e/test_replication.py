@@ -193,9 +193,10 @@ def test_plain_cluster_takes_databases_and_functions_and_resumes_after_a_restart
     assert migration.succeed("promote")["changed"] is False
 
 
-def test_large_values_and_payloads_of_redis_8_arrive_in_the_copy_and_in_the_stream(sharded):
+@pytest.mark.parametrize("kind", ["redis-8", "valkey"])
+def test_large_values_and_expiring_fields_arrive_in_the_copy_and_in_the_stream(sharded, kind):
     library = "#!lua name=restored\nredis.register_function('two', function() return 2 end)"
-    with source_server(binary_of("redis-8")) as server:
+    with source_server(binary_of(kind)) as server:
         client = server.client
         client.set("large string", random.Random(1).randbytes(12 << 20))
         for first in range(0, 60_000, 10_000):

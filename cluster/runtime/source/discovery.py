@@ -73,6 +73,11 @@ class ServerInfo:
         return {int(database): int(count) for database, count in found if int(count)}
 
     @property
+    def needs_rdb_of_valkey_9(self) -> bool:
+        """Whether the server is a Valkey with expiring hash fields, which older RDB versions cannot hold."""
+        return re.search(r"^db\d+:.*keys_with_volatile_items=[1-9]", self.text, re.M) is not None
+
+    @property
     def state(self) -> ServerState:
         """The facts that show a following shard whether the server has lost its data, or lacks new writes."""
         # Servers before Redis 7 do not count the loaded keys, and none counts those of an append-only file.

@@ -166,6 +166,10 @@ class SourceLink:
                 raise SourceError(f"{connection.address} is loading its data")
             self._check_may_replace_data(server.info)
             await connection.call("REPLCONF", "capa", "eof", "capa", "psync2")
+            if server.info.needs_rdb_of_valkey_9:
+                # Otherwise the source fails to write the copy. It is not always sent, because a source in
+                # cluster mode then waits for this link in every CLUSTER SETSLOT.
+                await connection.try_call("REPLCONF", "version", "9.0.0")
             if server.info.is_cluster:
                 # An Azimuth source then ends the link before it deletes moved keys. Redis answers with an
                 # error.
