@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -31,6 +32,7 @@ from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, 
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands, value_digest_commands
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_database
+from azimuth.cluster.shard.routing.slots import key_slots
 
 POLL_S = 0.01
 BATCH_KEYS: Final = 4096  # large, because each batch waits for one commit on its shard
@@ -38,8 +40,10 @@ BATCH_BYTES: Final = 1 << 20
 FREE_DATABASE = DATABASES
 NO_PRIMARY: Final = ("127.0.0.1", "1")  # nothing listens there
 # A primary deletes each expired key that SCAN finds.
-_SCAN_ALL: Final = """redis.call('SELECT', ARGV[1]) local cursor = '0'
-repeat cursor = redis.call('SCAN', cursor, 'COUNT', 1000)[1] until cursor == '0'"""
+_SCAN_SIZES: Final = """redis.call('SELECT', ARGV[1])
+local page, sizes = redis.call('SCAN', ARGV[2], 'COUNT', ARGV[3]), {}
+for at, key in ipairs(page[2]) do sizes[at] = redis.call('MEMORY', 'USAGE', key) or 0 end
+return {page[1], page[2], sizes}"""
 _BULK_BYTES_MAX: Final = 4 << 30
 _REASONS: Final = (
     re.compile(r"Can't handle RDB format version .*"),
@@ -171,13 +175,21 @@ class Scratch:
         counts = self.key_counts().items()
         return sum(keys - self.client.eval(shown, 0, database) for database, (keys, some) in counts if some)
 
-    def remove_expired(self) -> None:
-        """Delete the expired keys of all databases. From then on the engine is a primary."""
+    def memory_by_slot(self) -> Counter[int]:
+        """Estimate the bytes of memory that the unexpired keys of each slot need. This deletes the expired
+        keys, and makes the engine a primary."""
         self.client.config_set("lazyfree-lazy-expire", "no")
         self.client.execute_command("REPLICAOF", "NO", "ONE")
-        for database, (_, expiring) in self.key_counts().items():
-            if expiring:
-                self.client.eval(_SCAN_ALL, 0, database)
+        usage = Counter[int]()
+        for database in self.key_counts():
+            cursor = None
+            while cursor != b"0":
+                cursor, keys, sizes = self.client.eval(_SCAN_SIZES, 0, database, cursor or 0, BATCH_KEYS)
+                for slot, size in zip(key_slots(keys), sizes, strict=True):
+                    usage[slot] += size
+        # The sizes of single keys are estimates, so they only divide the measured total.
+        total, estimated = int(self.client.info("memory")["used_memory_dataset"]), max(usage.total(), 1)
+        return Counter({slot: size * total // estimated for slot, size in usage.items()})
 
     def has_expiring_fields(self) -> bool:
         return any(map(_hashes_with_expiry, self.client.info("keyspace").values()))

@@ -1,10 +1,10 @@
 """Runs an import: checks the target and the files, converts the files where needed, and restores them."""
 
-import math
 import os
 import shutil
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ from azimuth.cluster.control.snapshots.needed_modules import check_target_has
 from azimuth.cluster.control.snapshots.restore import bulk_load
 from azimuth.cluster.control.snapshots.restore.disk_space import memory_limits
 from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, SourceIndexes, list_indexes
-from azimuth.cluster.control.snapshots.restore.key_writer import Target
+from azimuth.cluster.control.snapshots.restore.key_writer import MORE_MEMORY, Target
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.restore.run import (
     Restored,
@@ -42,6 +42,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
+from azimuth.cluster.types import ShardId
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 
@@ -181,11 +182,11 @@ def _load_each(
     engine: TargetEngine,
     check_keys: Callable[[Scratch, str, Report], None] | None,
     report: Report,
-) -> int:
+) -> Counter[int]:
     """Load each file into a temporary engine, which validates every value, and pass that engine and the
-    file's label to `check_keys`. Returns the bytes of memory that the unexpired keys need. Raises
+    file's label to `check_keys`. Returns the bytes of memory that each slot needs. Raises
     AzimuthError if a file is refused."""
-    memory = 0
+    memory = Counter[int]()
     for source in sources:
         with (
             source.open(report) as file,
@@ -193,16 +194,19 @@ def _load_each(
         ):
             if check_keys is not None:
                 check_keys(scratch, source.label, report)
-            scratch.remove_expired()
-            memory += int(scratch.client.info("memory")["used_memory_dataset"])
+            memory += scratch.memory_by_slot()
     return memory
 
 
-def _check_memory(launcher: Launcher, target: Target, memory: int) -> None:
-    """Raise ConfigError if `memory` bytes of data exceed the `maxmemory` of the running `target`."""
-    shards, limits = set(target.shard_of), memory_limits(launcher)
-    if all(limits.get(shard, math.inf) < memory / len(shards) for shard in shards):
-        raise ConfigError(
-            f"the data need {memory // 1_000_000:,} MB of memory, more than the cluster's `maxmemory` "
-            "allows; raise it with `azimuth parameters`, or add shards"
-        )
+def _check_memory(launcher: Launcher, target: Target, memory: Counter[int]) -> None:
+    """Raise ConfigError if the data exceed the `maxmemory` of a shard of the running `target`. `memory` holds
+    the bytes that each slot needs."""
+    needs = Counter[ShardId]()
+    for slot, size in memory.items():
+        needs[target.shard_of[slot]] += size
+    for shard, limit in memory_limits(launcher).items():
+        if needs[shard] > limit:
+            raise ConfigError(
+                f"the data need {needs[shard] // 1_000_000:,} MB of memory in shard {shard}, more than its "
+                f"`maxmemory` allows; {MORE_MEMORY}"
+            )

@@ -5,6 +5,7 @@ keys, whatever the cluster lacks is created with ordinary commands. Aliases and 
 so that the cluster records the names of those that were created outside Azimuth.
 
 An index that the target already has is kept, if the source's index of that name has the same fields.
+An alias of the target is never moved to another index.
 """
 
 from collections.abc import Iterator, Sequence
@@ -112,7 +113,8 @@ class IndexRestore:
     """The transfer of index definitions to the target of a restore."""
 
     def __init__(self, target: Target, wanted: SourceIndexes) -> None:
-        """Prepare the transfer. Raises ConfigError if `target` has a `wanted` index with another schema."""
+        """Prepare the transfer. Raises ConfigError if `target` has a `wanted` index with another schema, or
+        uses a `wanted` name for another index."""
         self._target, self._wanted = target, wanted
         existing = list_indexes(target) or set()
         self.target_has_indexes = bool(existing)  # loading whole files would remove them
@@ -121,6 +123,15 @@ class IndexRestore:
                 raise ConfigError(
                     f"the cluster has an index {printable(name)} with other prefixes or fields than the one "
                     "to restore: drop it with FT.DROPINDEX"
+                )
+        meanings = {**wanted.aliases, **{name: name for name in wanted.indexes}}
+        for name, index in sorted(meanings.items()) if existing else ():
+            info = _ask(target, (b"FT.INFO", name), tolerated="Unknown")
+            if info is not None and (current := as_map(info)[b"index_name"]) != index:
+                raise ConfigError(
+                    f"the cluster uses the name {printable(name)} for its index {printable(current)}, and "
+                    f"the data to restore use it for {printable(index)}: remove it with FT.ALIASDEL or "
+                    "FT.DROPINDEX"
                 )
 
     def commands(self) -> Iterator[IndexCommand]:

@@ -43,6 +43,7 @@ from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
 STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches per shard
 UNDOING: Final = "removing the restored keys"
+MORE_MEMORY: Final = "raise it with `azimuth parameters`, or add shards"  # the remedy for `maxmemory`
 TAKEN: Final = frozenset({b"OK", 1})  # the replies to a successful write
 ATTEMPTS_MAX: Final = 10  # attempts for a batch whose replies are lost
 LIBRARIES_SPREAD_S: Final = 15.0  # for the first shard to send its libraries to the others
@@ -280,6 +281,8 @@ class Target:
     def _refusal(self, batch: Batch, reply: object) -> RestoreFailed:
         """Build the exception for a failed write of a restore. The message names the key that was refused or
         already existed. `batch` holds the keys of the write, and `reply` is the shard's reply."""
+        if isinstance(reply, redis.exceptions.OutOfMemoryError):
+            return RestoreFailed(f"shard {batch.shard} has reached its `maxmemory`; {MORE_MEMORY}")
         if isinstance(reply, Exception) and not str(reply).startswith("BUSYKEY"):
             return RestoreFailed(f"key {printable(batch.keys[0])} was refused: {reply}")
         found = self._links[batch.shard].run([("EXISTS", key) for key in batch.keys])

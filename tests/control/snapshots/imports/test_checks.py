@@ -8,7 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import hiredis
 import pytest
+import redis
 
 from azimuth.cluster.control.local import up
 from azimuth.cluster.control.local.launcher import Launcher
@@ -19,7 +21,7 @@ from azimuth.cluster.control.snapshots.imports import duplicates
 from azimuth.cluster.control.snapshots.imports.convert import convert
 from azimuth.cluster.control.snapshots.imports.engine import TargetEngine
 from azimuth.cluster.control.snapshots.imports.inputs import InputFile
-from azimuth.cluster.control.snapshots.imports.run import _load_each, import_files
+from azimuth.cluster.control.snapshots.imports.run import _check_memory, _load_each, import_files
 from azimuth.cluster.control.snapshots.imports.survey import Survey
 from azimuth.cluster.control.snapshots.restore.indexes import IndexRestore, read_indexes
 from azimuth.cluster.control.snapshots.restore.run import file_source
@@ -27,6 +29,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.rdb.encoding import encode_time
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
+from azimuth.cluster.shard.routing.slots import key_slot
 from tests.control.snapshots.conftest import LIBRARY, Valkey
 from tests.rdb import samples
 from tests.rdb.samples import AT_MS, MODULE_ITEMS, lengths, module_id, rdb_file, record, strings
@@ -189,6 +192,10 @@ def test_dry_run_accepts_valid_indexes_and_those_that_are_left_out(backup):
     assert "ft_index0" in "".join(run(backup, {"a.rdb": temporary}).warnings)
 
 
+def as_redis_py_reply(reply):
+    return redis.ResponseError(str(reply)) if isinstance(reply, hiredis.ReplyError) else reply
+
+
 @needs_modules
 def test_dry_run_and_restore_both_compare_indexes_with_those_of_a_running_cluster(backup, monkeypatch):
     path, config = backup / "a.rdb", up.plan(replace(OPTIONS, modules=(JSON, SEARCH)))
@@ -199,7 +206,7 @@ def test_dry_run_and_restore_both_compare_indexes_with_those_of_a_running_cluste
             config=config,
             module_files=find_modules(config.modules),
             check_libraries=lambda libraries: None,
-            ask_first_shard=lambda words: engine.must(*words),
+            ask_first_shard=lambda words: as_redis_py_reply(engine.call(*words)),
         )
         monkeypatch.setattr(
             "azimuth.cluster.control.snapshots.imports.run._empty_target", lambda *args: nullcontext(target)
@@ -213,6 +220,13 @@ def test_dry_run_and_restore_both_compare_indexes_with_those_of_a_running_cluste
         with pytest.raises(AzimuthError, match=r"the cluster has an index .* with other prefixes or fields"):
             IndexRestore(target, read_indexes(target, sources, no_report))
         engine.must("FT.DROPINDEX i")
+        for mine, name in (("mine", "alias"), ("mine", "i"), ("alias", "other")):
+            engine.must(f"FT.CREATE {mine} SCHEMA other TAG")
+            engine.must(f"FT.ALIASADD {name} {mine}")
+            with pytest.raises(AzimuthError, match=rf"uses the name .* for its index '{mine}'"):
+                import_files([str(path)], launcher, None, no_report, may_pause=False, dry_run=True)
+            engine.must(f"FT.DROPINDEX {mine}")
+        engine.must("FT.CREATE unrelated SCHEMA other TAG")
         IndexRestore(target, read_indexes(target, sources, no_report)).finish()
         assert engine.must("FT.SEARCH alias *") == [0]
 
@@ -231,7 +245,21 @@ def test_expired_keys_need_no_memory(valkey):
     server.client.save()
     sources = [file_source(server.directory / "dump.rdb")]
     assert sources[0].size > 200_000
-    assert 5 << 20 < _load_each(sources, engine, None, no_report) < 8 << 20
+    memory = _load_each(sources, engine, None, no_report)
+    assert memory.keys() == {key_slot(b"kept")} and 5 << 20 < memory.total() < 8 << 20
+
+
+def test_data_must_fit_into_each_shard_and_not_only_into_all_together(monkeypatch):
+    limits, target = (
+        {"0001": 10_000_000, "0002": 10_000_000},
+        SimpleNamespace(shard_of=["0001", "0002", "0002"]),
+    )
+    monkeypatch.setattr(
+        "azimuth.cluster.control.snapshots.imports.run.memory_limits", lambda launcher: limits
+    )
+    _check_memory(None, target, {0: 6_000_000, 1: 6_000_000})
+    with pytest.raises(AzimuthError, match="need 12 MB of memory in shard 0002"):
+        _check_memory(None, target, {1: 6_000_000, 2: 6_000_000})
 
 
 def surveyed(path, data, **options):

@@ -40,10 +40,15 @@ class FakePrimary:
 @pytest.mark.parametrize("mark_bytes", [0, 90])
 def test_load_is_recognized_after_time_marks_have_advanced_the_offset(mark_bytes, tmp_path, monkeypatch):
     primary = FakePrimary(mark_bytes)
-    file = Mock(counts={}, **{"manifest.size": FILE_BYTES, "file.pieces.return_value": [bytes(FILE_BYTES)]})
+    file = Mock(
+        counts={},
+        memory=FILE_BYTES,
+        **{"manifest.size": FILE_BYTES, "file.pieces.return_value": [bytes(FILE_BYTES)]},
+    )
     seeding = SimpleNamespace(functions={}, run=lambda sources, report: {"0001": file})
     monkeypatch.setattr(bulk_load, "Seeding", lambda *arguments: seeding)
     monkeypatch.setattr(bulk_load, "known_owners", lambda launcher: None)
+    monkeypatch.setattr(bulk_load, "memory_limits", lambda launcher: {"0001": 2 * FILE_BYTES})
     launcher = SimpleNamespace(
         config=SimpleNamespace(encryption=""),
         admin=lambda: nullcontext(primary),
