@@ -327,6 +327,7 @@ class TakesAll:
     """A fake `Wire` that accepts every frame."""
 
     has_room = True
+    reclaim = None
 
     def __init__(self) -> None:
         self.frames: list[bytes] = []
