@@ -506,6 +506,10 @@ class Following:
     def libraries_of_other_sources(self, number: int) -> Collection[bytes]:
         return {name for one in self._followers if one.number != number for name in one.position.libraries}
 
+    def expect_work(self, size: int) -> None:
+        """Ask for a grace period if handling `size` bytes at once could cause an election (grace.py)."""
+        self._clients.turns.expect(size)
+
     def edit_library(self, code: bytes) -> bytes:
         edit = self._clients.library_editor()
         return code if edit is None else edit(code)

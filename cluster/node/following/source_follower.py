@@ -31,6 +31,7 @@ from azimuth.cluster.types import Log
 
 RETRY_MIN_US, RETRY_MAX_US = 100_000, 2_000_000
 COPY_RETRY_MAX_US: Final = 30_000_000  # longer, because each copy makes the source fork
+PARSE_COST: Final = 4  # a byte of a command with short arguments takes as long as copying this many
 SCAN_KEYS: Final = 1_000
 
 
@@ -41,6 +42,7 @@ class FollowerHost(Protocol):
 
     def now_us(self) -> int: ...
     def wake(self) -> None: ...
+    def expect_work(self, size: int) -> None: ...
     def libraries_of_other_sources(self, number: int) -> Collection[bytes]: ...
     def edit_library(self, code: bytes) -> bytes: ...
     def on_functions_changed(self) -> None: ...
@@ -194,6 +196,8 @@ class SourceFollower:
     # -- the stream ----------------------------------------------------------------------------------------
 
     def _apply_stream(self, connection: Connection, parser: StreamParser) -> Iterator[None]:
+        # The next bytes may complete a large command, which is then handled in one step.
+        self._host.expect_work(PARSE_COST * parser.incomplete_bytes)
         for segment in parser.parse(connection.take_stream()):
             yield from self._delete_keys(segment.cleared)
             yield from self._execute(segment.commands, segment.position)

@@ -61,10 +61,16 @@ class StreamParser:
         self._reader = hiredis.Reader()
         self._start = position
         self._offset, self._database = position.offset, position.database  # after the last parsed command
+        self._received = position.offset  # after the last byte
         self._segment = Segment(position)
         self._transaction: Segment | None = None  # the open transaction, with the position before it
         self._transaction_bytes = 0
         self._finished: list[Segment] = []
+
+    @property
+    def incomplete_bytes(self) -> int:
+        """The bytes that have arrived of an incomplete command or transaction."""
+        return self._received - (self._transaction.position.offset if self._transaction else self._offset)
 
     def parse(self, data: bytes) -> Iterator[Segment]:
         """Parse the next bytes of the stream, and yield the segments that they complete.
@@ -73,6 +79,7 @@ class StreamParser:
         transaction are yielded first.
         """
         before, failure = self._end(), None
+        self._received += len(data)
         try:
             for begin in range(0, len(data), _PIECE_BYTES):
                 self._reader.feed(data[begin : begin + _PIECE_BYTES])

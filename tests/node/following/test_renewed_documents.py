@@ -1,0 +1,81 @@
+"""Documents whose expiry time has passed when they are indexed, and is renewed by a later command of the
+stream. The engine is real."""
+
+import json
+
+import hiredis
+import pytest
+
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.search.replies import as_map
+from tests.node.following.sources import encoded
+from tests.node.following.test_stream import ALL_SLOTS, make_parser, wait_for
+from tests.support.modules import JSON, SEARCH, needs_modules
+from tests.support.stock_engine import stock_engine, valkey_binary
+
+pytestmark = needs_modules
+FAR_MS = 2**45
+NUMBERS = [0.1 + 0.2, 1.7976931348623157e308, 2.2250738585072011e-308]
+DOCUMENTS = {
+    "hash": ("SCHEMA t TEXT", "HSET doc t hello", "HGETALL doc"),
+    "object": (
+        "ON JSON SCHEMA $.t AS t TEXT",
+        ["JSON.SET", "doc", "$", json.dumps({"t": "hello", "n": NUMBERS})],
+        "JSON.GET doc",
+    ),
+    "array": (
+        "ON JSON SCHEMA $[0] AS t TEXT",
+        ["JSON.SET", "doc", "$", json.dumps(["hello", None, *NUMBERS])],
+        "JSON.GET doc",
+    ),
+}
+
+
+@pytest.fixture
+def path_of_commands():
+    """Replace the package's fixture, because no node runs here."""
+
+
+@pytest.fixture(scope="module")
+def engine():
+    with stock_engine(
+        valkey_binary(), "--import-mode", "yes", "--loadmodule", JSON, "--loadmodule", SEARCH
+    ) as running:
+        yield running
+
+
+def call(connection, text):
+    return connection.call(*text.encode().split())
+
+
+@pytest.mark.parametrize("kind", DOCUMENTS)
+@pytest.mark.parametrize("renewal", [f"PEXPIREAT doc {FAR_MS}", "PERSIST doc"])
+@pytest.mark.parametrize(
+    "index_exists", [False, True], ids=["indexed while expired", "searched while expired"]
+)
+def test_renewed_document_is_found_and_unchanged(engine, kind, renewal, index_exists):
+    schema, write, read = DOCUMENTS[kind]
+    with engine.connect() as lane, engine.connect() as client:
+        call(lane, "FLUSHALL")
+        call(lane, "CLIENT IMPORT-SOURCE ON")
+        parser = make_parser(CommandTable.from_engine(call(lane, "COMMAND")), ALL_SLOTS)
+
+        def apply(*commands):
+            reader = hiredis.Reader()
+            for segment in parser.parse(encoded(*commands)):
+                reader.feed(b"".join(raw for _, raw in segment.commands))
+            for words in iter(reader.gets, False):
+                assert not isinstance(reply := lane.call(*words), Exception), reply
+
+        if not index_exists:
+            apply(write, "PEXPIREAT doc 1000")
+        call(lane, f"FT.CREATE idx {schema}")
+        wait_for(lambda: int(as_map(call(client, "FT.INFO idx"))[b"indexing"]) == 0)
+        if index_exists:
+            apply(write, "PEXPIREAT doc 1000")
+        value = call(lane, read)
+        call(client, "FT.SEARCH idx hello")
+        apply("PEXPIREAT doc 2000", renewal, "PERSIST missing")
+        assert call(client, "FT.SEARCH idx hello RETURN 1 t") == [1, b"doc", [b"t", b"hello"]]
+        assert call(client, read) == value
+        assert call(client, "PEXPIRETIME doc") == (-1 if renewal == "PERSIST doc" else FAR_MS)
