@@ -170,6 +170,27 @@ def test_query_that_ran_when_an_engine_failed_is_not_repeated(make_cluster):
         assert str(connection.read()).startswith("ERR Shard 0002 lost its engine during this query")
 
 
+def test_documents_whose_expiry_was_renewed_are_found_after_a_restart(make_cluster):
+    """The log is replayed after the documents' first expiry time has passed."""
+    cluster, keys = make_cluster(plain=True, modules=MODULES), [f"doc:{number}" for number in range(300)]
+    with cluster.node_client(cluster.primary()) as client, client.pipeline() as transaction:
+        for number, key in enumerate(keys):
+            transaction.execute_command(*document(number)).pexpire(key, 5000)
+        transaction.set("clock", 1, px=5000).execute()
+        with client.pipeline(transaction=False) as later:
+            define(cluster)
+            for key in keys:
+                later.set("padding", bytes(100_000)).persist(key)
+            kept = sum(later.execute()[1::2])
+        wait_until(lambda: not client.exists("clock"), "the first expiry time has passed")
+    cluster.launcher.kill(cluster.launcher.node_ids())
+    cluster.again()
+    assert kept and ask(cluster, "FT.SEARCH alias @name:human LIMIT 0 0") == [kept]
+    assert sorted(as_map(ask(cluster, "FT.SYNDUMP idx"))) == [b"human", b"person"]
+    assert len({definitions_at(cluster, node).encode() for node in cluster.launcher.node_ids()}) == 1
+    azimuth(cluster, "check")
+
+
 def test_moving_slots_cause_neither_duplicates_nor_gaps(make_cluster):
     count, cluster = 6000, make_cluster(shards=2, replicas=1, modules=MODULES)
     fill(cluster, count)

@@ -19,7 +19,14 @@ from typing import Any, Final
 
 import msgpack
 
-from azimuth.cluster.front.search.definitions import RESERVED, Change, Definitions, Index, parts_from_info
+from azimuth.cluster.front.search.definitions import (
+    RESCAN_MARK,
+    RESERVED,
+    Change,
+    Definitions,
+    Index,
+    parts_from_info,
+)
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 
@@ -206,6 +213,11 @@ def _read_index(records: list[bytes], synonyms: list[Any], info: list[Any]) -> I
         parts = tuple(unpacker)
     return Index(
         parts,
-        frozenset((group, term) for term, groups in as_map(synonyms).items() for group in groups),
+        frozenset(
+            (group, term)
+            for term, groups in as_map(synonyms).items()
+            for group in groups
+            if term != RESCAN_MARK
+        ),
         next((term[1:] for term in records if term[:1] == b"s"), b""),
     )

@@ -19,6 +19,7 @@ from azimuth.cluster.front.search.replies import as_map
 
 FORMAT_VERSION: Final = 1
 RESERVED: Final = b"azimuth:"  # begins the names of the dictionaries that hold the definitions
+RESCAN_MARK: Final = RESERVED + b"rescan"  # a synonym that is no part of a definition (rescan.py)
 NAME_BYTES_MAX: Final = 120  # of an alias or dictionary, whose name must fit into a dictionary's term
 _CREATE_ARGUMENTS: Final = {
     **dict.fromkeys(b"ON FILTER LANGUAGE LANGUAGE_FIELD SCORE SCORE_FIELD PAYLOAD_FIELD".split(), 1),

@@ -44,6 +44,7 @@ from azimuth.cluster.front.search.plan import (
     only_reply,
     reply_too_large,
 )
+from azimuth.cluster.front.search.rescan import plan_synonyms
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.search.definitions import DROP_ALL, ClusterDefinitions
 from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
@@ -292,6 +293,8 @@ class Search:
                 return summaries.plan_tag_values(args, protocol)
             case "ft.spellcheck":
                 return summaries.plan_spellcheck(args, protocol, has_one_shard=has_one_shard)
+            case "ft.syndump":
+                return plan_synonyms(args, protocol)
             case "ft.profile":
                 return summaries.plan_profile(args, has_one_shard=has_one_shard)
             case _:

@@ -26,6 +26,7 @@ from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.commands.config import engine_value
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
+from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.runtime.memory.engine import EngineMemory
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.binary import EMPTY_RDB, command_line, parse_info, version_in_info
@@ -556,6 +557,8 @@ class EngineInstance:
         if self.state is not State.PROMOTING or promotion != self._promotions:
             return
         old_feeds, self._feed = list(self._feed_conns), None  # the engine closes them, which is expected
+        if self.engine.has_modules:
+            self._rescan_indexes()
         if self._memory is not None:
             self._memory.before_promotion()
         if self.engine.import_mode:
@@ -570,6 +573,17 @@ class EngineInstance:
             self._on_promotion(promotion, parse_info(reply))
 
         self._call(on_info, "INFO", "replication")
+
+    def _rescan_indexes(self) -> None:
+        """Have a replica that is about to be promoted fill the search indexes that may lack documents."""
+
+        def on_replies(replies: Any) -> None:
+            if errors := [str(reply) for reply in replies if isinstance(reply, hiredis.ReplyError)]:
+                self.log.error("index_rescan_failed", reason=errors[0])
+
+        for words in ((b"MULTI",), *COMMANDS_TO_RESCAN):
+            self._send(*words)
+        self._call(on_replies, "EXEC")
 
     def send_import_mode(self) -> None:
         """Send the wanted `import-mode` to an engine that is or becomes primary, retrying while it is

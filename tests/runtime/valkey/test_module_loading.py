@@ -8,6 +8,7 @@ from pathlib import Path
 import hiredis
 import pytest
 
+from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.runtime.valkey.trial import identify_modules
@@ -19,6 +20,7 @@ from tests.support.engine_driver import (
     feed_empty,
     new_primary,
     pack,
+    promoted,
     run,
     until_offset,
 )
@@ -111,3 +113,45 @@ def test_engine_never_reports_the_offset_of_a_snapshot_that_fails_to_load_by_pip
             assert "not what its manifest says" in reason and recorder.offset == 0
 
     run(story())
+
+
+@pytest.mark.parametrize(
+    ("schema", "write"),
+    [
+        ("SCHEMA n NUMERIC", "HSET {} n {}"),
+        ("ON JSON SCHEMA $.n AS n NUMERIC", 'JSON.SET {} $ {{"n":{}}}'),
+    ],
+)
+async def test_promoted_engine_finds_a_key_that_looked_expired_while_it_was_indexed(tmp_path, schema, write):
+    async with engines("valkey", tmp_path) as make:
+        engine, recorder = await make(modules=find_modules([JSON, SEARCH]))
+        await feed_empty(engine, recorder)
+        client, offset = Client(engine), 0
+
+        async def feed(*commands):
+            nonlocal offset
+            stream = b"".join(pack(*command.split()) for command in commands)
+            engine.feed(stream)
+            await until_offset(engine, recorder, offset := offset + len(stream))
+
+        async def found_in(index):
+            while int(as_map(await client.call("FT.INFO", index))[b"indexing"]):
+                pass
+            return await client.call("FT.SEARCH", index, "*", "NOCONTENT")
+
+        await feed(
+            "SELECT 0",
+            write.format("a:renewed", 1),
+            "PEXPIREAT a:renewed 1000",
+            "HSET b:invalid n text",
+            f"FT.CREATE a {schema.replace('SCHEMA', 'PREFIX 1 a: SCHEMA')}",
+            "FT.CREATE b PREFIX 1 b: SCHEMA n NUMERIC",
+        )
+        assert await found_in("a") == await found_in("b") == [0]
+        await feed("PERSIST a:renewed")
+        assert await found_in("a") == [0]
+        await promoted(engine, recorder)
+        assert await found_in("a") == [1, b"a:renewed"]
+        assert await client.call("FT.SYNDUMP", "b") == [], "an invalid value causes no scan"
+        assert b"FT." not in recorder.effects.upper() and recorder.start == offset
+        assert await client.call("CONFIG", "GET", "replica-read-only") == [b"replica-read-only", b"yes"]

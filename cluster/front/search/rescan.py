@@ -1,0 +1,57 @@
+"""Has an engine scan its keys again for the indexes that may lack documents, before it becomes primary.
+
+After FT.CREATE, FT.ALTER or FT.SYNUPDATE, RediSearch scans the keys in the background, and skips those whose
+expiry time has passed. A replica that replays such a command late may skip keys that a later command of the
+log renews, and a renewal indexes nothing. Once the engine has the whole log, all expiry times are final.
+
+The scan runs only in that engine, so it is in no log. The only command that starts one without changing the
+schema is FT.SYNUPDATE. Its synonym, `RESCAN_MARK`, matches no word and is hidden from clients.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from azimuth.cluster.front.search import replies
+from azimuth.cluster.front.search.definition_store import LUA_HELPERS
+from azimuth.cluster.front.search.definitions import RESCAN_MARK
+from azimuth.cluster.front.search.plan import Plan, Words, only_reply
+
+# A skipped key counts as a failure of the index, but of none of its fields. So does a JSON document with a
+# wrong type, which is why the script also requires that this engine has run a scan.
+_RESCAN: Final = (
+    LUA_HELPERS
+    + b"""
+local stats, has_scanned = redis.call('INFO', 'commandstats'):lower(), false
+for name in ('ft.create ft._create ft.alter ft._alter ft.synupdate config|resetstat'):gmatch('%S+') do
+  has_scanned = has_scanned or stats:find('cmdstat_' .. name, 1, true)
+end
+local function failures(info)
+  return tonumber(as_map(info['Index Errors'] or {})['indexing failures']) or 0
+end
+for _, name in ipairs(has_scanned and redis.pcall('FT._LIST') or {}) do
+  local info = describe(text(name)) or {}
+  local skipped = failures(info)
+  for _, field in ipairs(info['field statistics'] or {}) do skipped = skipped - failures(as_map(field)) end
+  if skipped > 0 then redis.call('FT.SYNUPDATE', text(name), ARGV[1], ARGV[1]) end
+end
+"""
+)
+# For one transaction on a replica, which keeps clients' commands out while the engine is writable.
+COMMANDS_TO_RESCAN: Final[Sequence[Words]] = (
+    (b"CONFIG", b"SET", b"replica-read-only", b"no"),
+    (b"EVAL", _RESCAN, b"0", RESCAN_MARK),
+    (b"CONFIG", b"SET", b"replica-read-only", b"yes"),
+)
+
+
+def plan_synonyms(args: Sequence[bytes], protocol: int) -> Plan:
+    """Plan FT.SYNDUMP, whose reply must not show the synonym that a rescan has added."""
+
+    def merge(shard_replies: Sequence[bytes]) -> bytes:
+        reply = only_reply(shard_replies)
+        if RESCAN_MARK not in reply:
+            return reply
+        groups = replies.as_map(replies.decode(reply))
+        return replies.encode({term: ids for term, ids in groups.items() if term != RESCAN_MARK}, protocol)
+
+    return Plan(tuple(args), merge)
