@@ -106,10 +106,15 @@ class Link:
         )
         self._call_soon = asyncio.get_running_loop().call_soon
 
-    def push(self, *pieces: bytes) -> bool:
-        """Queue one message for sending. Returns False if the queue is full."""
+    def push(self, *pieces: bytes, is_urgent: bool = False) -> bool:
+        """Queue one message for sending. Returns False if the queue is full. During a handoff, an urgent
+        message passes those that wait for the connection to come back."""
         size = sum(map(len, pieces))
-        if self._send_native is not None and size <= NATIVE_MESSAGE_BYTES_MAX and not self.queued:
+        if (
+            self._send_native is not None
+            and size <= NATIVE_MESSAGE_BYTES_MAX
+            and (is_urgent or not self.queued)
+        ):
             self._send_native(b"".join(pieces))
             return True
         free_bytes = QUEUE_BYTES_MAX - self.queued_bytes
@@ -347,11 +352,11 @@ class PeerTransport:
         if link is None or to in self._blocked:
             self.counters["messages_dropped"] += 1
             return
-        pieces = message_pieces(message)
+        pieces, asks_for_grace = message_pieces(message), isinstance(message, Gossip) and message.grace_us > 0
         if (size := sum(map(len, pieces))) > MESSAGE_BYTES_MAX:
             self._log.error("peer_message_too_large", peer=to, bytes=size)
-        elif link.push(*pieces):
-            if isinstance(message, Gossip) and message.grace_us:
+        elif link.push(*pieces, is_urgent=asks_for_grace):
+            if asks_for_grace:
                 link.flush()  # the end of this turn would be too late
             self.counters["messages_sent"] += 1
             return

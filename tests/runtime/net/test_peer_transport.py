@@ -538,8 +538,11 @@ async def test_message_too_large_for_the_c_core_takes_the_link_back_and_keeps_it
         messages = [big(900 << 10), big(1 << 20), big(10)]
         for message in messages:
             a.transport.send(B, message)
+        assert len(sent_natively) == 1
+        a.transport.send(B, Gossip((), grace_us=1000))
+        assert len(sent_natively) == 2, "a request for grace cannot wait for the end of the turn"
         await until(lambda: len(b.got) == 2)
-        assert len(sent_natively) == 1 and b.got == [(A, message) for message in messages[1:]]
+        assert b.got == [(A, message) for message in messages[1:]]
 
 
 async def test_handoff_returns_pending_flow_control_credit() -> None:
