@@ -1,8 +1,9 @@
 """Has an engine scan its keys again for the indexes that may lack documents, before it becomes primary.
 
-After FT.CREATE, FT.ALTER or FT.SYNUPDATE, RediSearch scans the keys in the background, and skips those whose
-expiry time has passed. A replica that replays such a command late may skip keys that a later command of the
-log renews, and a renewal indexes nothing. Once the engine has the whole log, all expiry times are final.
+After FT.CREATE, FT.ALTER or FT.SYNUPDATE, RediSearch scans the keys in the background, and skips the keys and
+hash fields whose expiry time has passed. A replica that replays such a command late may skip keys that a
+later command of the log renews, and a renewal indexes nothing. Once the engine has the whole log, all expiry
+times are final.
 
 The scan runs only in that engine, so it is in no log. The only command that starts one without changing the
 schema is FT.SYNUPDATE. Its synonym, `RESCAN_MARK`, matches no word and is hidden from clients.
@@ -16,23 +17,30 @@ from azimuth.cluster.front.search.definition_store import LUA_HELPERS
 from azimuth.cluster.front.search.definitions import RESCAN_MARK
 from azimuth.cluster.front.search.plan import Plan, Words, only_reply
 
-# A skipped key counts as a failure of the index, but of none of its fields. So does a JSON document with a
-# wrong type, which is why the script also requires that this engine has run a scan.
+# Nothing can be missing unless this engine has run both a scan and a renewal. A skipped key counts as a
+# failure of the index, but of none of its fields. A FILTER skips keys without a count, and no skipped hash
+# field is counted.
 _RESCAN: Final = (
     LUA_HELPERS
     + b"""
-local stats, has_scanned = redis.call('INFO', 'commandstats'):lower(), false
-for name in ('ft.create ft._create ft.alter ft._alter ft.synupdate config|resetstat'):gmatch('%S+') do
-  has_scanned = has_scanned or stats:find('cmdstat_' .. name, 1, true)
+local stats = redis.call('INFO', 'commandstats'):lower()
+local function has_run(names)
+  for name in (names .. ' config|resetstat'):gmatch('%S+') do
+    if stats:find('cmdstat_' .. name, 1, true) then return true end
+  end
 end
 local function failures(info)
   return tonumber(as_map(info['Index Errors'] or {})['indexing failures']) or 0
 end
-for _, name in ipairs(has_scanned and redis.pcall('FT._LIST') or {}) do
+if not has_run('ft.create ft._create ft.alter ft._alter ft.synupdate') then return end
+local renews_keys, renews_fields = has_run('pexpireat persist'), has_run('hpexpireat hpersist')
+for _, name in ipairs((renews_keys or renews_fields) and redis.pcall('FT._LIST') or {}) do
   local info = describe(text(name)) or {}
-  local skipped = failures(info)
+  local skipped, rule = failures(info), as_map(info.index_definition or {})
   for _, field in ipairs(info['field statistics'] or {}) do skipped = skipped - failures(as_map(field)) end
-  if skipped > 0 then redis.call('FT.SYNUPDATE', text(name), ARGV[1], ARGV[1]) end
+  if renews_keys and (skipped > 0 or rule.filter) or renews_fields and text(rule.key_type) == 'HASH' then
+    redis.call('FT.SYNUPDATE', text(name), ARGV[1], ARGV[1])
+  end
 end
 """
 )

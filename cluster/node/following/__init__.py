@@ -12,7 +12,7 @@ shards connects to the sources as a replica does, and keeps the keys of its own 
 | `source_follower` | the steps for one source: connect, copy, apply the stream, reconnect |
 | `connection` | the data of one link that is not applied yet, and backpressure |
 | `stream_parser` | offsets, transactions, databases and flushes in the stream |
-| `command_filter` | this shard's part of a command, with `scope`, `rewrites`, `libraries` and `indexes` |
+| `command_filter` | our part of a command, with `scope`, `rewrites`, `renewals`, `libraries` and `indexes` |
 | `applier` | executing batches on the engine, and keeping failed ones out of the log |
 | `lag` | the source's own offset, for the status and for promotion |
 """

@@ -8,7 +8,7 @@
 | any other command with some of our keys | stops the migration |
 | a key outside the source's slots | stops the migration, because slots of the source have moved |
 | FUNCTION, PUBLISH, FT.CREATE and the like | kept by the first shard, which passes them on to the others |
-| PEXPIREAT and the like, with a search module | kept, and the key is indexed again if it had expired |
+| PEXPIREAT and the like, with a search module | kept, after the script of renewals.py |
 | PING, REPLCONF, SCRIPT | skipped, because they change no data |
 | a script, an unknown command, or a module's command that is not deterministic | stops the migration |
 
@@ -26,16 +26,11 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.effect_limits import limit_effects
 from azimuth.cluster.node.following.errors import CannotFollow, describe
-from azimuth.cluster.node.following.indexes import (
-    CHANGING_NAMES,
-    RENEWING_NAMES,
-    Indexes,
-    records_definitions,
-    with_reindexing,
-)
+from azimuth.cluster.node.following.indexes import CHANGING_NAMES, Indexes, records_definitions
 from azimuth.cluster.node.following.libraries import Libraries
 from azimuth.cluster.node.following.link import Links
 from azimuth.cluster.node.following.record import CHANNEL_PREFIX
+from azimuth.cluster.node.following.renewals import RENEWING_NAMES, command_to_reindex
 from azimuth.cluster.node.following.rewrites import REWRITES, Words
 from azimuth.cluster.node.following.scope import OTHER_SOURCE, OURS, Scope
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
@@ -133,7 +128,7 @@ class CommandFilter:
         if len(raw) > EXPIRING_FIELD_BYTES_MAX:  # no shorter command can exceed a limit
             _check_limits(words, raw, keys)
         if spec.name in RENEWING_NAMES and records_definitions(self._table):
-            return (pack(with_reindexing(words)),)
+            return pack(command_to_reindex(spec.name, keys[0])), raw
         if spec.name in _ADAPTED or spec.family:
             return self._adapt(spec, words, raw)
         return (raw,)

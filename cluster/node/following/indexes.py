@@ -33,28 +33,6 @@ from azimuth.cluster.node.following.errors import CannotFollow, describe
 from azimuth.cluster.node.following.rewrites import Words
 
 CHANGING_NAMES: Final = frozenset(name.encode() for name in (*SEARCH_WRITES, *STREAM_NAMES))
-RENEWING_NAMES: Final = frozenset({"expire", "pexpire", "expireat", "pexpireat", "persist"})
-# If the stream is applied late, a key can look expired until its renewal arrives. RediSearch then leaves it
-# out of a new index, or stops loading it, and only a write of the value corrects that. The writes here change
-# nothing. The margin of five seconds is for replicas, which apply the renewal later.
-_RENEW: Final = b" ".join(
-    b"""local key = KEYS[1]
-local at, now = redis.call('PEXPIRETIME', key), redis.call('TIME')[1] * 1000
-redis.call(ARGV[1], key, unpack(ARGV, 2))
-if at < 0 or at > now + 5000 then return end
-local kind, field = redis.call('TYPE', key).ok, 'azimuth:reindex'
-if kind == 'hash' and redis.call('HSETNX', key, field, '') == 1 then redis.call('HDEL', key, field) end
-if kind ~= 'ReJSON-RL' then return end
-local root = redis.call('JSON.TYPE', key)
-if root == 'object' then redis.pcall('JSON.MERGE', key, '$', '{}') end
-if root == 'array' then redis.pcall('JSON.ARRTRIM', key, '$', 0, -1) end""".split()
-)
-
-
-def with_reindexing(words: Sequence[bytes]) -> list[bytes]:
-    """Return a script call that executes a command which changes a key's expiry time, and then has the key
-    indexed again if the old time had passed."""
-    return [b"EVAL", _RENEW, b"1", words[1], words[0], *words[2:]]
 
 
 def records_definitions(table: CommandTable) -> bool:

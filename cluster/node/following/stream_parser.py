@@ -14,6 +14,7 @@ from azimuth.cluster.node.following.command_filter import CommandFilter, pack
 from azimuth.cluster.node.following.errors import CannotFollow, describe
 from azimuth.cluster.node.following.indexes import CHANGING_NAMES
 from azimuth.cluster.node.following.record import Position
+from azimuth.cluster.node.following.renewals import logged_bytes
 from azimuth.cluster.node.following.rewrites import Words
 from azimuth.cluster.node.following.scope import Scope
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
@@ -132,7 +133,7 @@ class StreamParser:
         target = self._transaction or self._segment
         if self._transaction is None:
             self._transaction_bytes = 0
-        self._transaction_bytes += sum(map(len, commands))
+        self._transaction_bytes += sum(map(logged_bytes, commands))
         if self._transaction_bytes > TRANSACTION_BYTES_MAX:
             raise CannotFollow(
                 f"{describe(name, words[1:2])} is part of a command or transaction of more than "

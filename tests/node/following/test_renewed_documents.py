@@ -2,12 +2,14 @@
 stream. The engine is real."""
 
 import json
+from functools import partial
 
 import hiredis
 import pytest
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.search.replies import as_map
+from azimuth.cluster.node.following import stream_parser
 from tests.node.following.sources import encoded
 from tests.node.following.test_stream import ALL_SLOTS, make_parser, wait_for
 from tests.support.modules import JSON, SEARCH, needs_modules
@@ -48,6 +50,39 @@ def call(connection, text):
     return connection.call(*text.encode().split())
 
 
+def parser_for(connection):
+    return make_parser(CommandTable.from_engine(call(connection, "COMMAND")), ALL_SLOTS)
+
+
+def apply_stream(lane, *commands):
+    reader = hiredis.Reader()
+    for segment in parser_for(lane).parse(encoded(*commands)):
+        reader.feed(b"".join(raw for _, raw in segment.commands))
+    for words in iter(reader.gets, False):
+        assert not isinstance(reply := lane.call(*words), Exception), reply
+
+
+@pytest.mark.parametrize("renewal", [f"HPEXPIREAT doc {FAR_MS} FIELDS 1 t", "HPERSIST doc FIELDS 1 t"])
+def test_renewed_hash_field_is_found(engine, renewal):
+    with engine.connect() as lane, engine.connect() as client:
+        call(lane, "FLUSHALL")
+        call(lane, "CLIENT IMPORT-SOURCE ON")
+        apply_stream(lane, "HSET doc t hello other 1", "HPEXPIREAT doc 1000 FIELDS 1 t")
+        call(lane, "FT.CREATE idx SCHEMA t TEXT")
+        wait_for(lambda: int(as_map(call(client, "FT.INFO idx"))[b"indexing"]) == 0)
+        assert call(client, "FT.SEARCH idx hello NOCONTENT") == [0]
+        apply_stream(lane, renewal)
+        assert call(client, "FT.SEARCH idx hello NOCONTENT") == [1, b"doc"]
+        assert sorted(call(client, "HKEYS doc")) == [b"other", b"t"]
+
+
+def test_text_of_the_script_does_not_count_against_the_size_of_a_transaction(engine, monkeypatch):
+    monkeypatch.setattr(stream_parser, "TRANSACTION_BYTES_MAX", 25_000)
+    with engine.connect() as lane:
+        (segment,) = parser_for(lane).parse(encoded("MULTI", *[f"PEXPIREAT doc {FAR_MS}"] * 100, "EXEC"))
+    assert sum(len(raw) for _, raw in segment.commands) > 50_000
+
+
 @pytest.mark.parametrize("kind", DOCUMENTS)
 @pytest.mark.parametrize("renewal", [f"PEXPIREAT doc {FAR_MS}", "PERSIST doc"])
 @pytest.mark.parametrize(
@@ -58,15 +93,7 @@ def test_renewed_document_is_found_and_unchanged(engine, kind, renewal, index_ex
     with engine.connect() as lane, engine.connect() as client:
         call(lane, "FLUSHALL")
         call(lane, "CLIENT IMPORT-SOURCE ON")
-        parser = make_parser(CommandTable.from_engine(call(lane, "COMMAND")), ALL_SLOTS)
-
-        def apply(*commands):
-            reader = hiredis.Reader()
-            for segment in parser.parse(encoded(*commands)):
-                reader.feed(b"".join(raw for _, raw in segment.commands))
-            for words in iter(reader.gets, False):
-                assert not isinstance(reply := lane.call(*words), Exception), reply
-
+        apply = partial(apply_stream, lane)
         if not index_exists:
             apply(write, "PEXPIREAT doc 1000")
         call(lane, f"FT.CREATE idx {schema}")

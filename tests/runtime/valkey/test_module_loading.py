@@ -116,13 +116,17 @@ def test_engine_never_reports_the_offset_of_a_snapshot_that_fails_to_load_by_pip
 
 
 @pytest.mark.parametrize(
-    ("schema", "write"),
+    ("schema", "write", "expiry", "renewal"),
     [
-        ("SCHEMA n NUMERIC", "HSET {} n {}"),
-        ("ON JSON SCHEMA $.n AS n NUMERIC", 'JSON.SET {} $ {{"n":{}}}'),
+        ("SCHEMA n NUMERIC", "HSET a:k n 1", "PEXPIREAT a:k 1000", "PERSIST a:k"),
+        ("FILTER @n>0 SCHEMA n NUMERIC", "HSET a:k n 1", "PEXPIREAT a:k 1000", f"PEXPIREAT a:k {2**45}"),
+        ("ON JSON SCHEMA $.n AS n NUMERIC", 'JSON.SET a:k $ {"n":1}', "PEXPIREAT a:k 1000", "PERSIST a:k"),
+        ("SCHEMA n NUMERIC", "HSET a:k n 1 m 2", "HPEXPIREAT a:k 1000 FIELDS 1 n", "HPERSIST a:k FIELDS 1 n"),
     ],
 )
-async def test_promoted_engine_finds_a_key_that_looked_expired_while_it_was_indexed(tmp_path, schema, write):
+async def test_promoted_engine_finds_a_key_that_looked_expired_while_it_was_indexed(
+    tmp_path, schema, write, expiry, renewal
+):
     async with engines("valkey", tmp_path) as make:
         engine, recorder = await make(modules=find_modules([JSON, SEARCH]))
         await feed_empty(engine, recorder)
@@ -137,21 +141,22 @@ async def test_promoted_engine_finds_a_key_that_looked_expired_while_it_was_inde
         async def found_in(index):
             while int(as_map(await client.call("FT.INFO", index))[b"indexing"]):
                 pass
-            return await client.call("FT.SEARCH", index, "*", "NOCONTENT")
+            return await client.call("FT.SEARCH", index, "@n:[1 1]", "NOCONTENT")
 
         await feed(
             "SELECT 0",
-            write.format("a:renewed", 1),
-            "PEXPIREAT a:renewed 1000",
+            write,
+            expiry,
             "HSET b:invalid n text",
             f"FT.CREATE a {schema.replace('SCHEMA', 'PREFIX 1 a: SCHEMA')}",
             "FT.CREATE b PREFIX 1 b: SCHEMA n NUMERIC",
         )
         assert await found_in("a") == await found_in("b") == [0]
-        await feed("PERSIST a:renewed")
+        await feed(renewal)
         assert await found_in("a") == [0]
         await promoted(engine, recorder)
-        assert await found_in("a") == [1, b"a:renewed"]
-        assert await client.call("FT.SYNDUMP", "b") == [], "an invalid value causes no scan"
+        assert await found_in("a") == [1, b"a:k"]
+        if "FIELDS" not in renewal:
+            assert await client.call("FT.SYNDUMP", "b") == [], "an invalid value causes no scan"
         assert b"FT." not in recorder.effects.upper() and recorder.start == offset
         assert await client.call("CONFIG", "GET", "replica-read-only") == [b"replica-read-only", b"yes"]
