@@ -83,6 +83,29 @@ def test_text_of_the_script_does_not_count_against_the_size_of_a_transaction(eng
     assert sum(len(raw) for _, raw in segment.commands) > 50_000
 
 
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("TEXT", '"hello"'),
+        ("TAG", "true"),
+        ("TAG", "null"),
+        *(("NUMERIC", json.dumps(number)) for number in (*NUMBERS, -0.0, 1.0, -(2**63), 2**64 - 1)),
+    ],
+)
+def test_renewed_json_scalar_is_found_and_unchanged(engine, field, value):
+    with engine.connect() as lane, engine.connect() as client:
+        call(lane, "FLUSHALL")
+        call(lane, "CLIENT IMPORT-SOURCE ON")
+        apply_stream(lane, ["JSON.SET", "doc", "$", value], "PEXPIREAT doc 1000")
+        stored = call(lane, "JSON.GET doc")
+        call(lane, f"FT.CREATE idx ON JSON SCHEMA $ AS v {field}")
+        wait_for(lambda: int(as_map(call(client, "FT.INFO idx"))[b"indexing"]) == 0)
+        assert call(client, "FT.SEARCH idx * NOCONTENT") == [0]
+        apply_stream(lane, "PERSIST doc")
+        assert call(client, "FT.SEARCH idx * NOCONTENT") == [1, b"doc"]
+        assert call(client, "JSON.GET doc") == stored
+
+
 @pytest.mark.parametrize("kind", DOCUMENTS)
 @pytest.mark.parametrize("renewal", [f"PEXPIREAT doc {FAR_MS}", "PERSIST doc"])
 @pytest.mark.parametrize(
