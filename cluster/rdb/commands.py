@@ -4,7 +4,7 @@ A key is normally one RESTORE or SET. A large value is built by several commands
 the commands replace an existing key, and all times in them are absolute. Expired keys are included.
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Final, NamedTuple
 
 from azimuth.cluster.rdb.encoding import RdbError, quoted, read_string
@@ -42,9 +42,16 @@ class CommandReader:
     """An incremental converter of one RDB file. `parser` has the file's version, completeness and
     omissions."""
 
-    def __init__(self, module_types: Container[str] = (), restore_bytes_max: int = RESTORE_BYTES_MAX) -> None:
+    def __init__(
+        self,
+        module_types: Container[str] = (),
+        restore_bytes_max: int = RESTORE_BYTES_MAX,
+        wants: Callable[[bytes], bool] = lambda key: True,
+    ) -> None:
         """`module_types` are the names of the data types of the cluster's modules. A value that takes more
-        than `restore_bytes_max` in the file is built by several commands."""
+        than `restore_bytes_max` in the file is built by several commands. A key that `wants` rejects is
+        reported once, without commands."""
+        self._wants = wants
         self.parser = Parser(
             module_types, record_bytes_max=restore_bytes_max, element_bytes_max=VALUE_BYTES_MAX
         )
@@ -56,13 +63,18 @@ class CommandReader:
         for event in self.parser.feed(chunk):
             if isinstance(event, Records):
                 for key, record in zip(event.keys, event.records, strict=True):
+                    if not self._wants(key):
+                        yield KeyCommands(event.database, key, NO_EXPIRY, [])
+                        continue
                     expire_ms, value_type, value = split_record(record)
                     command = _single_command(key, expire_ms, value_type, value)
                     yield KeyCommands(event.database, key, expire_ms, [command])
-            elif isinstance(event, LargeRecord):
-                yield from self._large_part(event)
-            else:
+            elif not isinstance(event, LargeRecord):
                 yield event
+            elif self._wants(event.key):
+                yield from self._large_part(event)
+            elif event.is_last:
+                yield KeyCommands(event.database, event.key, NO_EXPIRY, [])
 
     def _large_part(self, part: LargeRecord) -> Iterator[Event]:
         if part.is_first:

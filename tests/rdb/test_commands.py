@@ -147,6 +147,13 @@ def test_string_above_the_engines_limit_is_refused(monkeypatch):
     assert isinstance(refused, Refused) and refused.key == b"big" and after.key == b"after"
 
 
+@pytest.mark.parametrize("bytes_max", [AS_RESTORE, AS_COMMANDS])
+def test_unwanted_key_is_reported_once_and_not_decoded(bytes_max):
+    data = rdb_file(9, record(11, b"other", strings(b"not an intset")), STRING)
+    other, after = read(data, restore_bytes_max=bytes_max, wants=b"after".__eq__)
+    assert (other.key, other.commands, other.is_last) == (b"other", [], True) and after.commands
+
+
 def test_empty_collection_is_skipped():
     assert [event.key for event in read(rdb_file(9, record(2, b"empty", lengths(0)), STRING))] == [b"after"]
 

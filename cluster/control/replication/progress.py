@@ -74,8 +74,9 @@ class Watchdog:
                 first = self._first_copies.setdefault((shard["id"], source["name"]), source["copies"])
                 if source["copies"] - first >= COPIES_MAX:
                     raise AzimuthError(
-                        f"the copy keeps starting again: {source['copy_reason']}. Raise the source's "
-                        "`client-output-buffer-limit replica` and `repl-backlog-size`; the nodes keep trying"
+                        f"the copy keeps starting again: {source['copy_reason']}. If `azimuth events` shows "
+                        "no failovers, raise the source's `client-output-buffer-limit replica` and "
+                        "`repl-backlog-size`; the nodes keep trying"
                     )
 
 

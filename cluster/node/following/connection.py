@@ -10,7 +10,6 @@ from azimuth.cluster.node.following.scope import Scope
 
 BUFFER_BYTES_MAX: Final = 4 << 20  # above this the link is paused, until half of it is applied
 BATCH_BYTES: Final = 256 << 10  # a few milliseconds of work for the node and for the engine
-_COMMAND_OVERHEAD_BYTES: Final = 64
 
 
 class CopyEnd(NamedTuple):
@@ -80,7 +79,7 @@ class Connection:
         self._wake()
 
     def on_copy_commands(self, commands: Sequence[CopyCommand], read_bytes: int) -> None:
-        sizes = [sum(map(len, command.words)) + _COMMAND_OVERHEAD_BYTES for command in commands]
+        sizes = [command.cost for command in commands]
         self.copied.extend(zip(commands, sizes, strict=True))
         self.read_bytes = read_bytes
         self._count(sum(sizes))

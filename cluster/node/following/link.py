@@ -11,10 +11,12 @@ a method of `Links` or `Link`, and none follows `close`. No text in an event may
 """
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.front.search.definitions import Definitions
 from azimuth.cluster.node.following.record import Definition, Position, Source
+
+_WORD_COST: Final = 20
 
 
 class ServerState(NamedTuple):
@@ -37,13 +39,18 @@ class CopyCommand(NamedTuple):
     key: bytes
     words: Sequence[bytes]
 
+    @property
+    def cost(self) -> int:
+        """The work of applying the command, as a number of bytes that take as long to copy."""
+        return sum(map(len, self.words)) + _WORD_COST * len(self.words)
+
 
 class LinkEvents(Protocol):
     wants_indexes: bool  # whether the node needs the index definitions of the RDB file
 
     def wants(self, key: bytes) -> bool:
         """Return whether the node needs `key` of the RDB file. The link may skip other keys without
-        converting them."""
+        converting them. This may be called from another thread."""
         ...
 
     def on_copy_started(self, replication_id: str, offset: int, total_bytes: int) -> None:

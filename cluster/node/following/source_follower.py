@@ -273,8 +273,9 @@ class SourceFollower:
             self._host.on_indexes_changed()
 
     def _apply_copied(self, connection: Connection) -> Iterator[None]:
-        commands, databases = [], self._scope.databases
-        for database, key, words in connection.take_copied():
+        commands, databases, copied = [], self._scope.databases, connection.take_copied()
+        self._host.expect_work(copied[-1].cost)  # only the last one can exceed the size of a batch
+        for database, key, words in copied:
             if not self._scope.owns(key):
                 continue
             if database >= databases:

@@ -19,7 +19,6 @@ from azimuth.cluster.runtime.valkey.index_records import (
 )
 
 BATCH_BYTES: Final = 256 << 10  # of commands; a compressed value can be far larger than its part of the file
-BATCH_COMMANDS: Final = 1000
 # A large stream is rebuilt by commands, which cannot set everything (rdb/large_values.py).
 LARGE_STREAM_OMISSION: Final = (
     f"in streams above {RESTORE_BYTES_MAX >> 20} MB, the consumers' idle times and the pending entries that "
@@ -46,7 +45,7 @@ class CopyDecoder:
         self.index_records: list[ModuleData] = []  # only wanted ones that define something
         self._wants = wants
         self._load_indexes = load_indexes
-        self._reader = CommandReader(module_types)
+        self._reader = CommandReader(module_types, wants=wants)
         self._omissions: set[str] = set()
 
     @property
@@ -55,8 +54,9 @@ class CopyDecoder:
         return sorted({*self._reader.parser.omissions, *self._omissions})
 
     def feed(self, chunk: bytes) -> Iterator[list[CopyCommand]]:
-        """Yield the commands that `chunk` completes, in batches; the last one may be empty. Raises
-        CannotFollow if the file or a wanted key cannot be converted."""
+        """Yield the commands that `chunk` completes, in batches; the last one may be empty. One batch can
+        take seconds, for example to decompress a large string. Raises CannotFollow if the file or a wanted
+        key cannot be converted."""
         batch: list[CopyCommand] = []
         size = 0
         try:
@@ -65,14 +65,12 @@ class CopyDecoder:
                     self._on_other(event)
                     continue
                 self.keys += event.is_last
-                if not self._wants(event.key):
-                    continue
                 for words in event.commands:
                     batch.append(CopyCommand(event.database, event.key, words))
-                    size += sum(map(len, words))
+                    size += batch[-1].cost
                     if words[0] == b"XGROUP" and words[1] == b"CREATECONSUMER":
                         self._omissions.add(LARGE_STREAM_OMISSION)
-                if size >= BATCH_BYTES or len(batch) >= BATCH_COMMANDS:
+                if size >= BATCH_BYTES:
                     yield batch
                     batch, size = [], 0
         except RdbError as error:

@@ -12,16 +12,19 @@ Rules:
    this cluster could lose. Until then the link acknowledges 0, which a diskless source needs to go on.
 2. A second connection polls the source's offset and slots. So an idle source need not send anything, and a
    silent link is replaced as soon as the source is known to have more, or does not answer.
+3. The RDB file is decoded in another thread. Otherwise one large value would delay the node's heartbeats
+   until a failover, after which the copy would start again.
 """
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.node.following.link import LinkEvents
+from azimuth.cluster.node.following.link import CopyCommand, LinkEvents
 from azimuth.cluster.node.following.record import Position
 from azimuth.cluster.runtime.source.connection import (
     READ_BYTES,
@@ -49,6 +52,8 @@ MARK_BYTES: Final = 40
 _FULL: Final = re.compile(rb"\+FULLRESYNC (\w{40}) (\d{1,18})")
 _CONTINUE: Final = re.compile(rb"\+CONTINUE(?: (\w{40}))?")
 _FILE_HEAD: Final = re.compile(rb"\$(?:EOF:(.{40})|(\d{1,18}))", re.S)
+# All links share one thread, because each busy thread delays the event loop, which competes for the GIL.
+_DECODING: Final = ThreadPoolExecutor(1, thread_name_prefix="copy-decoder")
 
 
 @dataclass(slots=True)
@@ -91,6 +96,7 @@ class SourceLink:
         self._stream_id = ""
         self._committed = 0
         self._alive_at = self._loop.time()  # when the link was last known to work
+        self._is_decoding = False
         self._is_closed = False
         self._task = self._loop.create_task(self._run())
         self._task.add_done_callback(_raise_bug)
@@ -241,7 +247,8 @@ class SourceLink:
                 data = await self._read(connection, min(READ_BYTES, size - read_bytes)) if size else b""
                 is_complete = read_bytes + len(data) == size
             read_bytes += len(data)
-            for commands in decoder.feed(data):
+            batches = decoder.feed(data)
+            while (commands := await self._decode_next(batches)) is not None:
                 self._live_events.on_copy_commands(commands, read_bytes)
                 await self._yield()
             fraction = read_bytes / size if size else decoder.keys / max(keys_total, 1)
@@ -256,6 +263,14 @@ class SourceLink:
             omissions=decoder.omissions,
         )
         return held
+
+    async def _decode_next(self, batches: Iterator[list[CopyCommand]]) -> list[CopyCommand] | None:
+        """Return the decoder's next batch, or None if it needs more of the file."""
+        self._is_decoding = True
+        try:
+            return await self._loop.run_in_executor(_DECODING, next, batches, None)
+        finally:
+            self._is_decoding, self._alive_at = False, self._loop.time()
 
     async def _next_line(self, connection: SourceConnection) -> bytes:
         """Return the next line that is not a keep-alive."""
@@ -296,7 +311,8 @@ class SourceLink:
             await asyncio.sleep(KEEPALIVE_S)
             self._send_acknowledgement()
             limit_s = SYNC_TIMEOUT_S if self._received is None else STREAM_TIMEOUT_S
-            if self._may_read.is_set() and self._loop.time() - self._alive_at > limit_s:
+            is_reading = self._may_read.is_set() and not self._is_decoding
+            if is_reading and self._loop.time() - self._alive_at > limit_s:
                 self._discovery.try_last(server.info.address)
                 raise SourceError(f"{server.info.address} has sent nothing for {limit_s:.0f} s")
 

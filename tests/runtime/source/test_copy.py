@@ -2,7 +2,8 @@
 
 from pathlib import Path
 
-from azimuth.cluster.runtime.source.copy import LARGE_STREAM_OMISSION, CopyDecoder
+from azimuth.cluster.runtime.source.copy import BATCH_BYTES, LARGE_STREAM_OMISSION, CopyDecoder
+from tests.rdb.samples import lengths, rdb_file, record, strings
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
 
@@ -22,3 +23,12 @@ def test_consumers_of_a_large_stream_are_reported_as_incomplete():
         assert {command.key for batch in decoder.feed(file) for command in batch} == {wanted}
         decoder.finish()
         assert (decoder.keys, decoder.omissions) == (2, omissions)
+
+
+def test_batch_of_short_elements_has_a_bounded_number_of_arguments():
+    count = 150_000
+    file = rdb_file(
+        9, record(1, b"list", lengths(count + 1) + strings(b"1") * count + strings(bytes(4 << 20)))
+    )
+    sizes = [sum(len(it.words) for it in batch) for batch in CopyDecoder(bool, ()).feed(file)]
+    assert sum(sizes) > count and max(sizes) < BATCH_BYTES // 4

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import re
+import threading
 from contextlib import asynccontextmanager, closing
 
 import hiredis
@@ -188,6 +189,26 @@ async def test_key_count_is_reported_by_a_source_that_changes_its_id_for_its_fir
             link.ask_offset(lambda *answer: answers.append(answer))
             await until(lambda: answers)
         assert {state.keys for state in events.server_states} == {1, 1000}
+
+
+async def test_slow_decoding_neither_blocks_the_event_loop_nor_times_out(monkeypatch):
+    file, has_started, may_finish = rdb_file([b"slow"]), threading.Event(), threading.Event()
+
+    def wants_slowly(self, key):
+        has_started.set()
+        return may_finish.wait(10)
+
+    monkeypatch.setattr(Events, "wants", wants_slowly)
+    monkeypatch.setattr(link_module, "KEEPALIVE_S", 0.001)
+    async with linked(ScriptedSource([FULL + b"$%d\r\n%b" % (len(file), file)])) as (_, events):
+        await until(has_started.is_set)
+        with monkeypatch.context() as patch:
+            patch.setattr(link_module, "SYNC_TIMEOUT_S", 0)
+            for _ in range(10):
+                await asyncio.sleep(0.002)
+        may_finish.set()
+        await until(lambda: events.reason or "copied" in events.names)
+        assert (events.reason, events.keys) == ("", [b"slow"])
 
 
 async def test_paused_link_delivers_nothing_and_keeps_acknowledging(monkeypatch):
