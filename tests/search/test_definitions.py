@@ -136,6 +136,36 @@ def test_index_created_elsewhere_is_reconstructed(engines, schema):
         change(first, "FT.ALTER i SCHEMA ADD added TAG", stamp=b"2")
 
 
+@pytest.mark.parametrize("seed", seeds(2, 12))
+def test_filter_of_an_index_created_elsewhere_selects_the_same_documents(engines, seed):
+    rng, (first, new, *_) = Random(seed), engines
+    paths = ["a", "weight", "separator", "nostem", "sortable", "unf", "noindex", "flat", "indexempty"]
+    kinds = ["TEXT", "TEXT SORTABLE", "TAG", "TAG NOINDEX", "NUMERIC", "NUMERIC SORTABLE", "GEOSHAPE FLAT"]
+    for number in range(40):
+        fields = [f"{path} AS f{path} {rng.choice(kinds)}" for path in rng.sample(paths, 3)]
+        fields.insert(rng.randint(0, 3), "count AS n NUMERIC")
+        first.call(f"FT.CREATE i{number} PREFIX 1 {number}: FILTER @n>0 SCHEMA {' '.join(fields)}")
+    names = first.must("FT._LIST")
+    first.must("FT.CREATE ijson ON JSON PREFIX 1 json: FILTER @n>0 SCHEMA $.t AS t TAG $.n AS n NUMERIC")
+    copy(first, new)
+    assert len(names) > 10 and read(new) == read(first)
+    for name in names:
+        new.must("HSET", name[1:] + b":in", "count", 1)
+        new.must("HSET", name[1:] + b":out", "count", 0)
+    new.must("JSON.SET", "json:in", "$", '{"n":1}')
+    new.must("JSON.SET", "json:out", "$", '{"n":0}')
+    for name in (*names, b"ijson"):
+        assert new.must("FT.SEARCH", name, "*", "NOCONTENT") == [1, name[1:] + b":in"]
+
+
+def test_field_that_is_named_like_an_option_is_copied_in_an_index_with_a_filter(engines):
+    first, new, *_ = engines
+    first.must("FT.CREATE i FILTER @weight>0 SCHEMA a TEXT")
+    first.must("FT.ALTER i SCHEMA ADD weight NUMERIC")
+    copy(first, new)
+    assert observed(new) == observed(first)
+
+
 def test_aliases_and_dictionaries_created_elsewhere_are_found_by_name(engines):
     for command in ("FT.CREATE i SCHEMA a TAG", "FT.ALIASADD alias i", "FT.DICTADD words a"):
         engines[0].must(command)

@@ -21,10 +21,11 @@ _FUNCTIONS: Final = (
     b"abs ceil contains day dayofmonth dayofweek dayofyear exists exp floor hour log log2 lower minute month "
     b"monthofyear parsetime sqrt startswith strlen substr timefmt to_number upper year"
 ).split()
+_FIELD: Final = re.compile(rb"@(?:[\w\x80-\xff]|\\[ -/:-@\[-`{-~])++")
 # Stricter than the module, which skips unknown characters and may read on after a backslash and a quote.
 _TOKEN: Final = re.compile(
-    rb"""\s*+(\d+(?:\.\d+)?(?:[eE]-?\d+)?|@(?:[\w\x80-\xff]|\\[ -/:-@\[-`{-~])++|[A-Za-z]\w*+"""
-    rb"""|"[^"\n]*+(?<!\\)"|'[^'\n]*+(?<!\\)'|[=!<>]=|&&|\|\||[-+*/%^<>!(),])"""
+    rb"""\s*+(\d+(?:\.\d+)?(?:[eE]-?\d+)?|%b|[A-Za-z]\w*+"""
+    rb"""|"[^"\n]*+(?<!\\)"|'[^'\n]*+(?<!\\)'|[=!<>]=|&&|\|\||[-+*/%%^<>!(),])""" % _FIELD.pattern
 )
 # With an M outside this range, the module keeps a null pointer as the graph. A huge DIM overflows its sizes.
 _VECTOR_RANGES: Final = {b"M": range(2, 4_097), b"DIM": range(1, 65_537)}
@@ -50,6 +51,11 @@ def check_filter(expression: bytes) -> None:
                 "The second argument of contains() must be a quoted string in the FILTER of an index, "
                 "because a value with a null byte can crash the search module"
             )
+
+
+def fields_of_filter(expression: bytes) -> set[bytes]:
+    """Return the fields that a FILTER uses. The result may also have names from its string literals."""
+    return {found[1:].replace(b"\\", b"") for found in _FIELD.findall(expression)}
 
 
 def _split_tokens(expression: bytes) -> list[bytes]:

@@ -163,12 +163,15 @@ def check_definition(args: Sequence[bytes]) -> None:
 
 
 def find_refused_index(definitions: Definitions) -> str:
-    """Return the name of an index that a client could not create, with the reason, or "" if there is none."""
-    for change in Definitions().changes_to(definitions):
+    """Return the name of an index, alias or dictionary that a client could not create, with the reason, or ""
+    if there is none."""
+    for words, _ in Definitions().changes_to(definitions):
+        kind = {b"FT.ALIASUPDATE": "alias", b"FT.DICTADD": "dictionary"}.get(words[0], "index")
         try:
-            check_definition(change.words)
+            check_name(words[1], kind)
+            check_definition(words)
         except Err as error:
-            return f"the index {quoted(change.words[1])} is refused ({error.text})"
+            return f"the {kind} {quoted(words[1])} is refused ({error.text})"
     return ""
 
 
@@ -200,11 +203,20 @@ _RULE_OPTIONS: Final = {
     b"payload_field": b"PAYLOAD_FIELD",
 }
 _VECTOR_OPTIONS: Final = {b"data_type": b"TYPE"}  # the others differ from FT.CREATE only in their case
+_TYPE_OPTIONS: Final = {
+    b"TEXT": b"NOSTEM WEIGHT PHONETIC WITHSUFFIXTRIE INDEXEMPTY".split(),
+    b"TAG": b"SEPARATOR CASESENSITIVE WITHSUFFIXTRIE INDEXEMPTY".split(),
+}
+_LAST_OPTIONS: Final = (b"SORTABLE", b"UNF", b"NOINDEX")  # the engine expects these after those of the type
 
 
 def parts_from_info(info: Any) -> tuple[Words, ...]:
-    """Reconstruct `Index.parts` from a decoded RESP2 reply to FT.INFO, with one part for each field. FT.INFO
-    does not show PHONETIC, EF_RUNTIME and EPSILON, so these are lost."""
+    """Reconstruct `Index.parts` from a decoded RESP2 reply to FT.INFO. It does not show PHONETIC, EF_RUNTIME
+    and EPSILON, so these are lost.
+
+    A FILTER knows only the fields of FT.CREATE, so the first part has all fields up to the last one that it
+    uses. Each later field is a part of its own, so that FT.ALTER does not change the earlier parts.
+    """
     info = as_map(info)
     rule = as_map(info[b"index_definition"])
     words = [b"ON", rule[b"key_type"], *_counted(b"PREFIX", rule.get(b"prefixes") or [b""])]
@@ -212,8 +224,24 @@ def parts_from_info(info: Any) -> tuple[Words, ...]:
     words += [b"SCORE", rule.get(b"default_score", b"0"), *info[b"index_options"]]
     if b"stopwords_list" in info:
         words += _counted(b"STOPWORDS", sorted(info[b"stopwords_list"]))
-    first, *others = map(_field_from_info, info[b"attributes"])
-    return ((*words, b"SCHEMA", *first), *others)
+    fields = [_field_from_info(attribute) for attribute in info[b"attributes"]]
+    used = definition_guards.fields_of_filter(rule.get(b"filter", b""))
+    last_used = max((at for at, (path, _, name, *_) in enumerate(fields) if {path, name} & used), default=0)
+    count = 1
+    while count <= last_used and not _is_option_of(fields[count - 1], fields[count][0].upper()):
+        count += 1
+    return ((*words, b"SCHEMA", *chain(*fields[:count])), *fields[count:])
+
+
+def _is_option_of(definition: Words, word: bytes) -> bool:
+    """Return whether the engine reads `word` as an option if it follows the `definition` of a field. If so, a
+    field with that path can only have come from FT.ALTER."""
+    kind, last = definition[3], definition[-1]
+    if word in (b"SORTABLE", b"NOINDEX"):
+        return kind != b"VECTOR"
+    if last in _LAST_OPTIONS:
+        return (last, word) == (b"SORTABLE", b"UNF")
+    return word == b"INDEXMISSING" or word in _TYPE_OPTIONS.get(kind, ())
 
 
 def _field_from_info(attribute: Sequence[Any]) -> Words:
@@ -227,8 +255,7 @@ def _field_from_info(attribute: Sequence[Any]) -> Words:
         del rest[0]  # the label of the coordinate system
     elif kind == b"TAG" and rest[1] == b"":
         del rest[:2]  # a tag in JSON has no separator by default
-    # The engine expects these after the options of the field's type.
-    last = [flag for flag in (b"SORTABLE", b"UNF", b"NOINDEX") if flag in rest]
+    last = [flag for flag in _LAST_OPTIONS if flag in rest]
     return path, b"AS", name, kind, *(word for word in rest if word not in last), *last
 
 
