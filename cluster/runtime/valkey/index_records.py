@@ -17,7 +17,7 @@ import hiredis
 
 from azimuth.cluster.errors import AzimuthError, EngineError
 from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
-from azimuth.cluster.front.search.definitions import NAME_BYTES_MAX, Definitions, find_refused_index
+from azimuth.cluster.front.search.definitions import Definitions, find_refused_index
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.rdb.module_data import read_items
 from azimuth.cluster.rdb.parser import END, ModuleData
@@ -41,7 +41,7 @@ class UnreadableRecords(AzimuthError):
 
 
 class RefusedIndex(AzimuthError):
-    """A client could not create the index, because it is TEMPORARY or can crash the search module."""
+    """A definition that a client could not create, for example an index that is TEMPORARY."""
 
 
 class LoadedIndexes(NamedTuple):
@@ -62,7 +62,7 @@ def load_index_records(
     items = [item for one in records for item in read_items(one.record)[0]]
     # The module cannot list aliases and dictionaries, but their names are among the strings.
     strings = {item.removesuffix(b"\0") for item in items if isinstance(item, bytes)}
-    command = command_to_read(sorted(name for name in strings if len(name) <= NAME_BYTES_MAX))
+    command = command_to_read(sorted(strings))
     with trial_engine(binary, IDENTIFY_TIMEOUT_S, modules) as socket_path:
         _load(
             socket_path, [COMMON_HEAD, *(one.record for one in records), bytes([END]), bytes(CHECKSUM_BYTES)]

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import redis
+
 from azimuth.cluster.control.local import up
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.ports import once_released
@@ -89,6 +91,7 @@ def import_files(
         limit = config.limits.command_bytes_max if uses_commands else None
         survey = Survey(engine, plain=config.plain, command_bytes_max=limit)
         survey.read(files, report)
+        _check_function_names(survey, engine)
         indexes, check_keys = _read_indexes(survey, engine), None
         if target is not None:
             target.check_libraries(survey.functions)
@@ -148,12 +151,27 @@ def _planned_cluster(launcher: Launcher, options: UpOptions, size: int) -> Clust
     return config
 
 
+def _check_function_names(survey: Survey, engine: TargetEngine) -> None:
+    """Raise ConfigError if the libraries of several files cannot be loaded together, because two of them
+    register the same function."""
+    if len(survey.files) < 2 or len(survey.functions) < 2:
+        return
+    with empty_engine(engine.binary, engine.modules) as scratch:
+        for name, code in sorted(survey.functions.items()):
+            try:
+                scratch.client.execute_command("FUNCTION", "LOAD", code)
+            except redis.exceptions.ResponseError as error:
+                raise ConfigError(
+                    f"the function library {name!r} is refused, so nothing was written ({error}): change or "
+                    "delete it on its source, and save again"
+                ) from None
+
+
 def _read_indexes(survey: Survey, engine: TargetEngine) -> SourceIndexes:
     """Return the search indexes of the files. Raises AzimuthError if a client could not create them."""
     indexes = SourceIndexes(engine.binary, engine.modules)
     for found in survey.files:
         indexes.add(found.file.label, found.module_data)
-    indexes.check_names()
     return indexes
 
 

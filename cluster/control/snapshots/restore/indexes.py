@@ -4,11 +4,11 @@ A shard that gets a whole file already finds the first source's definitions in i
 keys, whatever the cluster lacks is created with ordinary commands. Aliases and dictionaries are always sent,
 so that the cluster records the names of those that were created outside Azimuth.
 
-An index that the target already has is kept, if the source's index of that name has the same fields.
-An alias of the target is never moved to another index.
+An index that the target already has is kept, if the source's index of that name has the same fields and
+filter. An alias of the target is never moved to another index.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -17,8 +17,8 @@ import redis
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, Target, printable
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
-from azimuth.cluster.errors import ConfigError, Err, SnapshotInvalid
-from azimuth.cluster.front.search.definitions import Definitions, Index, check_name, prefixes_to_create
+from azimuth.cluster.errors import ConfigError, SnapshotInvalid
+from azimuth.cluster.front.search.definitions import Definitions, Index, prefixes_to_create
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.rdb.encoding import RdbError
@@ -66,30 +66,30 @@ class SourceIndexes:
             raise SnapshotInvalid(f"{label}: it has index definitions, and {error}") from None
         except RefusedIndex as error:
             raise SnapshotInvalid(f"{label}: {error}: drop it on the source, and save again") from None
+        self._check_meanings(label, definitions)
         for name, index in definitions.indexes.items():
             schema = _schema(infos[name])
             if self.schemas.setdefault(name, schema) != schema:
                 raise SnapshotInvalid(f"{label}: the index {printable(name)} differs from another file's")
             self.indexes.setdefault(name, index)
-        self.aliases = {**definitions.aliases, **self.aliases}
+        self.aliases |= definitions.aliases
         for name, terms in definitions.dictionaries.items():
             self.dictionaries[name] = terms | self.dictionaries.get(name, frozenset())
 
-    def check_names(self) -> None:
-        """Raise SnapshotInvalid if a cluster would refuse the name of an index, alias or dictionary."""
-        for kind, names in (
-            ("index", self.indexes),
-            ("alias", self.aliases),
-            ("dictionary", self.dictionaries),
-        ):
-            for name in names:
-                try:
-                    check_name(name, kind)
-                except Err as error:
-                    raise SnapshotInvalid(
-                        f"the {kind} {printable(name)} is refused ({error.text}): remove it on the source, "
-                        "and save again"
-                    ) from None
+    def _check_meanings(self, label: str, definitions: Definitions) -> None:
+        """Raise SnapshotInvalid if a name in the file `label` means another index in an earlier file."""
+        earlier = _index_of_each_name(self.indexes, self.aliases)
+        for name, index in sorted(_index_of_each_name(definitions.indexes, definitions.aliases).items()):
+            if earlier.get(name, index) != index:
+                raise SnapshotInvalid(
+                    f"{label}: it uses the name {printable(name)} for the index {printable(index)}, and "
+                    f"another file uses it for {printable(earlier[name])}: remove the alias on one source, "
+                    "and save again"
+                )
+
+
+def _index_of_each_name(indexes: Iterable[bytes], aliases: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    return {**aliases, **{name: name for name in indexes}}
 
 
 def read_indexes(target: Target, sources: Sequence[Source], report: Report) -> SourceIndexes:
@@ -121,10 +121,10 @@ class IndexRestore:
         for name in sorted(existing & wanted.indexes.keys()):
             if self._schema_in_target(name) != wanted.schemas[name]:
                 raise ConfigError(
-                    f"the cluster has an index {printable(name)} with other prefixes or fields than the one "
-                    "to restore: drop it with FT.DROPINDEX"
+                    f"the cluster has an index {printable(name)} with other prefixes or fields, or another "
+                    "FILTER, than the one to restore: drop it with FT.DROPINDEX"
                 )
-        meanings = {**wanted.aliases, **{name: name for name in wanted.indexes}}
+        meanings = _index_of_each_name(wanted.indexes, wanted.aliases)
         for name, index in sorted(meanings.items()) if existing else ():
             info = _ask(target, (b"FT.INFO", name), tolerated="Unknown")
             if info is not None and (current := as_map(info)[b"index_name"]) != index:
@@ -201,10 +201,10 @@ def _in_parts(words: Words) -> Iterator[Words]:
 
 
 def _schema(info: Any) -> object:
-    """Return the key type, the prefixes and the fields in a reply to FT.INFO, in RESP2 or RESP3."""
+    """Return the key type, prefixes, filter and fields in a reply to FT.INFO, in RESP2 or RESP3."""
     info = as_map(info)
     rule = as_map(info[b"index_definition"])
     fields = [
         [as_map(one)[part] for part in (b"identifier", b"attribute", b"type")] for one in info[b"attributes"]
     ]
-    return rule[b"key_type"], rule.get(b"prefixes"), fields
+    return rule[b"key_type"], rule.get(b"prefixes"), rule.get(b"filter"), fields

@@ -66,6 +66,10 @@ from azimuth.cluster.types import ShardId
 from azimuth.cluster.wal.encryption import FileKeys
 
 MEMORY_FACTOR: Final = 32  # an engine may need ten times its file's size, and local nodes need memory too
+_INDEXES_INCOMPLETE: Final = (
+    "All keys are restored and stay, but search definitions may be missing. Create them yourself. To start "
+    "over, run FLUSHALL on each primary; that also deletes the clients' keys and indexes."
+)
 
 
 @dataclass(slots=True)
@@ -311,7 +315,11 @@ def restore_sources(
                 directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
                 loading = Loading(launcher, target, primaries, Path(directory))
             fill(target, sources, done, report, loading)
-            indexes.finish()
+            try:
+                indexes.finish()
+            except BaseException as why:
+                why.add_note(_INDEXES_INCOMPLETE)
+                raise
     else:
         _restore_to_new_cluster(sources, launcher, options, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]

@@ -116,6 +116,11 @@ def test_file_is_refused_with_the_cause(backup, case, dry_run):
         ({"a.rdb": keys(b"a")}, ["a.rdb", "."], "named twice"),
         ({"a.rdb": keys(b"a")}, ["a.rdb", "b.rdb"], "b.rdb: no such file"),
         ({"a.rdb": library(LIBRARY), "b.rdb": library(LIBRARY + " ")}, [], "'mylib' differs"),
+        (
+            {"a.rdb": library(LIBRARY), "b.rdb": library(LIBRARY.replace("mylib", "other"))},
+            [],
+            r"library 'other' is refused, so nothing was written \(Function \w+ already exists",
+        ),
     ],
 )
 def test_set_of_files_is_refused_with_the_cause(backup, files, places, message):
@@ -170,6 +175,15 @@ def file_with_indexes(*commands):
         (["FT.CREATE t TEMPORARY 900 SCHEMA a TAG"], "b.rdb: the index 't' is TEMPORARY"),
         (["FT.CREATE i SCHEMA other TAG"], "b.rdb: the index .*i.* differs from another file's"),
         ([(b"FT.DICTADD", b"two\nlines", b"term")], "the dictionary .* must not contain a line break"),
+        (["FT.CREATE i FILTER @a>0 SCHEMA a TAG"], "b.rdb: the index .*i.* differs from another file's"),
+        (
+            ["FT.CREATE al SCHEMA a TAG"],
+            "b.rdb: it uses the name 'al' for the index 'al', and another .* 'i'",
+        ),
+        (["FT.CREATE j SCHEMA a TAG", "FT.ALIASADD al j"], "uses the name 'al' for the index 'j'"),
+        (["FT.CREATE j SCHEMA a TAG", "FT.ALIASADD i j"], "uses the name 'i' for the index 'j'"),
+        (["FT.CREATE j SCHEMA a TAG", f"FT.ALIASADD {'a' * 121} j"], "the alias .* is longer than 120 bytes"),
+        ([f"FT.DICTADD {'d' * 121} term"], "the dictionary .* is longer than 120 bytes"),
     ],
 )
 def test_index_definitions_are_refused_before_a_cluster_is_created(backup, monkeypatch, commands, message):
@@ -177,7 +191,8 @@ def test_index_definitions_are_refused_before_a_cluster_is_created(backup, monke
         "azimuth.cluster.control.snapshots.imports.run.restore_sources",
         lambda *args, **options: pytest.fail("the restore has begun"),
     )
-    files = {"a.rdb": file_with_indexes("FT.CREATE i SCHEMA a TAG"), "b.rdb": file_with_indexes(*commands)}
+    first = file_with_indexes("FT.CREATE i SCHEMA a TAG", "FT.ALIASADD al i")
+    files = {"a.rdb": first, "b.rdb": file_with_indexes(*commands)}
     for dry_run in (True, False):
         with pytest.raises(AzimuthError, match=message):
             run(backup, files, dry_run=dry_run, options=replace(OPTIONS, modules=(JSON, SEARCH)))
