@@ -1,7 +1,8 @@
 """Real engines with the search module, and a cluster of them whose replies the planners merge."""
 
+import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import hiredis
 
@@ -13,7 +14,9 @@ from azimuth.cluster.front.search.hits import plan_search
 from azimuth.cluster.front.search.plan import RetryWithPlan
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.modules import JSON, SEARCH
+from tests.support.source_servers import source_server
 from tests.support.stock_engine import stock_engine, valkey_binary
+from tests.support.waiting import wait_until
 
 
 def as_words(args) -> list[bytes]:
@@ -25,8 +28,8 @@ def as_words(args) -> list[bytes]:
 class Engine:
     """One engine, with a connection for each protocol."""
 
-    def __init__(self, stock) -> None:
-        self._sockets = {protocol: stock.connect()._socket for protocol in (2, 3)}
+    def __init__(self, connect) -> None:
+        self._sockets = {protocol: connect() for protocol in (2, 3)}
         self.raw("HELLO 3", protocol=3)
 
     def raw(self, *args, protocol=2) -> bytes:
@@ -56,11 +59,24 @@ class Engine:
 def search_engine() -> Iterator[Engine]:
     options = ("--loadmodule", JSON, "--loadmodule", SEARCH, "TIMEOUT", "0", "--enable-debug-command", "yes")
     with stock_engine(valkey_binary(), *options) as stock:
-        engine = Engine(stock)
+        engine = Engine(lambda: stock.connect()._socket)
         try:
             yield engine
         finally:
             engine.close()
+
+
+@contextmanager
+def primary_and_replica() -> Iterator[tuple[Engine, Engine]]:
+    options = ("--loadmodule", JSON, "--loadmodule", SEARCH, "--repl-diskless-sync-delay", "0")
+    with (
+        source_server(valkey_binary(), *options) as server,
+        closing(Engine(lambda: socket.create_connection(("127.0.0.1", server.port), 120))) as primary,
+        search_engine() as replica,
+    ):
+        replica.must(f"REPLICAOF 127.0.0.1 {server.port}")
+        wait_until(lambda: replica.must("ROLE")[3] == b"connected", "the replica has its copy")
+        yield primary, replica
 
 
 class Shards:

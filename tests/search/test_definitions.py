@@ -23,7 +23,7 @@ from azimuth.cluster.front.search.index_state import (
     read_state,
 )
 from azimuth.cluster.front.search.replies import as_map
-from tests.search.engines import Shards, as_words
+from tests.search.engines import Shards, as_words, primary_and_replica
 from tests.search.random_queries import assert_error
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
@@ -112,6 +112,61 @@ def test_shard_that_missed_any_changes_gets_the_same_definitions(engines, seed):
     first.must("DEBUG RELOAD")
     assert read(first) == before
     assert lagging.must("DBSIZE") == 1
+
+
+@pytest.fixture(scope="module")
+def standing_pair():
+    with primary_and_replica() as pair:
+        yield pair
+
+
+@pytest.fixture
+def replicated(standing_pair):
+    """Return an empty engine, and a function that returns its replica once that has caught up."""
+    primary, replica = standing_pair
+    primary.must("FLUSHALL")
+
+    def caught_up():
+        assert primary.must("WAIT 1 60000") == 1
+        return replica
+
+    return primary, caught_up
+
+
+def random_field(rng):
+    alias = rng.choice(["", "AS a", "AS b", "AS c", "AS d"])
+    return f"{rng.choice('abcd')} {alias} {rng.choice(['TEXT', 'TAG'])}"
+
+
+@pytest.mark.parametrize("seed", seeds(2, 12))
+def test_replica_has_every_change_that_was_acknowledged(replicated, seed):
+    rng, (primary, caught_up) = Random(seed), replicated
+    for _ in range(150):
+        fields = " ".join(random_field(rng) for _ in range(rng.randint(1, 2)))
+        command = rng.choice([random_command(rng), f"FT.ALTER {rng.choice('ijk')} SCHEMA ADD {fields}"])
+        change(primary, command)
+        assert observed(caught_up()) == observed(primary), command
+
+
+def test_alter_that_replicas_would_ignore_is_refused_with_a_remedy(replicated):
+    primary, caught_up = replicated
+    change(primary, "FT.CREATE i SCHEMA title TEXT")
+    assert_error(change(primary, "FT.ALTER i SCHEMA ADD title as exact TAG"), "add another new field before")
+    assert change(primary, "FT.ALTER i SCHEMA ADD n NUMERIC title AS exact TAG") == b"OK"
+    primary.must("HSET doc title hello")
+    assert caught_up().must("FT.SEARCH i @exact:{hello} NOCONTENT") == [1, b"doc"]
+
+
+@pytest.mark.parametrize("seed", seeds(2, 12))
+def test_index_created_elsewhere_with_repeated_paths_reaches_the_replicas(engines, replicated, seed):
+    rng, source, (primary, caught_up) = Random(seed), engines[0], replicated
+    for _ in range(30):
+        source.call("FT.DROPINDEX i")
+        source.must("FT.CREATE i SCHEMA a TEXT")
+        for _ in range(6):
+            source.call(f"FT.ALTER i SCHEMA ADD {random_field(rng)}")
+        copy(source, primary)
+        assert observed(caught_up()) == observed(source)
 
 
 def test_options_that_ft_info_omits_reach_another_shard(engines):

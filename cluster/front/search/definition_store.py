@@ -20,8 +20,8 @@ from typing import Any, Final
 import msgpack
 
 from azimuth.cluster.front.search.definitions import (
+    RECORDS,
     RESCAN_MARK,
-    RESERVED,
     Change,
     Definitions,
     Index,
@@ -49,12 +49,12 @@ local function terms(dictionary)
   local found = redis.pcall('FT.DICTDUMP', dictionary)
   return found.err and {} or found
 end
-local function records_of(name) return '%b1:index:' .. name end
+local function records_of(name) return '%bindex:' .. name end
 """
-    % RESERVED
+    % RECORDS
 )
 _RECORDS: Final = b"""
-local aliases, dictionaries = '%b1:aliases', '%b1:dictionaries'
+local aliases, dictionaries = '%baliases', '%bdictionaries'
 local function schema_hash(info)
   local rule = as_map(info.index_definition)
   local words = {text(rule.key_type)}
@@ -71,8 +71,13 @@ local function is_recorded(info)
   end
   return false
 end
-""" % (RESERVED, RESERVED)
+""" % (RECORDS, RECORDS)
 
+# The module logs FT.ALTER as a command that does nothing if its first word names an existing field.
+_ALTER_NOT_REPLICATED: Final = (
+    b"ERR FT.ALTER is refused if its first path is the name of an existing field, because replicas would "
+    b"ignore it: add another new field before it in the same command, or create the index with all fields"
+)
 # ARGV: the stamp, the new part in hex, the second word of the command in hex, and the command.
 _CHANGE: Final = (
     LUA_HELPERS
@@ -98,6 +103,11 @@ local function remove(dictionary, kinds)
 end
 local is_alias, is_dictionary = command:find('^FT.ALIAS'), command:find('^FT.DICT')
 local before = not (is_alias or is_dictionary or command == 'FT.CREATE') and describe(ARGV[5])
+if command == 'FT.ALTER' and before and (ARGV[9] or ''):upper() == 'AS' then
+  for _, field in ipairs(before.attributes) do
+    if text(field[4]) == ARGV[8] then return redis.error_reply('%b') end
+  end
+end
 local records_parts = command == 'FT.CREATE' or before and is_recorded(before)
 local reply = run(is_dictionary and 6 or command == 'FT.SYNUPDATE' and 7)
 if type(reply) == 'table' and reply.err then return reply end
@@ -121,7 +131,7 @@ end
 redis.call('FT.DICTADD', records, 's' .. stamp)
 return command == 'FT.INFO' and redis.status_reply('OK') or reply
 """
-    % (PIECE_CHARS, PIECE_CHARS - 1)
+    % (_ALTER_NOT_REPLICATED, PIECE_CHARS, PIECE_CHARS - 1)
 )
 
 # ARGV: further names that may be aliases or dictionaries.
@@ -199,7 +209,7 @@ def read_definitions(reply: Any) -> Definitions:
     return Definitions(
         {name: _read_index(*found) for name, *found in indexes},
         dict(map(tuple, aliases)),
-        {name: frozenset(terms) for name, terms in dictionaries if terms and not name.startswith(RESERVED)},
+        {name: frozenset(terms) for name, terms in dictionaries if terms and not name.startswith(RECORDS)},
     )
 
 

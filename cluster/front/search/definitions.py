@@ -5,12 +5,13 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.protocol.module_commands import SKIPS_SCAN, skips_initial_scan
 from azimuth.cluster.front.search import definition_guards
 from azimuth.cluster.front.search.options import COUNTED, take
 from azimuth.cluster.front.search.plan import Words, quoted
@@ -18,7 +19,8 @@ from azimuth.cluster.front.search.query_guards import check_path
 from azimuth.cluster.front.search.replies import as_map
 
 FORMAT_VERSION: Final = 1
-RESERVED: Final = b"azimuth:"  # begins the names of the dictionaries that hold the definitions
+RESERVED: Final = b"azimuth:"  # clients may not use dictionaries whose names begin with this
+RECORDS: Final = RESERVED + b"1:"  # begins the names of the dictionaries that hold the definitions
 RESCAN_MARK: Final = RESERVED + b"rescan"  # a synonym that is no part of a definition (rescan.py)
 NAME_BYTES_MAX: Final = 120  # of an alias or dictionary, whose name must fit into a dictionary's term
 _CREATE_ARGUMENTS: Final = {
@@ -154,7 +156,9 @@ def prefixes_to_create(args: Sequence[bytes]) -> list[bytes]:
 
 
 def check_definition(args: Sequence[bytes]) -> None:
-    """Raise Err if a command is an FT.CREATE or FT.ALTER that must not reach the log."""
+    """Raise Err if a command is an FT.CREATE, FT.ALTER or FT.SYNUPDATE that must not reach the log."""
+    if args[0].upper() in (b"FT.CREATE", b"FT.ALTER", b"FT.SYNUPDATE") and skips_initial_scan(args):
+        raise Err(f"SKIPINITIALSCAN is refused: {SKIPS_SCAN}")
     if args[0].upper() == b"FT.CREATE":
         prefixes_to_create(args)
     elif args[0].upper() == b"FT.ALTER":
@@ -214,8 +218,11 @@ def parts_from_info(info: Any) -> tuple[Words, ...]:
     """Reconstruct `Index.parts` from a decoded RESP2 reply to FT.INFO. It does not show PHONETIC, EF_RUNTIME
     and EPSILON, so these are lost.
 
-    A FILTER knows only the fields of FT.CREATE, so the first part has all fields up to the last one that it
-    uses. Each later field is a part of its own, so that FT.ALTER does not change the earlier parts.
+    Each field is a part of its own, so that FT.ALTER does not change the earlier parts, with two exceptions:
+
+    * A FILTER knows only the fields of FT.CREATE. So the first part reaches to the last field that it uses.
+    * Replicas ignore an FT.ALTER whose first path is the name of an earlier field. So such a field joins the
+      previous part.
     """
     info = as_map(info)
     rule = as_map(info[b"index_definition"])
@@ -227,10 +234,15 @@ def parts_from_info(info: Any) -> tuple[Words, ...]:
     fields = [_field_from_info(attribute) for attribute in info[b"attributes"]]
     used = definition_guards.fields_of_filter(rule.get(b"filter", b""))
     last_used = max((at for at, (path, _, name, *_) in enumerate(fields) if {path, name} & used), default=0)
-    count = 1
-    while count <= last_used and not _is_option_of(fields[count - 1], fields[count][0].upper()):
-        count += 1
-    return ((*words, b"SCHEMA", *chain(*fields[:count])), *fields[count:])
+    parts, names = [[*words, b"SCHEMA", *fields[0]]], set[bytes]()
+    for at, (previous, definition) in enumerate(pairwise(fields), start=1):
+        names.add(previous[2])
+        path = definition[0]
+        if (at <= last_used or path in names) and not _is_option_of(previous, path.upper()):
+            parts[-1] += definition
+        else:
+            parts.append(list(definition))
+    return tuple(map(tuple, parts))
 
 
 def _is_option_of(definition: Words, word: bytes) -> bool:

@@ -10,19 +10,14 @@ from typing import Any, Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.command_table import CommandTable
-from azimuth.cluster.front.protocol.module_commands import (
-    SEARCH_WRITES,
-    SKIPS_SCAN,
-    STREAM_NAMES,
-    skips_initial_scan,
-)
+from azimuth.cluster.front.protocol.module_commands import SEARCH_WRITES, STREAM_NAMES
 from azimuth.cluster.front.search.definition_store import (
     COMMAND_TO_DROP_ALL,
     command_to_change,
     read_definitions,
 )
 from azimuth.cluster.front.search.definitions import (
-    RESERVED,
+    RECORDS,
     Change,
     Definitions,
     check_definition,
@@ -51,7 +46,7 @@ class Indexes:
         `CHANGING_NAMES`. Raises CannotFollow if the cluster would refuse it from a client."""
         logged = words[0].lower().decode()
         name = STREAM_NAMES.get(logged, logged)
-        if name.startswith("ft.dict") and words[1].startswith(RESERVED):
+        if name.startswith("ft.dict") and words[1].startswith(RECORDS):
             return []  # the source is an Azimuth, and this cluster writes its own records
         typed = (name.upper().encode(), *words[1:])
         try:
@@ -83,11 +78,8 @@ class Indexes:
 
 def _check(name: str, words: Sequence[bytes]) -> None:
     """Raise Err if a change would make this cluster's engines differ or crash, or cannot be recorded."""
-    if name in ("ft.create", "ft.alter", "ft.synupdate") and skips_initial_scan(words):
-        raise Err(f"SKIPINITIALSCAN is refused: {SKIPS_SCAN}")
-    if name in ("ft.create", "ft.alter"):
-        check_definition(words)
-    elif name.startswith("ft.dict"):
+    check_definition(words)
+    if name.startswith("ft.dict"):
         check_name(words[1], "dictionary")
     elif name in ("ft.aliasadd", "ft.aliasupdate"):
         check_name(words[1], "alias")
