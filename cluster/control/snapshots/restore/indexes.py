@@ -18,7 +18,7 @@ from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, Target, printable
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.front.search.definitions import Definitions, Index, prefixes_to_create
+from azimuth.cluster.front.search.definitions import Definitions, Index, parts_from_info, prefixes_to_create
 from azimuth.cluster.front.search.plan import Words
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.rdb.encoding import RdbError
@@ -51,6 +51,7 @@ class SourceIndexes:
         self.aliases: dict[bytes, bytes] = {}
         self.dictionaries: dict[bytes, frozenset[bytes]] = {}
         self.schemas: dict[bytes, object] = {}
+        self._shown_parts: dict[bytes, tuple[Words, ...]] = {}  # comparable, wherever an index was created
         self._binary = binary
         self._modules = modules
 
@@ -68,10 +69,12 @@ class SourceIndexes:
             raise SnapshotInvalid(f"{label}: {error}: drop it on the source, and save again") from None
         self._check_meanings(label, definitions)
         for name, index in definitions.indexes.items():
-            schema = _schema(infos[name])
-            if self.schemas.setdefault(name, schema) != schema:
+            shown = parts_from_info(infos[name])
+            if self._shown_parts.setdefault(name, shown) != shown:
                 raise SnapshotInvalid(f"{label}: the index {printable(name)} differs from another file's")
-            self.indexes.setdefault(name, index)
+            self.schemas[name] = _schema(infos[name])
+            first = self.indexes.get(name, index)
+            self.indexes[name] = first._replace(synonyms=first.synonyms | index.synonyms)
         self.aliases |= definitions.aliases
         for name, terms in definitions.dictionaries.items():
             self.dictionaries[name] = terms | self.dictionaries.get(name, frozenset())

@@ -175,6 +175,9 @@ def file_with_indexes(*commands):
         (["FT.CREATE t TEMPORARY 900 SCHEMA a TAG"], "b.rdb: the index 't' is TEMPORARY"),
         (["FT.CREATE i SCHEMA other TAG"], "b.rdb: the index .*i.* differs from another file's"),
         ([(b"FT.DICTADD", b"two\nlines", b"term")], "the dictionary .* must not contain a line break"),
+        (["FT.CREATE i LANGUAGE german SCHEMA a TAG"], "the index .*i.* differs from another file's"),
+        (["FT.DICTADD azimuth:x term"], "the dictionary 'azimuth:x' is refused"),
+        (["FT.CREATE j SCHEMA a TEXT", "FT.SYNUPDATE j g a skipinitialscan"], "SKIPINITIALSCAN is refused"),
         (["FT.CREATE i FILTER @a>0 SCHEMA a TAG"], "b.rdb: the index .*i.* differs from another file's"),
         (
             ["FT.CREATE al SCHEMA a TAG"],
@@ -205,6 +208,20 @@ def test_dry_run_accepts_valid_indexes_and_those_that_are_left_out(backup):
     assert run(backup, {"a.rdb": valid, "b.rdb": valid}, options=options).warnings == []
     temporary = file_with_indexes("FT.CREATE t TEMPORARY 900 SCHEMA a TAG")
     assert "ft_index0" in "".join(run(backup, {"a.rdb": temporary}).warnings)
+
+
+@needs_modules
+def test_synonyms_of_several_files_are_merged(backup):
+    config, sources = up.plan(replace(OPTIONS, modules=(JSON, SEARCH))), []
+    for group in "gh":
+        (backup / group).write_bytes(
+            file_with_indexes("FT.CREATE i SCHEMA a TEXT", f"FT.SYNUPDATE i {group} x")
+        )
+        sources.append(file_source(backup / group))
+    target = SimpleNamespace(
+        config=config, module_files=find_modules(config.modules), ask_first_shard=lambda words: []
+    )
+    assert read_indexes(target, sources, no_report).indexes[b"i"].synonyms == {(b"g", b"x"), (b"h", b"x")}
 
 
 def as_redis_py_reply(reply):
