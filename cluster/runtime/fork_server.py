@@ -15,6 +15,7 @@ import gc
 import importlib
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -86,7 +87,11 @@ def main() -> int:
     gc.collect()
     gc.freeze()  # otherwise each child's collector touches every object and copies every page
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children that exit early automatically
+    caller_gone = select.poll()
+    caller_gone.register(sys.stdout, select.POLLERR)
     for line in iter(sys.stdin.buffer.readline, b""):
+        if caller_gone.poll(0):  # killed during the import; a later command may be starting the same node
+            break
         request = SpawnRequest(**json.loads(line))
         pid = os.fork()
         if pid == 0:

@@ -1,16 +1,19 @@
 """Test that nodes from the fork server look as if each had been started on its own."""
 
+import json
 import os
 import signal
+import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
 from pathlib import Path
 
 import psutil
 import pytest
 
 from azimuth.cluster.control.local.processes import command_line
-from azimuth.cluster.runtime.fork_server import PYTHON, SpawnRequest, forker, is_possible
+from azimuth.cluster.runtime.fork_server import MODULE, PYTHON, SpawnRequest, forker, is_possible
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.skipif(not is_possible([PYTHON]), reason="only Linux lets a process rename itself")
@@ -44,6 +47,15 @@ def test_forked_node_has_its_own_session_directory_log_and_command_line(tmp_path
             wait_until(lambda: "ZeroDivisionError" in (tmp_path / "b.log").read_text(), "it has failed")
         finally:
             process.send_signal(signal.SIGKILL)
+
+
+def test_no_node_is_started_for_a_caller_that_has_been_killed(tmp_path: Path) -> None:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen([*PYTHON, MODULE, "-" * 999], **pipes) as server:
+        server.stdout.close()
+        server.stdin.write(json.dumps(asdict(SpawnRequest(FAIL, str(tmp_path), 2))).encode() + b"\n")
+        server.stdin.close()
+        assert server.stderr.read() == b""  # a node would have printed its error here
 
 
 def test_fork_server_is_not_used_for_commands_other_than_python() -> None:

@@ -135,7 +135,11 @@ class Launcher(ClusterDirectory):
             return []
         with self.admin(allow_expired_certificate=True) as admin:
             answers = admin.statuses(others)
-        return sorted(node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node))
+        answering = {node for node, it in answers.items() if (it.cluster_id, it.node) == (ours, node)}
+        if unmarked := {node for node in answering if not self.is_supervised(node)}:
+            # A killed command may have started one of them without recording it.
+            answering -= unmarked.intersection(node for node, _ in self._find_processes())
+        return sorted(answering)
 
     def check_unsupervised(self, nodes: Iterable[NodeId] | None = None) -> None:
         """Raise ConfigError if a supervisor runs one of `nodes` (default all)."""
@@ -252,6 +256,14 @@ class Launcher(ClusterDirectory):
     def _adopt(self, state: State) -> None:
         """Find running node processes that `state` does not list, and add them to it. A process can be
         missing because the command that started it was killed before saving state.json."""
+        for node, ref in self._find_processes():
+            if not (node in state.nodes and is_alive(state.nodes[node])):
+                state.nodes[node] = ref
+                with suppress(LaunchError):  # the next command finds the process again
+                    self._write_state(state)
+
+    def _find_processes(self) -> Iterator[tuple[NodeId, ProcessRef]]:
+        """Yield the processes that have the command line with which a `Launcher` starts a node."""
         wanted = {tuple(self._argv(node)): node for node in self.node_ids()}
         for command, released in RELEASED_COMMANDS.items():
             wanted |= {
@@ -264,15 +276,8 @@ class Launcher(ClusterDirectory):
                 node = wanted.get(tuple(command_line(process)))
             except psutil.Error:
                 continue
-            ref = identify(process.pid) if node is not None else None
-            if (
-                node is not None
-                and ref is not None
-                and not (node in state.nodes and is_alive(state.nodes[node]))
-            ):
-                state.nodes[node] = ref
-                with suppress(LaunchError):  # the next command finds the process again
-                    self._write_state(state)
+            if node is not None and (ref := identify(process.pid)) is not None:
+                yield node, ref
 
     # -- waiting -------------------------------------------------------------------------------------------
 

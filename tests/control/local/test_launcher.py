@@ -500,6 +500,7 @@ def test_damaged_state_file_is_ignored_and_nodes_are_adopted(
             assert damage(text).pause(launcher.nodes_of_az("az-b")) == ["0001-002"]
             assert launcher.running() == running
             damage(text).resume(launcher.node_ids())
+        assert damage().supervised() == []
         assert damage().isolate("az-c", cut=True)
         assert launcher.running() == running
         assert up(damage(), UpOptions()).started == []
