@@ -49,7 +49,7 @@ def followers(cluster: RunningCluster, shard: str = "0001") -> list[str]:
 def data_fallbacks(cluster: RunningCluster, nodes: list[str]) -> int:
     """Return the sum of the metric for commands that have left the native path, without control commands."""
     counters = [status.counters for status in cluster.admin.statuses(nodes).values()]
-    assert len(counters) == len(nodes) and all("fallbacks_command" in one for one in counters)
+    assert len(counters) == len(set(nodes)) and all("fallbacks_command" in one for one in counters)
     names = [name for name in counters[0] if name.startswith("fallbacks_") and name != "fallbacks_control"]
     return sum(one[name] for one in counters for name in names)
 
