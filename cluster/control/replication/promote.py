@@ -90,6 +90,11 @@ def promote(target: Target, *, pause_s: int, timeout_s: float, on_progress: Prog
         result.warnings.append(f"the source could not be checked for writes during the promotion: {problem}")
     elif was_written(goals, goals_of(after)) and not has_reached(_sources(primaries), goals_of(after)):
         result.missed_writes = True
+    if silent := [address for server in after.servers for address in server.silent_addresses]:
+        result.warnings.append(
+            f"{', '.join(silent)} did not answer. If that server is a primary too, its writes are missing "
+            "here: make sure that no client reaches it"
+        )
     if behind:
         result.warnings.append(
             f"shard {', '.join(behind)} was promoted by an earlier command, and lacks any writes that the "

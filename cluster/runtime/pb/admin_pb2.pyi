@@ -619,7 +619,7 @@ class SourceRequest(_message.Message):
     def __init__(self, connection: _Optional[bytes] = ..., preflight: _Optional[bool] = ..., pause_ms: _Optional[int] = ..., unpause: _Optional[bool] = ...) -> None: ...
 
 class SourceServer(_message.Message):
-    __slots__ = ("slots", "address", "info", "primary_address", "primary_info", "primary_problem", "output_buffer_limit")
+    __slots__ = ("slots", "address", "info", "primary_address", "primary_info", "primary_problem", "output_buffer_limit", "silent_addresses")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INFO_FIELD_NUMBER: _ClassVar[int]
@@ -627,6 +627,7 @@ class SourceServer(_message.Message):
     PRIMARY_INFO_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_BUFFER_LIMIT_FIELD_NUMBER: _ClassVar[int]
+    SILENT_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     slots: str
     address: str
     info: str
@@ -634,7 +635,8 @@ class SourceServer(_message.Message):
     primary_info: str
     primary_problem: str
     output_buffer_limit: str
-    def __init__(self, slots: _Optional[str] = ..., address: _Optional[str] = ..., info: _Optional[str] = ..., primary_address: _Optional[str] = ..., primary_info: _Optional[str] = ..., primary_problem: _Optional[str] = ..., output_buffer_limit: _Optional[str] = ...) -> None: ...
+    silent_addresses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, slots: _Optional[str] = ..., address: _Optional[str] = ..., info: _Optional[str] = ..., primary_address: _Optional[str] = ..., primary_info: _Optional[str] = ..., primary_problem: _Optional[str] = ..., output_buffer_limit: _Optional[str] = ..., silent_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class SourceReply(_message.Message):
     __slots__ = ("accepted", "reason", "servers", "addresses", "known_ids", "refused")

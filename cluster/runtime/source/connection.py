@@ -33,6 +33,10 @@ class SourceError(AzimuthError):
     """A failure to reach or to use the source. A retry may succeed."""
 
 
+class NotListening(SourceError):
+    """A refused connection, which shows that no server runs at the address."""
+
+
 class SourceRefused(SourceError):
     """An error reply of the source that lasts until somebody changes its configuration or ours."""
 
@@ -186,7 +190,8 @@ async def _open(config: SourceConfig, address: Address, server_name: str) -> Sou
         raise SourceError(f"the host name {address.host} is unknown") from None
     except OSError as error:
         reason = os.strerror(error.errno).lower() if error.errno else "no address of it can be reached"
-        raise SourceError(f"cannot connect to {address}: {reason}") from None
+        kind = NotListening if isinstance(error, ConnectionRefusedError) else SourceError
+        raise kind(f"cannot connect to {address}: {reason}") from None
     except ConfigError as error:
         raise SourceRefused(str(error)) from None
     return SourceConnection(address, reader, writer)

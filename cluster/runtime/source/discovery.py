@@ -16,6 +16,7 @@ from azimuth.cluster.node.following.completeness import AFTER_RESHARDING
 from azimuth.cluster.runtime.source.config import Address, SourceConfig
 from azimuth.cluster.runtime.source.connection import (
     CannotFollow,
+    NotListening,
     SourceConnection,
     SourceError,
     SourceRefused,
@@ -275,10 +276,11 @@ class Discovery:
         """Forget the servers that are not in the settings, which `azimuth replication start` replaces."""
         self.addresses = list(dict.fromkeys([self.config.address, *self.config.other_addresses]))
 
-    async def check_only_primary(self, primary: ServerInfo) -> None:
+    async def check_only_primary(self, primary: ServerInfo) -> list[Address]:
         """Raise TwoPrimaries if a server at another known address is a primary too, and SourceRefused if
-        one may be, and refuses the login. Servers that do not answer are ignored. The replication id is not
-        checked, because a restart may have changed it."""
+        one may be, and refuses the login. Returns the addresses whose role is unknown, because they do not
+        answer. The replication id is not checked, because a restart may have changed it."""
+        silent = []
 
         async def read(address: Address) -> ServerInfo | None:
             try:
@@ -288,17 +290,21 @@ class Discovery:
             except SourceRefused as error:
                 if address not in primary.replicas:  # users are not replicated, so a replica may lack ours
                     raise UnknownRole(primary, address, error) from None
-            except (SourceError, TimeoutError):
+            except NotListening:
                 pass
+            except (SourceError, TimeoutError):
+                if address not in primary.replicas:
+                    silent.append(address)
             return None
 
         if primary.is_cluster or primary.is_azimuth:  # these agree on one primary by themselves
-            return
+            return []
         for info in await asyncio.gather(*(read(it) for it in self.addresses if it != primary.address)):
             if info is None or info.primary is not None or info.is_azimuth:
                 continue
             if info.field("run_id") != primary.field("run_id"):  # one server may have several addresses
                 raise TwoPrimaries(primary, info)
+        return sorted(silent)
 
     async def _open_continuing(self, first: Server, lineage: Lineage | None) -> Server:
         """Connect to the server that continues `lineage`. If none does, return the URL's server, or else

@@ -64,7 +64,7 @@ async def _survey_shard(
             if request.unpause:
                 await primary.connection.call("CLIENT", "UNPAUSE")
             else:
-                await discovery.check_only_primary(info)
+                found.silent_addresses.extend(map(str, await discovery.check_only_primary(info)))
             if request.pause_ms:
                 await discovery.sentinel.check_not_monitored(primary.connection, info)
                 await _pause_writes(primary, request.pause_ms)

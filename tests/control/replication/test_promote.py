@@ -21,7 +21,7 @@ class ScriptedTarget:
         self.offsets = dict.fromkeys(self.states, 100)
         self.offset, self.changes, self.replication_id = 100, 0, ID
         self.is_stuck = self.is_paused = False
-        self.has_copy, self.omissions = True, []
+        self.has_copy, self.omissions, self.silent_addresses = True, [], []
         self.before_reading_source = self.after_promoting = lambda: None
 
     def write(self):
@@ -61,6 +61,7 @@ class ScriptedTarget:
             f"rdb_changes_since_last_save:{self.changes}\n"
         )
         server = admin_pb2.SourceServer(slots="0-16383", primary_address="db:1", primary_info=info)
+        server.silent_addresses.extend(self.silent_addresses)
         return admin_pb2.SourceReply(accepted=True, servers=[server])
 
     def change(self, shard, request):
@@ -100,6 +101,13 @@ def test_write_during_the_promotion_is_reported(target):
     target.after_promoting = target.write
     result = run(target)
     assert (result.missed_writes, result.is_verified) == (True, False)
+
+
+def test_promotion_is_not_verified_while_a_possible_primary_is_silent(target):
+    target.silent_addresses = ["db:2"]
+    result = run(target)
+    assert not result.is_verified
+    assert result.warnings[0].startswith("db:2 did not answer")
 
 
 def test_source_is_unpaused_if_the_shards_do_not_catch_up(target):

@@ -3,6 +3,7 @@
 import asyncio
 import random
 import re
+import socket
 import threading
 from contextlib import asynccontextmanager, closing, nullcontext
 
@@ -13,6 +14,7 @@ from azimuth.cluster.front.protocol.resp import encode_bulk
 from azimuth.cluster.node.following.record import Position
 from azimuth.cluster.rdb.encoding import crc64, encode_string
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.source import discovery as discovery_module
 from azimuth.cluster.runtime.source import link as link_module
 from azimuth.cluster.runtime.source import sentinel
 from azimuth.cluster.runtime.source.config import Address, SourceConfig, decode_config
@@ -374,6 +376,21 @@ async def test_server_that_refuses_the_login_is_ignored_only_if_it_is_a_replica(
         discovery = Discovery(SourceConfig(address, other_addresses=(at,)), ())
         with nullcontext() if is_replica else pytest.raises(SourceError, match="may be a primary"):
             assert (await survey(discovery, admin_pb2.SourceRequest())).accepted
+
+
+@pytest.mark.parametrize("state", ["silent", "silent replica", "down"])
+async def test_server_that_does_not_answer_is_reported_unless_it_is_down_or_a_replica(monkeypatch, state):
+    monkeypatch.setattr(discovery_module, "PRIMARY_CHECK_TIMEOUT_S", 60 if state == "down" else 0.01)
+    address = Address("127.0.0.1", 1)
+    with socket.socket() as other:
+        other.bind(("127.0.0.1", 0))
+        if state != "down":
+            other.listen()
+        at = Address(*other.getsockname())
+        replicas = f"slave0:ip={at.host},port={at.port}\n" if state == "silent replica" else ""
+        discovery = Discovery(SourceConfig(address, other_addresses=(at,)), ())
+        silent = await discovery.check_only_primary(ServerInfo(address, f"role:master\n{replicas}"))
+    assert silent == ([at] if state == "silent" else [])
 
 
 @pytest.mark.parametrize("is_monitored", [False, True])
