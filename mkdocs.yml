@@ -50,6 +50,8 @@ nav:
       - operate/sizing.md
       - operate/memory.md
       - operate/recovery.md
+      - operate/point-in-time.md
+      - operate/lost-shard.md
       - operate/followers.md
       - operate/migrate.md
       - operate/snapshots.md
@@ -62,6 +64,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/scenario-files.md
+      - reference/module-limits.md
       - reference/protocol.md
       - reference/performance.md
   - Internals:

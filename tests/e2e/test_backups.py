@@ -61,7 +61,7 @@ def test_a_snapshot_is_verified_and_restored_and_the_new_cluster_uses_its_store(
             assert client.get("key7") == "7"
 
 
-@pytest.mark.feature("operate/recovery")
+@pytest.mark.feature("operate/point-in-time")
 def test_the_end_of_the_archive_is_rehearsed_and_restored_after_the_cluster_is_gone(
     make_cluster, short_path
 ) -> None:

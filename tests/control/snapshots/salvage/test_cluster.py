@@ -24,7 +24,7 @@ def clusters(tmp_path):
         cluster.close()
 
 
-@pytest.mark.feature("operate/recovery")
+@pytest.mark.feature("operate/lost-shard")
 def test_surviving_copy_and_serving_shard_become_a_new_cluster(clusters, tmp_path):
     old, new = clusters
     launcher, provider = old.launcher, f"file:{tmp_path / 'master.keys'}"
