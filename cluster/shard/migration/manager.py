@@ -23,7 +23,7 @@ from azimuth.cluster.shard.migration.messages import (
     SlotMessage,
     SlotUpdate,
 )
-from azimuth.cluster.shard.migration.source import SCAN_KEYS, Export, parsed
+from azimuth.cluster.shard.migration.source import SCAN_KEYS, Export, Phase, parsed
 from azimuth.cluster.shard.migration.target import Import
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import (
@@ -281,7 +281,9 @@ class SlotMoves(SlotLedger):
             return
         self._claim()
         self.incoming.on_tick()
-        if self.record.leftovers and self._sweeping is None and self.export is None:
+        # An offer must not delay the cleanup: its target may in turn be offering us the leftover slots.
+        is_exporting = self.export is not None and self.export.phase is not Phase.OFFER
+        if self.record.leftovers and self._sweeping is None and not is_exporting:
             self._sweep(self.record.leftovers)
 
     # -- leftovers -------------------------------------------------------------------------------------

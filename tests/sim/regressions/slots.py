@@ -326,8 +326,28 @@ def _again_at_once() -> list[str]:
     return stage.play(script)
 
 
+def _swapped_back_at_once() -> list[str]:
+    """Let two shards swap slots, and swap them back before either has deleted its leftovers. Each offer then
+    waits for the other shard's cleanup."""
+    move = Move("list")
+    stage = move.stage
+
+    def script() -> None:
+        first, second = (stage.node(move.primary(shard)).inner.moves for shard in (SHARD, TARGET))
+        slots = [Slot(0)], [Slot(16383)]
+        exports = first.start(slots[0], TARGET), second.start(slots[1], SHARD)
+        stage.until(lambda: all(it.phase is Phase.END for it in exports), "both slots are given", SECOND)
+        for export in exports:
+            export.stop("")
+        stage.expect(bool(first.record.leftovers and second.record.leftovers), "a shard has no leftovers")
+        exports = first.start(slots[1], TARGET), second.start(slots[0], SHARD)
+        stage.until(lambda: not any(it.left for it in exports), "both slots are back", 5 * SECOND)
+
+    return stage.play(script)
+
+
 def scenario_37_move_given_up() -> list[str]:
-    return _given_up(_lose_target) + _given_up(_lose_source) + _again_at_once()
+    return _given_up(_lose_target) + _given_up(_lose_source) + _again_at_once() + _swapped_back_at_once()
 
 
 REGRESSIONS = (
