@@ -22,5 +22,11 @@ def test_mutant_changes_one_place_and_names_an_existing_test(mutant: Mutant) -> 
     assert changed != source
     if mutant.file.endswith(".py"):
         ast.parse(changed)
+    if mutant.is_simulated:
+        assert mutant.file.startswith("cluster/") and not mutant.file.startswith("cluster/sim/"), (
+            "mutants must change the product, not the simulator"
+        )
+    else:
+        assert not mutant.not_swept, "only simulator mutants are swept"
     path, *names = mutant.test.partition("[")[0].split("::")
     assert (f"def {names[-1]}(" if names else "def test_") in (ROOT / path).read_text(encoding="utf-8")

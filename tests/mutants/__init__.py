@@ -1,4 +1,4 @@
-"""Mutants that a named pytest test must catch, for rules that the simulator does not reach.
+"""Mutants: small changes of the product that break one rule, each with the test that must then fail.
 
 Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, and is found automatically:
 
@@ -14,13 +14,22 @@ Each module of this folder holds the mutants of one area in a tuple `MUTANTS`, a
         ),
     )
 
+A *simulator mutant* names a regression scenario, as in `test=regression(13)`. The simulator's random sweep
+must find it as well, unless `not_swept` says why it cannot.
+
 `python -m tests.mutants` runs them. tests/test_mutant_quotes.py checks quickly that the quotes are current.
-The mutants that the simulator must catch are in tests/sim/mutant_table.py.
 """
 
 import importlib
 import pkgutil
 from dataclasses import dataclass
+
+_REGRESSION_TEST = "tests/sim/test_regressions.py::test_regression["
+
+
+def regression(number: int) -> str:
+    """Returns the pytest node id of a scenario in tests/sim/regressions."""
+    return f"{_REGRESSION_TEST}{number}]"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,10 +37,19 @@ class Mutant:
     """A small change of the product that breaks one rule, and the test that must then fail."""
 
     why: str  # the bug that the change introduces
-    file: str  # Python or C, relative to the repository
+    file: str  # relative to the repository
     old: str  # occurs exactly once in the file
     new: str
     test: str  # a pytest node id or a file; one failing test is enough
+    not_swept: str = ""  # why the random sweep cannot find this simulator mutant
+
+    @property
+    def is_simulated(self) -> bool:
+        return self.test.startswith(_REGRESSION_TEST)
+
+    @property
+    def changes_c(self) -> bool:
+        return self.file.endswith((".c", ".h"))
 
     def apply(self, source: str) -> str:
         """Returns the changed source. Raises ValueError unless `old` occurs exactly once."""

@@ -1,79 +1,78 @@
 """Applies each mutant to a scratch copy of the repository and checks that its test fails there.
 
-The test must also pass without the mutant. Exit code 1 if a mutant survives or cannot be judged.
+The tests must first pass without a mutant. A simulator mutant must also fail a seed of the random sweep.
+Exit code 1 if a mutant survives or cannot be judged.
 """
 
 import argparse
-import functools
-import os
-import shutil
+import contextlib
 import signal
-import subprocess
 import sys
-import tempfile
-from pathlib import Path
+import threading
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from pytest import ExitCode
 
 from azimuth.cluster import native
 from tests.mutants import Mutant, mutants_by_area
-from tests.native.rebuild import build_extension
+from tests.mutants._scratch import ScratchCopies
 
-ROOT = Path(__file__).resolve().parents[2]
-NOT_COPIED = shutil.ignore_patterns(".*", "build", "dist", "node_modules")
-
-
-@functools.cache
-def object_cache() -> tempfile.TemporaryDirectory[str]:
-    """Returns the directory in which all mutants share the object files of unchanged C sources."""
-    return tempfile.TemporaryDirectory(prefix="azimuth-objects-")
+# Only simulator mutants run in parallel. The tests of the others could take each other's ports.
+_ONE_AT_A_TIME = threading.Lock()
 
 
-def copy_repository(tree: Path, mutant: Mutant | None) -> None:
-    """Copies the repository to `tree` and applies the mutant, if there is one."""
-    shutil.copytree(ROOT, tree, symlinks=True, ignore=NOT_COPIED)
-    if mutant is not None:
-        target = tree / mutant.file
-        target.write_text(mutant.apply(target.read_text(encoding="utf-8")), encoding="utf-8")
-        if target.suffix != ".py":
-            build_extension(tree / "cluster" / "native", Path(object_cache().name))
+def pytest_command(tests: Sequence[str], options: argparse.Namespace) -> list[str]:
+    return ["pytest", "-x", *tests, *(["-m", "not e2e"] if options.pure else [])]
 
 
-@functools.cache
-def run_test(test: str, mutant: Mutant | None, pure: bool) -> tuple[int, str]:
-    """Runs a test in a scratch copy, and returns pytest's exit code and output."""
-    with tempfile.TemporaryDirectory(prefix="azimuth-mutant-") as parent:
-        tree = Path(parent) / "tree"
-        copy_repository(tree, mutant)
-        environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(tree / "src"), str(tree)))}
-        command = [sys.executable, "-m", "pytest", "-x", test, *(["-m", "not e2e"] if pure else [])]
-        with subprocess.Popen(
-            command, cwd=tree, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-        ) as child:
-            try:
-                output, _ = child.communicate()
-            except KeyboardInterrupt:
-                child.terminate()  # not kill: pytest's fixtures must stop the nodes that they started
-                child.communicate()
-                raise
-        return child.returncode, output
-
-
-def judge(mutant: Mutant, pure: bool) -> tuple[bool, str]:
+def judge(copies: ScratchCopies, mutant: Mutant, options: argparse.Namespace) -> tuple[bool, str]:
     """Returns whether the result is acceptable, and a description of it."""
-    if not mutant.file.endswith(".py") and native.core is None:
+    if mutant.changes_c and native.core is None:
         return True, "skipped, the C extension is not in use"
-    code, output = run_test(mutant.test, None, pure)
-    if pure and code == ExitCode.NO_TESTS_COLLECTED:
-        return True, "skipped, the test starts real nodes"
-    if code != ExitCode.OK:
-        return False, f"THE TEST FAILS WITHOUT THE MUTANT\n{output[-3000:]}"
-    code, output = run_test(mutant.test, mutant, pure)
-    if code == ExitCode.OK:
-        return False, f"SURVIVED {mutant.test}"
-    if code != ExitCode.TESTS_FAILED and code > 0:  # a negative code is a crash in C
-        return False, f"THE TEST DID NOT RUN\n{output[-3000:]}"
-    return True, "caught"
+    with contextlib.nullcontext() if mutant.is_simulated else _ONE_AT_A_TIME, copies.make(mutant) as tree:
+        code, output = copies.run_module(tree, pytest_command([mutant.test], options))
+        if options.pure and code == ExitCode.NO_TESTS_COLLECTED:
+            return True, "skipped, the test starts real nodes"
+        if code == ExitCode.OK:
+            return False, f"SURVIVED {mutant.test}"
+        if code != ExitCode.TESTS_FAILED and code > 0:  # a negative code is a crash in C
+            return False, f"THE TEST DID NOT RUN\n{output[-3000:]}"
+        if not mutant.is_simulated or not options.seeds:
+            return True, "caught"
+        if mutant.not_swept:
+            return True, f"caught; not swept: {mutant.not_swept}"
+        code, output = copies.run_module(tree, ["tests.mutants._sweep", str(options.seeds)])
+        if code != 0:
+            return False, f"THE SWEEP DID NOT FIND IT\n{output[-3000:]}"
+        return True, f"caught; {output.strip().splitlines()[-1][:200]}"
+
+
+def run_mutants(
+    copies: ScratchCopies, chosen: Sequence[tuple[str, Mutant]], options: argparse.Namespace
+) -> int:
+    """Checks that the tests pass without a mutant, judges each mutant, and returns the exit code."""
+    tests = sorted({mutant.test for _, mutant in chosen if native.core is not None or not mutant.changes_c})
+    if tests:
+        print(f"running {len(tests)} tests without a mutant", flush=True)
+        with copies.make(None) as tree:
+            code, output = copies.run_module(tree, pytest_command(tests, options))
+        if code not in (ExitCode.OK, ExitCode.NO_TESTS_COLLECTED):
+            print(f"A TEST FAILS WITHOUT A MUTANT\n{output[-6000:]}")
+            return 1
+    failures = 0
+    with ThreadPoolExecutor(options.jobs) as pool:
+        futures = [(area, mutant, pool.submit(judge, copies, mutant, options)) for area, mutant in chosen]
+        try:
+            for number, (area, mutant, future) in enumerate(futures, 1):
+                acceptable, result = future.result()
+                failures += not acceptable
+                print(f"[{number}/{len(chosen)}] {area}: {mutant.why}: {result}", flush=True)
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)
+            copies.stop_processes()
+    print(f"{len(chosen)} mutants, {failures} failures")
+    return 1 if failures else 0
 
 
 def main() -> int:
@@ -81,21 +80,24 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("areas", nargs="*", help=f"default: all ({', '.join(areas)})")
     parser.add_argument("-k", dest="words", default="", help="only mutants whose `why` contains this text")
+    parser.add_argument("--simulator", action="store_true", help="only simulator mutants")
     parser.add_argument("--pure", action="store_true", help="skip mutants whose test starts real nodes")
+    parser.add_argument("--seeds", type=int, default=500, help="length of the sweep (500); 0 for no sweep")
+    parser.add_argument("--jobs", type=int, default=2, help="simulator mutants that run at the same time (2)")
     options = parser.parse_args()
     if unknown := sorted(set(options.areas) - set(areas)):
         parser.error(f"no such file in tests/mutants: {', '.join(unknown)}")
-    chosen = [(a, m) for a in options.areas or areas for m in areas[a] if options.words in m.why]
-    if options.words and not chosen:
-        parser.error(f"no mutant matches {options.words!r}")
+    chosen = [
+        (area, mutant)
+        for area in options.areas or areas
+        for mutant in areas[area]
+        if options.words in mutant.why and (mutant.is_simulated or not options.simulator)
+    ]
+    if not chosen:
+        parser.error("no mutant matches")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    failures = 0
-    for number, (area, mutant) in enumerate(chosen, 1):
-        acceptable, result = judge(mutant, options.pure)
-        failures += not acceptable
-        print(f"[{number}/{len(chosen)}] {area}: {mutant.why}: {result}", flush=True)
-    print(f"{len(chosen)} mutants, {failures} failures")
-    return 1 if failures else 0
+    with contextlib.closing(ScratchCopies()) as copies:
+        return run_mutants(copies, chosen, options)
 
 
 if __name__ == "__main__":

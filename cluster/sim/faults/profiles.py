@@ -4,7 +4,7 @@ Three rare conditions do not coincide by chance within a few hundred runs: for e
 leaders that are cut off at the right time, or a disk that rots while its engine dies. So in half of the runs
 one of `FAULT_PROFILES` adjusts the drawn configuration. A profile changes limits and adds faults; targets,
 times and everything else stay random. Profiles catch mutants that unbiased runs miss
-(`tests/sim/mutants.py`).
+(`tests/mutants`).
 """
 
 import random

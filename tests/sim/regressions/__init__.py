@@ -15,8 +15,7 @@
 | loads | 42 | whole nodes |
 | pipelines | 43 | whole nodes |
 
-Each has at least one *mutant* in `tests/sim/mutant_table.py`: a broken line of the product that must make it
-fail.
+Each has at least one *mutant* in `tests/mutants`: a broken line of the product that must make it fail.
 """
 
 from tests.sim.regressions import (

@@ -1,0 +1,73 @@
+"""Scratch copies of the repository with a mutant applied, and the processes that run in them."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.mutants import Mutant
+from tests.native.rebuild import build_extension
+
+ROOT = Path(__file__).resolve().parents[2]
+NOT_COPIED = shutil.ignore_patterns(".*", "build", "dist", "node_modules", "site")
+
+
+class ScratchCopies:
+    """The copies and child processes of one run. Threads may share it, except to build C mutants."""
+
+    def __init__(self) -> None:
+        self._objects = tempfile.TemporaryDirectory(prefix="azimuth-objects-")  # of unchanged C sources
+        self._lock = threading.Lock()
+        self._children: list[subprocess.Popen[str]] = []
+        self._is_stopped = False
+
+    @contextmanager
+    def make(self, mutant: Mutant | None) -> Iterator[Path]:
+        """Yields a temporary copy of the repository, with the mutant applied if there is one."""
+        with tempfile.TemporaryDirectory(prefix="azimuth-mutant-") as parent:
+            tree = Path(parent) / "tree"
+            shutil.copytree(ROOT, tree, symlinks=True, ignore=NOT_COPIED)
+            if mutant is not None:
+                target = tree / mutant.file
+                target.write_text(mutant.apply(target.read_text(encoding="utf-8")), encoding="utf-8")
+                if mutant.changes_c:
+                    build_extension(tree / "cluster" / "native", Path(self._objects.name))
+            yield tree
+
+    def run_module(self, tree: Path, arguments: Sequence[str]) -> tuple[int, str]:
+        """Runs `python -m` with these arguments in a copy, and returns its exit code and output."""
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(tree / "src"), str(tree)))}
+        with self._lock:
+            if self._is_stopped:
+                raise KeyboardInterrupt
+            child = subprocess.Popen(
+                [sys.executable, "-m", *arguments],
+                cwd=tree,
+                env=environment,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                text=True,
+            )
+            self._children.append(child)
+        try:
+            output, _ = child.communicate()
+        except KeyboardInterrupt:
+            child.terminate()
+            child.communicate()
+            raise
+        return child.returncode, output
+
+    def stop_processes(self) -> None:
+        """Ends the running children, and refuses to start more."""
+        with self._lock:
+            self._is_stopped = True
+            for child in self._children:
+                child.terminate()  # not kill: pytest's fixtures must stop the nodes that they started
+
+    def close(self) -> None:
+        self._objects.cleanup()

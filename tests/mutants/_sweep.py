@@ -1,0 +1,34 @@
+"""Runs the seeds of `azimuth sim sweep` in a mutated copy until one fails. Exit code 1 if all pass."""
+
+import sys
+from dataclasses import replace
+
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.simulation import Simulation
+from tests.support.cpu_limit import cpu_limit
+
+SEED_LIMIT_S = 120
+
+
+def failure_of(seed: int) -> str:
+    """Returns the first violation or the exception of a run, or "" if the run passes."""
+    try:
+        with cpu_limit(SEED_LIMIT_S):
+            # The mutants are in Python code, so more seeds take the Python path than in `azimuth sim sweep`.
+            outcome = Simulation(replace(swarm.draw_config(seed), native=seed % 4 == 3)).run()
+    except Exception as error:
+        return type(error).__name__
+    return next((str(violation.kind) for violation in outcome.violations), "")
+
+
+def main(seeds: int) -> int:
+    for seed in range(seeds):
+        if failure := failure_of(seed):
+            print(f"seed {seed} fails: {failure}")
+            return 0
+    print(f"all {seeds} seeds pass")
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1])))

@@ -1,0 +1,130 @@
+"""Bugs in a shard's replica, batcher and reply gate that the simulator must find."""
+
+# ruff: noqa: E501 (the quotes are whole lines of the product)
+
+from tests.mutants import Mutant, regression
+
+MUTANTS = (
+    Mutant(
+        why="a restarted replica serves before it knows what is committed",
+        file="cluster/shard/replica.py",
+        old="            if raft.leader is None or raft.term_at(raft.commit_index) != raft.term:",
+        new="            if raft.leader is None:",
+        test=regression(4),
+    ),
+    Mutant(
+        why="replies leave without proof that this node still leads",
+        file="cluster/shard/gate.py",
+        old="        if leased and not self._parked and offset <= self.committed:",
+        new="        if not self._parked and offset <= self.committed:",
+        test=regression(20),
+    ),
+    Mutant(
+        why="a read leaves before the change is committed that it shows",
+        file="cluster/shard/uncommitted.py",
+        old="        return max(self._all_until, self._until.get(key, 0)) <= self._committed",
+        new="        return True",
+        test=regression(22),
+    ),
+    Mutant(
+        why="a new primary serves before it has what others have left in its log",
+        file="cluster/shard/replica.py",
+        old="        if not raft.inherited_committed or ",
+        new="        if ",
+        test=regression(22),
+    ),
+    Mutant(
+        why="an engine whose feed broke inside an entry is fed the whole entry again",
+        file="cluster/shard/replica.py",
+        old="        skip = self._fed_offset - start  # > 0 when the engine resumed in the middle of an entry",
+        new="        skip = 0",
+        test=regression(24),
+    ),
+    Mutant(
+        why="effects that a newer leader replaced stay in the engine",
+        file="cluster/shard/replica.py",
+        old="            clean = self.raft.term_at(covering[0]) == covering[1]",
+        new="            clean = True",
+        test=regression(24),
+    ),
+    Mutant(
+        why="an engine goes on with what a newer one wrote, and leaves out what it does not know",
+        file="cluster/shard/replica.py",
+        old="        if can_apply(self._major_minor, major_minor):",
+        new="        if True:",
+        test=regression(28),
+    ),
+    Mutant(
+        why="a replica goes on with a stream that is not its own",
+        file="cluster/shard/stream.py",
+        old="        if start != self.offset or crc != self.crc:",
+        new="        if False:",
+        test=regression(28),
+    ),
+    Mutant(
+        why="an engine is promoted before it has applied what it was fed",
+        file="cluster/shard/replica.py",
+        old="        if self.applied_offset == self.stream.offset:\n            self._promote_sent = True",
+        new="        if self._feeding:\n            self._promote_sent = True",
+        test=regression(29),
+    ),
+    Mutant(
+        why="a replica serves before its new engine holds what the old one held",
+        file="cluster/shard/replica.py",
+        old="        if self._rebuild_offset is not None and self.applied_offset >= self._rebuild_offset:",
+        new="        if self._rebuild_offset is not None:",
+        test=regression(29),
+    ),
+    Mutant(
+        why="a leader's next engine serves before what the last one wrote is committed",
+        file="cluster/shard/replica.py",
+        old="            self._left_index = self.raft.last_index",
+        new="            pass",
+        test=regression(29),
+        not_swept="it takes a leader that commits nothing for as long as an engine takes to come back",
+    ),
+    Mutant(
+        why="an entry may end wherever the tap was cut",
+        file="cluster/shard/batcher.py",
+        old="        self.tapped = Offset(self.tapped + len(data))\n",
+        new="        self.tapped = Offset(self.tapped + len(data))\n        self._boundaries.append(self.tapped)\n",
+        test=regression(30),
+    ),
+    Mutant(
+        why="leadership is handed over while commands are under way",
+        file="cluster/shard/replica.py",
+        old="        if self.draining_to is None or len(self.gate) or not self.batcher.idle or self._host.lanes_busy():",
+        new="        if self.draining_to is None:",
+        test=regression(33),
+    ),
+    Mutant(
+        why="leaders whose engines load hand over to others whose engines load",
+        file="cluster/shard/leader_transfer.py",
+        old="            if loads and self._all_load(successors):",
+        new="            if False:",
+        test=regression(40),
+        not_swept="the engines of a run load at once",
+    ),
+    Mutant(
+        why="an older engine is fed what a newer one wrote",
+        file="cluster/shard/replica.py",
+        old="        if can_apply(self._major_minor, major_minor):",
+        new="        if True:",
+        test=regression(41),
+    ),
+    Mutant(
+        why="a snapshot ends among the pieces of a file",
+        file="cluster/shard/stream.py",
+        old="        if not is_piece:",
+        new="        if True:",
+        test=regression(42),
+        not_swept="it takes two snapshots during one upload, which is over in a moment",
+    ),
+    Mutant(
+        why="an engine is fed past a file",
+        file="cluster/shard/stream.py",
+        old="    if entry.kind is EntryKind.LOAD:",
+        new="    if False:",
+        test=regression(42),
+    ),
+)

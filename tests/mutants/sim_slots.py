@@ -1,0 +1,77 @@
+"""Bugs in slot moves and routing that the simulator must find."""
+
+# ruff: noqa: E501 (the quotes are whole lines of the product)
+
+from tests.mutants import Mutant, regression
+
+MUTANTS = (
+    Mutant(
+        why="a node believes the first leader of a shard for ever",
+        file="cluster/shard/routing/shard_map.py",
+        old="        if known is None or term > known.term:",
+        new="        if known is None:",
+        test=regression(34),
+    ),
+    Mutant(
+        why="the target serves before the source has committed that it gives the slot away",
+        file="cluster/shard/migration/context.py",
+        old="        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",
+        new=(
+            "        self.host.broadcast(SlotUpdate(given.encode()))\n"
+            "        return self.change(ownership=given, leftovers=self.record.leftovers | slots)"
+        ),
+        test=regression(35),
+    ),
+    Mutant(
+        why="a replica shows a slot that has come before its engine has the keys",
+        file="cluster/shard/migration/manager.py",
+        old="            held |= self._behind[0]",
+        new="            held |= frozenset()",
+        test=regression(35),
+        not_swept="few runs read from replicas, and a slot has to come back to one that had shown it before",
+    ),
+    Mutant(
+        why="a slot is copied while older commands for it are still on their way to the engine",
+        file="cluster/shard/migration/source.py",
+        old="        self._settling = self._host.settle(step, lambda settled: self._on_settled(step, settled))",
+        new="        self._on_settled(step, True)",
+        test=regression(36),
+        not_swept="its clients all speak RESP2, and so share a connection to the engine with the copy",
+    ),
+    Mutant(
+        why="a key whose effect does not name it stays behind when its slot moves",
+        file="cluster/shard/migration/source.py",
+        old="                self._missed = self._missed or keys is None",
+        new="                self._missed = False",
+        test=regression(36),
+        not_swept="it takes engines of two versions and a write in the moment before the copy: one seed in thousands",
+    ),
+    Mutant(
+        why="clients go on writing to a slot that is being copied away",
+        file="cluster/shard/migration/manager.py",
+        old="            held |= self.export.step",
+        new="            held |= frozenset()",
+        test=regression(35),
+    ),
+    Mutant(
+        why="the source gives a slot away before the target has committed all of its keys",
+        file="cluster/shard/migration/source.py",
+        old="            self._ask(MovePiece(self._pieces.popleft()), self._copy)",
+        new="            self._ask(MovePiece(self._pieces.popleft()), lambda: None)\n            self._copy()",
+        test=regression(36),
+    ),
+    Mutant(
+        why="what a move that was given up has left behind is not deleted",
+        file="cluster/shard/migration/manager.py",
+        old="            found = [key for key in keys if key_slot(key) in slots]",
+        new="            found = [key for key in keys if key_slot(key) not in range(16384)]",
+        test=regression(37),
+    ),
+    Mutant(
+        why="a slot is taken again before the leftovers of the last time are gone",
+        file="cluster/shard/migration/target.py",
+        old="        elif record.incoming is None and not record.leftovers & offer.slots:",
+        new="        elif record.incoming is None:",
+        test=regression(37),
+    ),
+)
