@@ -11,6 +11,18 @@ from pathlib import Path
 from setuptools import Distribution, setup
 
 PROBE = "#include <Python.h>\n#include <pthread.h>\nint main(void) { return 0; }\n"
+LINKED_FOLDERS = ("cli", "cluster", "deploy", "examples", "scenarios")
+
+
+def check_links() -> None:
+    """Exit unless the links in src/azimuth lead to folders. Without them the package would have no code."""
+    package = Path(__file__).parent / "src" / "azimuth"
+    if broken := [name for name in LINKED_FOLDERS if not (package / name).is_dir()]:
+        sys.exit(
+            f"azimuth: in src/azimuth, these are not links to the top-level folders: {', '.join(broken)}. "
+            "Clone with `git clone -c core.symlinks=true` on a file system with symbolic links, or install "
+            "from a source distribution."
+        )
 
 
 def missing_tool() -> str:
@@ -33,6 +45,7 @@ def missing_tool() -> str:
     return ""
 
 
+check_links()
 missing = missing_tool()
 if missing:
     print(f"azimuth: without the native path, nodes run as plain Python: {missing}", file=sys.stderr)
