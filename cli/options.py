@@ -1,7 +1,7 @@
 """Options that mean the same in every command that has them."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -12,7 +12,8 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.raft.config import ROUND_TRIP_MS_MAX
-from azimuth.cluster.runtime.config import load
+from azimuth.cluster.runtime.config import KEYS, load
+from azimuth.cluster.runtime.config_options import CreatingCommand, Flag, Key
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.types import Az
 
@@ -94,6 +95,33 @@ module_option = click.option(
     "path: --module 'redisearch.so TIMEOUT 2000'.",
 )
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
+
+
+def config_flags(name: CreatingCommand, **overrides: Mapping[str, Any]) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds the flags which runtime/config.py declares for the command `name`.
+
+    An omitted flag has the value None. `overrides` has further arguments of `click.option`, by key name.
+    """
+
+    def decorate(command: _Command) -> _Command:
+        for key in reversed(KEYS):
+            if (flag := key.option.flag) and name in flag.commands:
+                arguments = {**_click_arguments(key, flag), **overrides.get(key.name, {})}
+                command = click.option(key.flag_name, default=None, **arguments)(command)
+        return command
+
+    return decorate
+
+
+def _click_arguments(key: Key, flag: Flag) -> dict[str, Any]:
+    if key.kind is bool:
+        assert not key.default, f"{key.flag_name} could not change {key.path}"
+        return {"is_flag": True, "help": flag.help}
+    return {
+        "type": click.Choice(key.choices) if key.choices else key.kind,
+        "metavar": flag.metavar,
+        "help": f"{flag.help}  [default: {flag.default_text or key.default}]",
+    }
 
 
 def split_zones(context: click.Context, param: click.Parameter, text: str | None) -> tuple[str, ...] | None:

@@ -1,4 +1,5 @@
-"""Generates parts of the manual from the code: the state diagrams and the table of commands.
+"""Generates parts of the manual from the code: the state diagrams, the table of commands and the options
+of cluster.toml. It also puts those options into the Helm chart's schema.
 
     python docs/generated.py            print all parts
     python docs/generated.py --write    put them into the documents
@@ -8,6 +9,7 @@ part is out of date. States appear in the order of their enum, so the output nev
 depends on the order of a set.
 """
 
+import json
 import sys
 from collections.abc import Callable, Iterator
 from enum import Enum
@@ -23,12 +25,15 @@ import click  # noqa: E402  # after the path, for a plain checkout
 from azimuth.cli.commands import cli  # noqa: E402
 from azimuth.cluster.raft.roles import TRANSITIONS as ROLE_TRANSITIONS  # noqa: E402
 from azimuth.cluster.raft.roles import Role  # noqa: E402
+from azimuth.cluster.runtime.config import KEYS  # noqa: E402
 from azimuth.cluster.shard.migration.source import TRANSITIONS as MOVE_TRANSITIONS  # noqa: E402
 from azimuth.cluster.shard.migration.source import Phase  # noqa: E402
 from azimuth.cluster.shard.replica_host import TRANSITIONS as SERVING_TRANSITIONS  # noqa: E402
 from azimuth.cluster.shard.replica_host import Serving  # noqa: E402
 
 COMMON_OPTIONS = {"--help", "--dir", "--json"}
+CHART_SCHEMA = "deploy/helm/azimuth/values.schema.json"
+JSON_TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}
 
 
 def _state_diagram(starts: list[Enum], arrows: list[tuple[Enum, Enum, str]]) -> str:
@@ -93,11 +98,33 @@ def commands() -> str:
     return "\n".join(lines)
 
 
+def options() -> str:
+    """Return the declared keys of cluster.toml as TOML, each with its default and its description."""
+    lines, table = ["```toml"], ""
+    for key in KEYS:
+        if key.table != table:
+            table = key.table
+            lines += ["", f"[{table}]"]
+        lines.append(f"{f'{key.name} = {json.dumps(key.default)}':<35} # {key.option.description}")
+    return "\n".join([*lines, "```"])
+
+
+def with_chart_options(text: str) -> str:
+    """Return the chart's schema with the top-level keys that the value `config` accepts regenerated."""
+    schema = json.loads(text)
+    config = schema["properties"]["config"]
+    tables = {name: each for name, each in config["properties"].items() if each["type"] == "object"}
+    keys = {key.name: {"type": JSON_TYPES[key.kind]} for key in KEYS if key.option.in_chart}
+    config["properties"] = tables | dict(sorted(keys.items()))
+    return json.dumps(schema, indent=2) + "\n"
+
+
 PARTS: dict[str, tuple[str, Callable[[], str]]] = {
     "roles": ("docs/reference/protocol.md", roles),
     "serving": ("docs/reference/protocol.md", serving),
     "move": ("docs/reference/protocol.md", move),
     "commands": ("docs/reference/cli.md", commands),
+    "options": ("docs/reference/configuration.md", options),
 }
 
 
@@ -120,6 +147,8 @@ def main() -> None:
         for document in sorted({where for where, _ in PARTS.values()}):
             path = ROOT / document
             path.write_text(with_parts(document, path.read_text(encoding="utf-8")), encoding="utf-8")
+        schema = ROOT / CHART_SCHEMA
+        schema.write_text(with_chart_options(schema.read_text(encoding="utf-8")), encoding="utf-8")
     elif sys.argv[1:]:
         sys.exit(__doc__)
     else:

@@ -10,7 +10,6 @@ import importlib.util
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from dataclasses import fields
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -20,7 +19,7 @@ import pytest
 from azimuth.cluster import errors
 from azimuth.cluster.errors import Outcome, ReplyError
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.config import Limits, SnapshotSettings, load
+from azimuth.cluster.runtime.config import KEYS, load
 from tests.live.clients.faulty_node import FakeNode, in_turn
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -71,7 +70,9 @@ def load_script(name: str) -> ModuleType:
 # -- diagrams and links ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("document", ["docs/reference/protocol.md", "docs/reference/cli.md"])
+@pytest.mark.parametrize(
+    "document", [f"docs/reference/{page}.md" for page in ("protocol", "cli", "configuration")]
+)
 def test_generated_parts_are_up_to_date(document: str) -> None:
     text = text_of(document)
     assert load_script("generated").with_parts(document, text) == text, (
@@ -203,17 +204,18 @@ def test_every_error_is_listed_with_its_outcome() -> None:
         assert documented.get(code) == words[outcome], code
 
 
-def test_the_described_configuration_is_valid_and_has_every_key(tmp_path: Path) -> None:
-    text = text_of("docs/reference/configuration.md")
-    example = text.split("<!-- every key -->\n```toml\n")[1].split("```\n<!-- end")[0]
-    (tmp_path / "cluster.toml").write_text(example)
+def test_the_described_configuration_is_valid_and_shows_the_defaults(tmp_path: Path) -> None:
+    blocks = re.findall(r"^```toml\n(.*?)^```", text_of("docs/reference/configuration.md"), re.M | re.S)
+    (tmp_path / "cluster.toml").write_text("".join(blocks))
     config = load(tmp_path / "cluster.toml")
-    assert config.limits == Limits()
-    assert config.snapshots == SnapshotSettings()
-    assert (config.raft, config.read_mode, config.durability) == (RaftConfig(), "lease", "journal")
-    for kind in (Limits, SnapshotSettings):
-        for each in fields(kind):
-            assert re.search(rf"^{each.name} = ", example, re.M), each.name
+    assert [config.value_of(key) for key in KEYS] == [key.default for key in KEYS]
+    assert (config.raft, config.read_mode) == (RaftConfig(), "lease")
+
+
+def test_the_chart_accepts_the_options_that_are_declared_for_it() -> None:
+    generated = load_script("generated")
+    text = text_of(generated.CHART_SCHEMA)
+    assert generated.with_chart_options(text) == text, "run: python docs/generated.py --write"
 
 
 def test_exit_codes_are_those_of_the_node() -> None:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import click
 
 from azimuth.cli.cluster.host_steps import START, START_RESTORED, copy_steps, print_last_steps
-from azimuth.cli.options import GivenPath, dir_option, json_option, region_options
+from azimuth.cli.options import GivenPath, config_flags, dir_option, json_option, region_options
 from azimuth.cli.output import print_json
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.az.topology import PORT_MAX
@@ -31,8 +31,7 @@ from azimuth.cluster.control.operations.plan_hosts import (
     write_out_seeded,
 )
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
-from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, load, render
+from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
 from azimuth.cluster.runtime.readiness import why_not_ready
 from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import NodeId
@@ -74,13 +73,6 @@ def address_options(*names: str) -> Callable[[_Command], _Command]:
     default=DEFAULT_PORT,
     help=f"Each host's first client port.  [default: {DEFAULT_PORT}]",
 )
-@click.option("--plain", is_flag=True, help="Act as a single Redis, for clients without cluster support.")
-@click.option(
-    "--sentinel-master-name",
-    metavar="NAME",
-    default=DEFAULT_MASTER_NAME,
-    help="With --plain: the name under which Sentinel clients find the leader.  [default: mymaster]",
-)
 @click.option(
     "--encrypt", metavar="KEY", help="Encrypt all files, with a key that every host has: see `azimuth keys`."
 )
@@ -102,11 +94,12 @@ def address_options(*names: str) -> Callable[[_Command], _Command]:
     envvar="AZIMUTH_STORE",
     help="The store of --restore and of --archive-days: a directory or s3://BUCKET/PREFIX.",
 )
-@click.option(
-    "--archive-days",
-    type=click.IntRange(0, RETENTION_DAYS_MAX),
-    default=0,
-    help="Archive the log to --store, which all hosts must reach, and keep it for this many days.",
+@config_flags(
+    "node plan",
+    archive_days={
+        "type": click.IntRange(0, RETENTION_DAYS_MAX),
+        "help": "Archive the log to --store, which all hosts must reach, and keep it for this many days.",
+    },
 )
 @region_options
 @json_option
@@ -114,19 +107,17 @@ def plan(
     places: tuple[str, ...],
     shards: int | None,
     port: int,
-    plain: bool,
-    sentinel_master_name: str,
     encrypt: str | None,
     modules: tuple[str, ...],
     no_tls: bool,
     out: Path | None,
     restore: str | None,
     store: str | None,
-    archive_days: int,
     regions: tuple[Region, ...],
     preferred_region: str | None,
     round_trip_ms: int | None,
     as_json: bool,
+    **flags: Any,
 ) -> None:
     """Plan a new cluster on several hosts: every shard gets a node in each zone.
 
@@ -152,20 +143,19 @@ def plan(
         shards,
         port=port,
         tls=not no_tls,
-        plain=plain,
-        sentinel_master_name=sentinel_master_name,
+        plain=bool(flags["plain"]),
         encryption=encrypt or "",
         regions=Regions(regions, preferred_region or ""),
         round_trip_ms=round_trip_ms,
         modules=modules,
-    )
-    if archive_days:
+    ).with_values(flag_values(flags))
+    if config.snapshots.archive_days:
         if not store or not store.startswith(("s3://", "/")):
             raise click.UsageError(
                 "--archive-days needs a --store that all hosts share: s3://BUCKET/PREFIX, or the absolute "
                 "path of a network file system"
             )
-        config = replace(config, snapshots=replace(config.snapshots, archive_days=archive_days, store=store))
+        config = replace(config, snapshots=replace(config.snapshots, store=store))
     if len({node.host for node in config.topology.nodes}) == 1:
         click.echo("azimuth: all zones are on one host, so the cluster does not survive its loss", err=True)
     if restore is None:

@@ -9,6 +9,7 @@ import click
 from rich.live import Live
 
 from azimuth.cli.options import (
+    config_flags,
     dir_option,
     encrypt_option,
     json_option,
@@ -71,27 +72,8 @@ WATCH_INTERVAL_S = 0.5
     callback=split_timeout,
     help="How long replicas wait for a silent primary before an election.  [default: 150,300]",
 )
-@click.option(
-    "--durability",
-    type=click.Choice(["journal", "async"]),
-    help="When a write is acknowledged: when it is on disk in a majority of zones (journal), or when the "
-    "primary has executed it (async).  [default: journal]",
-)
-@click.option(
-    "--retention-days",
-    type=int,
-    help="Make a snapshot every day, and keep it for this many days.  [default: 0, none]",
-)
-@click.option(
-    "--archive-days",
-    type=click.IntRange(0, RETENTION_DAYS_MAX),
-    help="Archive the log, so that any second of this many days can be restored.  [default: 0, none]",
-)
-@click.option(
-    "--store",
-    callback=absolute_store,
-    help="Where daily snapshots and the archive go: a directory or s3://BUCKET/PREFIX.  "
-    "[default: snapshots in --dir]",
+@config_flags(
+    "up", archive_days={"type": click.IntRange(0, RETENTION_DAYS_MAX)}, store={"callback": absolute_store}
 )
 @click.option(
     "--tls",
@@ -100,18 +82,6 @@ WATCH_INTERVAL_S = 0.5
     help="Encrypt all connections: clients, nodes, and this command line.",
 )
 @encrypt_option
-@click.option(
-    "--plain",
-    is_flag=True,
-    default=None,
-    help="Act as a single Redis, for clients without cluster support: one shard, no CROSSSLOT errors, "
-    "and every port serves every key.",
-)
-@click.option(
-    "--sentinel-master-name",
-    metavar="NAME",
-    help="With --plain: the name under which Sentinel clients find the leader.  [default: mymaster]",
-)
 @json_option
 def up(directory: Path, as_json: bool, **options: Any) -> None:
     """Start a cluster on this machine and return when every shard serves.
@@ -137,7 +107,7 @@ def up(directory: Path, as_json: bool, **options: Any) -> None:
     """
     launcher = Launcher(directory)
     with progress("starting") as on_progress:
-        result = bring_up(launcher, UpOptions(**options), on_progress)
+        result = bring_up(launcher, UpOptions.from_arguments(**options), on_progress)
     topology = launcher.topology
     if as_json:
         print_json(

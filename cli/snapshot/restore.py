@@ -11,6 +11,7 @@ from azimuth.cli.options import (
     DEFAULT_DIRECTORY,
     GivenFile,
     GivenPath,
+    config_flags,
     encrypt_option,
     json_option,
     module_option,
@@ -48,18 +49,7 @@ def new_cluster_options(command: Command) -> Command:
                 callback=split_timeout,
                 help="As for `azimuth up`.",
             ),
-            click.option(
-                "--retention-days",
-                type=int,
-                help="Make a snapshot every day, and keep it for this many days.",
-            ),
-            click.option("--archive-days", type=int, help="As for `azimuth up`."),
-            click.option(
-                "--plain",
-                is_flag=True,
-                default=None,
-                help="Act as a single Redis, for clients without cluster support.",
-            ),
+            config_flags("snapshot restore"),
             click.option("--tls", is_flag=True, default=None, help="Encrypt all connections."),
             encrypt_option,
             click.option("--allow-unsafe-placement", is_flag=True, help="As for `azimuth up`."),
@@ -208,7 +198,7 @@ def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | N
     Raises UsageError if the target exists and the user gave options for a new cluster.
     """
     if not launcher.exists():
-        return UpOptions(**options)
+        return UpOptions.from_arguments(**options)
     if any(value not in (None, False, ()) for value in options.values()):
         raise click.UsageError(
             f"there is a cluster in {launcher.directory}: leave out the options that make a new one"

@@ -67,7 +67,7 @@ def options_of(arguments_given: Mapping[str, Any]) -> UpOptions:
     fields: dict[str, Any] = {
         key: tuple(value) if isinstance(value, list) else value for key, value in arguments_given.items()
     }
-    return UpOptions(**fields)
+    return UpOptions.from_arguments(**fields)
 
 
 def create(task: Task) -> None:

@@ -38,7 +38,7 @@ class RunningCluster:
 
     def up(self, shards: int = 1, **options: Any) -> None:
         """Create and start a new cluster over three AZs, on free ports."""
-        make_anywhere(self.launcher, UpOptions(shards=shards, **options))
+        make_anywhere(self.launcher, UpOptions.from_arguments(shards=shards, **options))
 
     def again(self) -> None:
         """Start the existing cluster's stopped nodes, as `azimuth up` does."""

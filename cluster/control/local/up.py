@@ -8,9 +8,10 @@ reconfigures it.
 import random
 import secrets
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
+from typing import Any
 
 from azimuth.cluster.az.regions import Region, Regions, default_replicas
 from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
@@ -22,25 +23,27 @@ from azimuth.cluster.control.modules import await_modules, lacking_modules
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError, EngineError
-from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import (
     BUS_PORT_OFFSET,
+    KEYS,
     TLS_NAME,
     ClusterConfig,
     Durability,
     Limits,
-    SnapshotSettings,
     bus_port,
     check_survives_a_zone,
+    flag_values,
     unsafe_placement,
 )
+from azimuth.cluster.runtime.config_options import Key
 from azimuth.cluster.runtime.security.master_keys import (
     FileProvider,
     checked_provider,
     default_path,
     provider_of,
 )
+from azimuth.cluster.runtime.settings.schema import is_in_config
 from azimuth.cluster.runtime.system.directory import expanded
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules
@@ -65,7 +68,11 @@ Seed = Callable[[], None]  # writes data into the directories of new nodes befor
 
 @dataclass(frozen=True, slots=True)
 class UpOptions:
-    """The options of `azimuth up`. None means that an option was not given."""
+    """The options of `azimuth up`. None means that an option was not given.
+
+    A flag that is declared in runtime/config.py needs no field here. It has a field, of the same name, only
+    if code reads or sets it before the configuration exists.
+    """
 
     shards: int | None = None
     replicas: int | None = None
@@ -79,7 +86,6 @@ class UpOptions:
     archive_days: int | None = None
     tls: bool | None = None
     plain: bool | None = None
-    sentinel_master_name: str | None = None
     name: str | None = None  # used in identity tokens and in the names of daily snapshots
     store: str | None = None  # the snapshot store
     encrypt: str | None = None  # a key provider, or NEW_KEY_FILE to create a key file
@@ -88,6 +94,21 @@ class UpOptions:
     preferred_region: str | None = None
     round_trip_ms: int | None = None
     modules: tuple[str, ...] = ()  # each a path and arguments
+    other_flags: Mapping[str, Any] = field(default_factory=dict)  # declared flags without a field, by name
+
+    @classmethod
+    def from_arguments(cls, **arguments: Any) -> "UpOptions":
+        """Create the options from a command's arguments, which may include any declared flag. Raises
+        TypeError for an unknown name."""
+        without_field = {key.name for key in KEYS if key.option.flag} - {each.name for each in fields(cls)}
+        other_flags = {name: arguments.pop(name) for name in sorted(without_field & arguments.keys())}
+        return cls(**{"other_flags": other_flags, **arguments})
+
+    def config_values(self) -> dict[Key, Any]:
+        """Return the keys of cluster.toml whose declared flag was given, with their values."""
+        return flag_values(
+            {each.name: getattr(self, each.name) for each in fields(self)} | {**self.other_flags}
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,8 +170,9 @@ def _up_again(launcher: Launcher, options: UpOptions, on_progress: Progress | No
     if launcher.half_restored:
         raise ConfigError(launcher.half_restored)
     launcher.startable()
-    settings = (options.retention_days, options.archive_days, options.store, options.preferred_region)
-    asks_for_settings = any(setting is not None for setting in settings)
+    asks_for_settings = options.preferred_region is not None or any(
+        is_in_config(key.path) for key in options.config_values()
+    )
     check_agrees(effective_config(launcher) if asks_for_settings else config, options)
     check_same_modules(launcher, options.modules)
     warnings = check_survives_a_zone(config, launcher.config_path)
@@ -253,7 +275,6 @@ def plan(options: UpOptions) -> ClusterConfig:
             raise ConfigError(f"{unsafe[0]} (or use --allow-unsafe-placement)")
         few = "two AZs or more" if durability == "async" else "three AZs or more"
         raise ConfigError(f"{unsafe[0]} (use {few}, or --allow-unsafe-placement)")
-    master_name = options.sentinel_master_name
     config = ClusterConfig(
         topology=topology,
         raft=scaled_raft(options.election_timeout_ms, options.round_trip_ms or 0),
@@ -261,16 +282,8 @@ def plan(options: UpOptions) -> ClusterConfig:
         engine_path=None if options.engine is None else str(engine),
         modules=tuple(map(str, modules)),
         allow_unsafe_placement=bool(unsafe),
-        durability=durability,
-        snapshots=SnapshotSettings(
-            retention_days=options.retention_days or 0,
-            archive_days=options.archive_days or 0,
-            store=options.store or "",
-        ),
         tls=TLS_NAME if options.tls else "",
-        plain=bool(options.plain),
-        sentinel_master_name=DEFAULT_MASTER_NAME if master_name is None else master_name,
-    )
+    ).with_values(options.config_values())
     if options.encrypt is not None:
         config = replace(config, encryption=provider_for(options.encrypt, topology.cluster_id))
     if options.election_timeout_ms is None and durability == "journal":
@@ -366,12 +379,8 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
         ("--round-trip-ms", options.round_trip_ms, config.raft.round_trip_ms),
         ("--port", options.port, min(node.port for node in topology.nodes)),
         ("--engine", asked_engine, saved_engine or "the bundled one"),
-        ("--durability", options.durability, config.durability),
-        ("--retention-days", options.retention_days, config.snapshots.retention_days),
-        ("--store", options.store, config.snapshots.store or "none"),
+        *((key.flag_name, asked, config.value_of(key)) for key, asked in options.config_values().items()),
         ("--tls", options.tls, bool(config.tls)),
-        ("--plain", options.plain, config.plain),
-        ("--sentinel-master-name", options.sentinel_master_name, config.sentinel_master_name),
         (
             "--encrypt",
             options.encrypt and asked_provider(options.encrypt, config),
@@ -385,8 +394,9 @@ def check_agrees(config: ClusterConfig, options: UpOptions) -> None:
     )
     for name, asked, saved in pairs:
         if asked is not None and asked != saved:
+            shown = "none" if saved == "" else saved
             raise ConfigError(
-                f"this cluster has {name} {saved}, not {asked}: leave {name} out, or use another --dir"
+                f"this cluster has {name} {shown}, not {asked}: leave {name} out, or use another --dir"
             )
 
 

@@ -36,7 +36,6 @@ from azimuth.cluster.control.operations.placement import (
 )
 from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import TLS_NAME, ClusterConfig, Limits, load, save
 from azimuth.cluster.runtime.security.master_keys import checked_provider
@@ -60,7 +59,6 @@ def plan_hosts(
     port: int = DEFAULT_PORT,
     tls: bool = True,
     plain: bool = False,
-    sentinel_master_name: str = DEFAULT_MASTER_NAME,
     encryption: str = "",
     regions: Regions = NO_REGIONS,
     round_trip_ms: int | None = None,
@@ -95,7 +93,6 @@ def plan_hosts(
         raft=RaftConfig.for_round_trip(round_trip_ms or 0),
         limits=Limits.for_round_trip(round_trip_ms or 0),
         plain=plain,
-        sentinel_master_name=sentinel_master_name,
         tls=TLS_NAME if tls else "",
         allow_insecure_network=not tls,
         encryption=checked_provider(encryption) if encryption else "",

@@ -64,8 +64,8 @@ snapshots:
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. For a role, use serviceAccount.annotations.
   credentialsSecret: ""
 
-# Further keys of cluster.toml (docs/reference/configuration.md): raft (fixed), encryption (fixed), limits,
-# consistency_check, primaries_return_after_s and sentinel_master_name. A change restarts the pods one at a time.
+# Further keys of cluster.toml (docs/reference/configuration.md): raft (fixed), encryption (fixed), limits, and the
+# options in values.schema.json, such as sentinel_master_name. A change restarts the pods one at a time.
 config: {}
 
 # Fixed.
