@@ -59,7 +59,7 @@ class Command(NamedTuple):
 
 
 # One log entry must reach the other zones without delaying heartbeats for an election timeout, even on a busy
-# machine. The measurements are in docs/reference/performance.md, "Large values".
+# machine. benchmarks/large_values.py measures that.
 COMMAND_BYTES_MAX: Final = 8 << 20
 ARGUMENT_OVERHEAD_BYTES: Final = 48  # the memory of a parsed argument, besides its bytes
 

@@ -128,14 +128,14 @@ NEW_PARAMETERS: Final[dict[str, Parameter]] = {
     "lazyfree-lazy-expire": Parameter("yes", "free expired values in the background", _YES_NO),
     "lazyfree-lazy-user-del": Parameter("yes", "DEL frees values in the background, like UNLINK", _YES_NO),
     "search-enabled": Parameter(
-        "no", "vector search, which cannot be enabled", ("no",), no_effect="there is no vector search"
+        "no", "MemoryDB's own vector search", ("no",), no_effect="search comes from a module (`--module`)"
     ),
     "search-query-timeout-ms": Parameter(
         "10000",
         "ms after which a search is aborted",
         least=1,
         most=60_000,
-        no_effect="there is no vector search",
+        no_effect="search comes from a module (`--module`)",
     ),
     "tcp-keepalive": Parameter(
         "300",
