@@ -85,9 +85,11 @@ nightly-pure: $(VENV)/.installed-dev
 nightly-nodes: tools
 	AZIMUTH_ENGINE=$(abspath $(VALKEY)) $(BIN)/pytest -n 2 --dist loadgroup -m "nightly and e2e"
 
+# Needs luacheck (Debian's package lua-check).
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	luacheck --quiet cluster
 	$(BIN)/clang-format --dry-run --Werror $(C_FILES)
 	$(CC) -std=gnu11 -fsyntax-only -Wall -Wextra -Werror -Icluster/native/include -DCONTROL_BYTES=1 -DWALL_STEPS_FIELD=0 \
 		$(filter %.c,$(C_FILES))

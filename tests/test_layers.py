@@ -23,7 +23,7 @@ PURE = (
     "cluster.front",
     "cluster.node",
 )
-NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks")
+NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks", "cluster.lua_files")
 
 # What each of our packages may import, besides itself and the neutral modules. A longer name counts first.
 # The front needs two interfaces without behaviour: the topology's types and the Protocol of an
@@ -33,6 +33,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.errors": (),
     "cluster.strict_toml": (),
     "cluster.ticks": (),
+    "cluster.lua_files": (),
     "cluster.raft": (),
     "cluster.wal": ("cluster.raft",),
     "cluster.az": (),
@@ -193,6 +194,14 @@ def call_breaches(where: str, tree: ast.Module) -> Iterator[str]:
                 yield f"{where}:{node.lineno}: Random() without a seed draws one from the system"
 
 
+def late_load_breaches(where: str, tree: ast.Module) -> Iterator[str]:
+    """In a pure package: Lua files that a function loads. They may be read only during the import."""
+    functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.Lambda))
+    for node in (inner for function in functions for inner in ast.walk(function)):
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("load_lua", "LuaTemplate"):
+            yield f"{where}:{node.lineno}: a pure package loads Lua files only at module level"
+
+
 def cycle_breaches(imported: dict[str, set[str]]) -> Iterator[str]:
     graph = {
         module: {name if name in imported else name.rpartition(".")[0] for name in names} - {module}
@@ -218,6 +227,7 @@ def breaches(root: Path) -> list[str]:
             found += import_breaches(module, where, tree, package=package)
             if is_pure(module):
                 found += call_breaches(where, tree)
+                found += late_load_breaches(where, tree)
             imported[module] = {name for _, name in imports(tree, module, package=package)}
     return [*found, *cycle_breaches(imported)]
 
@@ -269,6 +279,7 @@ PLANTED = {
         "may not import cluster.shard.replica",
     ),
     "cluster/front/dump.py": ("open('x')", "open() has no place in a pure package"),
+    "cluster/front/late.py": ("def f(): load_lua(__file__, 'x.lua')", "Lua files only at module level"),
     "cluster/front/both.py": ("import socket as s, grpc", "both is pure and may not import grpc"),
     "cluster/sim/model/engine.py": ("from azimuth.cluster import raft", "may not import cluster.raft"),
     "cluster/runtime/daily_snapshot.py": (

@@ -124,6 +124,12 @@ def test_the_wheel_has_all_scenarios_and_examples(bin_directory: Path, project: 
     )
 
 
+def test_the_wheel_has_all_lua_files(bin_directory: Path) -> None:
+    [package] = bin_directory.parent.glob("lib/*/site-packages/azimuth")
+    installed = {path.relative_to(package) for path in package.rglob("*.lua")}
+    assert installed and installed == {path.relative_to(ROOT) for path in ROOT.glob("cluster/**/*.lua")}
+
+
 def test_the_wheel_has_its_licence(bin_directory: Path, project: Path) -> None:
     metadata = "from importlib.metadata import metadata as m; print(m('azimuth-db')['License-Expression'])"
     assert run(bin_directory / "python", "-c", metadata, at=project) == "Apache-2.0 AND MIT\n"

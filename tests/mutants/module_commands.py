@@ -4,7 +4,6 @@ from tests.mutants import Mutant
 
 DIGEST = "cluster/runtime/valkey/module_digest.py"
 COMPARE = "cluster/runtime/consistency/compare.py"
-REWRITES = "cluster/front/commands/module_rewrites.py"
 RULES = "cluster/front/engine/acl_rules.py"
 DIGEST_TESTS = "tests/engine/test_module_digest.py"
 SEES_DIFFERENCE = f"{DIGEST_TESTS}::test_digest_and_check_see_a_difference_that_the_engine_does_not"
@@ -15,7 +14,7 @@ DETERMINISM_TESTS = "tests/engine/test_module_determinism.py"
 MUTANTS = (
     Mutant(
         why="a snapshot's digest covers only the header of a filter",
-        file=DIGEST,
+        file="cluster/runtime/valkey/module_hashes.lua",
         old="until cursor == 0\n",
         new="until true\n",
         test=SEES_DIFFERENCE,
@@ -29,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a float that changes when it is loaded stops all snapshots",
-        file=DIGEST,
+        file="cluster/runtime/valkey/module_hashes.lua",
         old="local hash = dumped(copy)",
         new="local hash = dumped(key)",
         test=f"{DIGEST_TESTS}::test_whatever_clients_store_loads_with_the_digest_that_was_saved",
@@ -50,14 +49,14 @@ MUTANTS = (
     ),
     Mutant(
         why="an update that fails halfway changes the primary only",
-        file="cluster/front/commands/json_guards.py",
+        file="cluster/front/commands/lua/rewrites/json_log_failure.lua",
         old="if type(document) == 'string' and",
         new="if false and",
         test=f"{DETERMINISM_TESTS}::test_update_that_fails_halfway_reaches_the_replica",
     ),
     Mutant(
         why="JSON.MGET returns documents that the user may not read",
-        file=REWRITES,
+        file="cluster/front/commands/lua/rewrites/json_mget.lua",
         old="if #words < 4 then return run(unpack(words)) end",
         new="if true then return run(unpack(words)) end",
         test=RIGHTS,

@@ -7,14 +7,14 @@ ROTATION = "tests/control/snapshots/test_key_rotation.py::"
 MUTANTS = (
     Mutant(
         why="the undo of an import removes keys although a client has written",
-        file="cluster/control/snapshots/restore/undo.py",
+        file="cluster/control/snapshots/restore/remove_keys.lua",
         old=" or writes ~= tonumber(ARGV[2]) then",
         new=" then",
         test=UNDO + "test_undo_keeps_a_key_that_a_client_has_written",
     ),
     Mutant(
         why="the undo of an import trusts the command statistics of another primary",
-        file="cluster/control/snapshots/restore/undo.py",
+        file="cluster/control/snapshots/restore/remove_keys.lua",
         old="if primary ~= ARGV[1] or ",
         new="if ",
         test=UNDO + "test_undo_removes_nothing_after_a_change_of_primary",

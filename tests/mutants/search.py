@@ -4,7 +4,7 @@ from tests.mutants import Mutant
 
 FAN_OUT, SHARD = "cluster/node/search/fan_out.py", "cluster/node/search/shard_queries.py"
 SERVICE, HOST = "cluster/node/search/service.py", "cluster/node/search/host.py"
-HITS, CHECK = "cluster/front/search/hits.py", "cluster/front/search/index_state.py"
+HITS, CHECK = "cluster/front/search/hits.py", "cluster/front/search/lua/check_index.lua"
 PERMISSIONS = "cluster/front/search/permissions.py"
 ASKING, DEFINING = "tests/search/test_fan_out.py::", "tests/search/test_definitions.py::"
 ON_NODES, FAULTS = "tests/e2e/test_search.py::", "tests/e2e/test_search_faults.py::"

@@ -13,6 +13,7 @@ from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch
 from azimuth.cluster.errors import ConfigError, EngineError
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump
@@ -20,23 +21,7 @@ from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.types import SLOT_COUNT
 
 SCAN_KEYS: Final = 2_000
-# Adds ARGV[2] milliseconds to the expiry times in one page of SCAN. Lua's numbers are exact below 2^53.
-_SHIFT: Final = """
-local by, with_fields = tonumber(ARGV[2]), ARGV[3] == '1'
-local function shifted(at) return at >= 0 and at < 2^52 and string.format('%.0f', at + by) end
-local page = redis.call('SCAN', ARGV[1], 'COUNT', ARGV[4])
-for _, key in ipairs(page[2]) do
-  local at = shifted(redis.call('PEXPIRETIME', key))
-  if at then redis.call('PEXPIREAT', key, at) end
-  if with_fields and redis.call('TYPE', key).ok == 'hash' then
-    for _, field in ipairs(redis.call('HKEYS', key)) do
-      at = shifted(redis.call('HPEXPIRETIME', key, 'FIELDS', 1, field)[1])
-      if at then redis.call('HPEXPIREAT', key, at, 'FIELDS', 1, field) end
-    end
-  end
-end
-return {page[1], #page[2]}
-"""
+_SHIFT: Final = load_lua(__file__, "shift_expiry.lua").decode()
 
 OnKeys = Callable[[int, int], None]  # progress callback; gets the keys that are done, and their total
 

@@ -28,6 +28,7 @@ from azimuth.cluster.control.snapshots.store import write_all
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands, value_digest_commands
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
@@ -39,11 +40,7 @@ BATCH_KEYS: Final = 4096  # large, because each batch waits for one commit on it
 BATCH_BYTES: Final = 1 << 20
 FREE_DATABASE = DATABASES
 NO_PRIMARY: Final = ("127.0.0.1", "1")  # nothing listens there
-# A primary deletes each expired key that SCAN finds.
-_SCAN_SIZES: Final = """redis.call('SELECT', ARGV[1])
-local page, sizes = redis.call('SCAN', ARGV[2], 'COUNT', ARGV[3]), {}
-for at, key in ipairs(page[2]) do sizes[at] = redis.call('MEMORY', 'USAGE', key) or 0 end
-return {page[1], page[2], sizes}"""
+_SCAN_SIZES: Final = load_lua(__file__, "scan_sizes.lua").decode()
 _BULK_BYTES_MAX: Final = 4 << 30
 _REASONS: Final = (
     re.compile(r"Can't handle RDB format version .*"),

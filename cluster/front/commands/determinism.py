@@ -27,234 +27,22 @@ from typing import Final, NamedTuple
 from azimuth.cluster.front.commands import module_rewrites
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.lua_files import load_lua
 
 LOGGED_BYTES_MAX: Final = 64 << 20
 OPTIONS_END: Final = 64  # options are searched for in this many words
 _ABSENT_FIELD: Final = b"\0azimuth.absent\0"
 
-# Each piece of Lua adds functions to `rewrites`. Such a function takes `run`, which executes a command as the
-# caller asked (`call` or `pcall`), and the command's words. It returns the reply, or nil and an error.
-# It must work after `redis.setresp(3)`, where a null leaves a hole in an array and a score is a table.
-_FIELDS: Final = b"""
-function rewrites.hdel(run, words)
-  local name, first = words[1]:lower(), 5
-  if name == 'hdel' then first = 3 elseif name:find('expire') then first = 6 end
-  while first > 5 and first <= #words and tostring(words[first - 2]):lower() ~= 'fields' do
-    first = first + 1
-  end
-  local count = #words - first + 1
-  if count < 2 or first > 3 and tostring(words[first - 1]) ~= tostring(count) then
-    return run(unpack(words))
-  end
-  local may_read = redis.acl_check_cmd('hexists', words[2], '')
-  local groups, filling, total, replies = {}, {}, 0, {}
-  for at = first, #words do
-    local live = may_read and redis.pcall('hexists', words[2], words[at]) == 1
-    if not may_read or not filling[live] or #filling[live] == 4000 then
-      filling[live] = {}
-      groups[#groups + 1] = filling[live]
-    end
-    table.insert(filling[live], at)
-  end
-  for _, group in ipairs(groups) do
-    local part = {unpack(words, 1, first - 1)}
-    if first > 3 then part[first - 1] = #group end
-    for place, at in ipairs(group) do part[first + place - 1] = words[at] end
-    local reply = run(unpack(part))
-    if type(reply) == 'number' then total = total + reply
-    elseif reply.err then return reply
-    else for place, at in ipairs(group) do replies[at - first + 1] = reply[place] end end
-  end
-  return first == 3 and total or replies
-end
-for name in ('hgetdel hpersist hexpire hexpireat hpexpire hpexpireat'):gmatch('%a+') do
-  rewrites[name] = rewrites.hdel
-end
-"""
-# The engine itself reports a wrong number of arguments and missing rights: such a command `is_refused`.
-# `lacks` takes the commands that a rewrite needs, and `too_large` the array that it would log.
-_HELPERS: Final = b"""
-local function is_refused(words, least, most)
-  return #words < least or #words > (most or #words) or not redis.acl_check_cmd(unpack(words))
-end
-local function lacks(words, ...)
-  for _, needed in ipairs{...} do
-    if not redis.acl_check_cmd(unpack(needed)) then
-      return 'NOPERM To give all replicas the same result, this ' .. words[1]:upper() .. ' also runs '
-        .. needed[1]:upper() .. ': grant the user +' .. needed[1] .. ' and access to the key'
-    end
-  end
-end
-local function too_large(words, items, overhead, more)
-  local bytes = 0
-  for _, item in pairs(items) do bytes = bytes + #(item or '') + overhead end
-  for _, item in pairs(more or {}) do bytes = bytes + #item end
-  return bytes > %d and 'ERR The result of this ' .. words[1]:upper() .. ' has to be logged by value and is
-    larger than %d MB: '
-end
-local function in_chunks(name, key, items)
-  for at = 1, #items, 4000 do redis.call(name, key, unpack(items, at, math.min(at + 3999, #items))) end
-end
-""" % (LOGGED_BYTES_MAX, LOGGED_BYTES_MAX >> 20)
-# HLEN counts the expired fields that are still stored, HKEYS does not. A script cannot find out its own
-# database, so only a command that runs `alone` may select another one.
-_COPY: Final = b"""
-function rewrites.copy(run, words, alone)
-  if is_refused(words, 3) then return run(unpack(words)) end
-  local from, to, database = words[2], words[3]
-  local refusal = lacks(words, {'type', from})
-  if not refusal and redis.call('type', from).ok ~= 'hash' then return run(unpack(words)) end
-  refusal = refusal or lacks(words, {'hlen', from}, {'hkeys', from})
-  if refusal then return nil, refusal end
-  local fields = redis.call('hkeys', from)
-  if #fields == redis.call('hlen', from) then return run(unpack(words)) end
-  for at = 4, #words do
-    if tostring(words[at]):lower() == 'db' then database = words[at + 1] end
-  end
-  if database and not alone then
-    return nil, 'TRYAGAIN The hash has expired fields that are not removed yet: retry, or send COPY with DB
-      outside a script'
-  end
-  refusal = lacks(words, {'hget', from, ''}, {'hpexpiretime', from, 'fields', 1, ''}, {'pexpiretime', from},
-    {'del', to}, {'hset', to, '', ''}, {'hpexpireat', to, 0, 'fields', 1, ''}, {'pexpireat', to, 0})
-    or database and lacks(words, {'select', database})
-  if refusal then return nil, refusal end
-  local items, times, key_time = {}, {}, redis.call('pexpiretime', from)
-  for at, field in ipairs(fields) do
-    items[2 * at - 1], items[2 * at] = field, redis.call('hget', from, field)
-    times[at] = redis.call('hpexpiretime', from, 'fields', 1, field)[1]
-  end
-  refusal = too_large(words, items, 64 + #tostring(to), fields)
-  if refusal then return nil, refusal .. 'retry when its expired fields are removed' end
-  local reply = run(unpack(words))
-  if reply ~= 1 then return reply end
-  if database then redis.call('select', database) end
-  redis.call('del', to)
-  in_chunks('hset', to, items)
-  for at, field in ipairs(fields) do
-    if times[at] >= 0 then redis.call('hpexpireat', to, ('%.0f'):format(times[at]), 'fields', 1, field) end
-  end
-  if key_time >= 0 then redis.call('pexpireat', to, ('%.0f'):format(key_time)) end
-  return reply
-end
-"""
-# The engine logs an HDEL of the expired fields first. If the hash has no others, that deletes the key on a
-# replica, and its expiry time with it. Lua cannot pass more than 8,000 arguments.
-_KEEP_TTL: Final = b"""
-function rewrites.hsetex(run, words)
-  local key, keeps = words[2], false
-  for at = 3, #words do
-    local option = tostring(words[at]):lower()
-    if option == 'fields' then break end
-    keeps = keeps or option == 'keepttl'
-  end
-  if keeps and #words > 7807 then
-    return nil, 'ERR HSETEX with KEEPTTL takes at most 3900 fields: send them in several commands'
-  end
-  if not keeps or is_refused(words, 6) then return run(unpack(words)) end
-  local refusal = lacks(words, {'hlen', key}, {'hkeys', key})
-  if refusal then return nil, refusal end
-  local stored = redis.pcall('hlen', key)
-  if type(stored) ~= 'number' or stored == 0 or stored > #words or #redis.call('hkeys', key) > 0 then
-    return run(unpack(words))
-  end
-  refusal = lacks(words, {'pexpiretime', key}, {'pexpireat', key, 0})
-  if refusal then return nil, refusal end
-  local reply, key_time = run(unpack(words)), redis.call('pexpiretime', key)
-  if reply == 1 and key_time >= 0 then redis.call('pexpireat', key, ('%.0f'):format(key_time)) end
-  return reply
-end
-"""
-# The SORT without STORE only measures the result: it compares by locale, and STORE compares bytes. An empty
-# result is logged as DEL, because a DEL after the SORT would change nothing and so would not be logged.
-_SORT: Final = b"""
-function rewrites.sort(run, words)
-  if is_refused(words, 2) then return run(unpack(words)) end
-  local preview, seen, at, to = {words[1], words[2], 'get', '#'}, {}, 3
-  while at <= #words do
-    local option = tostring(words[at]):lower()
-    local last = at + (({by = 1, get = 1, store = 1, limit = 2})[option] or 0)
-    if last > #words then return run(unpack(words)) end
-    if option == 'store' then to = words[last] else
-      for each = at, last do preview[#preview + 1] = words[each] end
-    end
-    if (option == 'by' or option == 'get') and tostring(words[last]):find('*', 1, true) then
-      seen[option], seen.field = true, seen.field or words[last]:find('->', 1, true)
-    end
-    seen.alpha, at = seen.alpha or option == 'alpha', last + 1
-  end
-  if not (to and (seen.field or seen.by and seen.alpha)) then return run(unpack(words)) end
-  local refusal = lacks(words, {'lrange', to, 0, -1}, {'del', to}, {'rpush', to, ''})
-  if refusal then return nil, refusal end
-  local rows = redis.pcall(unpack(preview))
-  if not next(rows) then redis.call('del', to) return 0 end
-  refusal = not rows.err and too_large(words, rows, 16 + #tostring(to) / 4000)
-  if refusal then return nil, refusal .. 'store it in parts with LIMIT' end
-  local reply = run(unpack(words))
-  if type(reply) ~= 'number' then return reply end
-  rows = redis.call('lrange', to, 0, -1)
-  redis.call('del', to)
-  in_chunks('rpush', to, rows)
-  return reply
-end
-"""
-_RANGE: Final = b"""
-function rewrites.zrangestore(run, words)
-  local stores, seen = words[1]:lower() == 'zrangestore', {}
-  local to, from = words[2], words[stores and 3 or 2]
-  for at = 6, #words do seen[tostring(words[at]):lower()] = at end
-  local from_end = seen.limit and tostring(words[seen.limit + 1]):find('^-')
-  local is_safe = stores and (seen.withscores or not (seen.bylex or from_end))
-  if is_safe or is_refused(words, 4, not stores and 4) then return run(unpack(words)) end
-  local refusal = lacks(words, {'zrange', from, 0, 0}, {'zscore', from, ''})
-  if refusal then return nil, refusal end
-  local function score(member)
-    local found = redis.call('zscore', from, member)
-    return type(found) == 'table' and ('%.17g'):format(found.double) or found
-  end
-  local lowest = redis.pcall('zrange', from, 0, 0)[1]
-  if not lowest or not from_end and score(lowest) == score(redis.call('zrange', from, -1, -1)[1]) then
-    return run(unpack(words))
-  end
-  local members, items = stores and redis.pcall('zrange', unpack(words, 3))
-    or redis.pcall('zrange', from, words[3], words[4], 'bylex'), {}
-  if members.err then return run(unpack(words)) end
-  refusal = too_large(words, members, 48 + #tostring(to) / 2000)
-  refusal = refusal and refusal .. 'use a smaller range'
-    or stores and lacks(words, {'del', to}, {'zadd', to, 0, ''})
-    or not stores and lacks(words, {'zrem', to, ''})
-  if refusal then return nil, refusal end
-  if not stores then in_chunks('zrem', to, members) return #members end
-  for at, member in ipairs(members) do items[2 * at - 1], items[2 * at] = score(member), member end
-  local reply = #members > 0 and run(unpack(words)) or 0
-  if type(reply) ~= 'number' then return reply end
-  redis.call('del', to)
-  in_chunks('zadd', to, items)
-  return #members
-end
-rewrites.zremrangebylex = rewrites.zrangestore
-"""
-_RUN_ALONE: Final = b"""
-local reply, refusal = rewrites[ARGV[1]:lower()](redis.pcall, ARGV, true)
-if refusal then return {err = refusal} end
-if type(reply) == 'table' and reply.err then
-  reply.err = reply.err:gsub('^ERR ACL failure in script:', 'NOPERM')
-end
-return reply
-"""
-# For the wrapper of key_guard.py. The engine reports arguments that are neither strings nor numbers.
-CHECK_IN_SCRIPT: Final = b"""
-local rewrite = type(name) == 'string' and rewrites[name:lower()]
-if rewrite then
-  local words = {...}
-  for at = 2, select('#', ...) do
-    if type(words[at]) ~= 'string' and type(words[at]) ~= 'number' then return here(call, ...) end
-  end
-  local reply, refusal = rewrite(function(...) return here(call, ...) end, words)
-  if refusal then return call == redis.pcall and {err = refusal} or here(error, {err = refusal}) end
-  return reply
-end
-"""
+_FIELDS: Final = load_lua(__file__, "lua/rewrites/hash_fields.lua")
+_HELPERS: Final = load_lua(
+    __file__, "lua/rewrites/helpers.lua", BYTES_MAX=LOGGED_BYTES_MAX, MB_MAX=LOGGED_BYTES_MAX >> 20
+)
+_COPY: Final = load_lua(__file__, "lua/rewrites/copy.lua")
+_KEEP_TTL: Final = load_lua(__file__, "lua/rewrites/keep_ttl.lua")
+_SORT: Final = load_lua(__file__, "lua/rewrites/sort.lua")
+_RANGE: Final = load_lua(__file__, "lua/rewrites/lex_range.lua")
+_RUN_ALONE: Final = load_lua(__file__, "lua/rewrites/run_alone.lua")
+CHECK_IN_SCRIPT: Final = load_lua(__file__, "lua/script/check_rewrites.lua")
 
 
 def _first_field(args: Sequence[bytes]) -> int:
@@ -325,12 +113,12 @@ def _rule(name: str, table: CommandTable) -> _Rule | None:
 
 
 def _definitions(pieces: Collection[bytes]) -> bytes:
-    helpers = _HELPERS if any(piece != _FIELDS for piece in pieces) else b""
-    return b"local rewrites = {}" + helpers + b"".join(sorted(pieces))
+    helpers = [_HELPERS] if any(piece != _FIELDS for piece in pieces) else []
+    return b" ".join([b"local rewrites = {}", *helpers, *sorted(pieces)])
 
 
 _SCRIPTS: Final = {
-    rule.lua: b" ".join((_definitions([rule.lua]) + _RUN_ALONE).split())
+    rule.lua: _definitions([rule.lua]) + b" " + _RUN_ALONE
     for rules in (_RULES, module_rewrites.RULES, module_rewrites.VALKEY_JSON_RULES)
     for rule in rules.values()
 }

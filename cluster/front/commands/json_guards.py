@@ -22,160 +22,17 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from azimuth.cluster.lua_files import load_lua
+
 PATH_PARTS_MAX: Final = 1_000  # occurrences of . [ ( & and |; as in translation.c
 _INDEXES: Final = re.compile(rb"\[([-\d ,:]{19,})")
 _19_DIGITS: Final = re.compile(rb"\d{19}")
 
-# \124 is |, which an ACL rule that names the script must not contain.
-OVERSIZED_PATH: Final = b"""
-local function oversized_path(path)
-  path = tostring(path)
-  if #path > PARTS_MAX and #path:gsub('[^.[(&\\124]+', '') > PARTS_MAX then
-    return 'ERR the path has more than PARTS_MAX steps and operators, which can crash RedisJSON'
-  end
-  for indexes in path:gmatch('%[([-%d ,:]+)') do
-    if indexes:find(('%d'):rep(19)) then return 'ERR array index out of range: it has more than 18 digits' end
-  end
-end
-""".replace(b"PARTS_MAX", b"%d" % PATH_PARTS_MAX)
-FROM_ROOT: Final = b"""
-local function from_root(path)
-  path = tostring(path)
-  if path == '.' or path == '$' then return '$' end
-  return (path:find('^%$[.[]') and '' or path:find('^%.') and '$' or '$.') .. path
-end
-"""
-# Each function returns an error or nil. `nested_matches` looks for a match of type `inner_type` inside
-# another match. The path's last step would find it, so it searches the matches for that step.
-# `unsafe_path` has the checks that apply to every update.
-PATH_CHECKS: Final = (
-    OVERSIZED_PATH
-    + FROM_ROOT
-    + rb"""
-local function nested_matches(words, key, path, inner_type)
-  path = from_root(path)
-  if not path:find('..', 1, true) then return end
-  local refusal = lacks(words, {'json.type', key})
-  if refusal then return refusal end
-  local step = path:match('%.([%w_-]+)$') or path:match('%[%d+%]$') or path:match("%['[^'\\]+'%]$")
-    or path:match('%["[^"\\]+"%]$') or '*'
-  local types = redis.pcall('json.type', key, path .. '..' .. step)
-  if types and types.err then types = redis.pcall('json.type', key, path .. '..*') end
-  if types and not types.err and cjson.encode(types):find('"' .. inner_type .. '"') then
-    return 'ERR ' .. words[1]:upper() .. ' is refused: matches of the path may lie inside each other, which
-      can crash RedisJSON; use paths without .. and update the innermost values first'
-  end
-end
-local function has_numbered_member(key, path)
-  for _, names in pairs(redis.pcall('json.objkeys', key, path) or {}) do
-    for _, name in ipairs(type(names) == 'table' and names or {}) do
-      if name:find('^%d+$') and tonumber(name) < #names then return true end
-    end
-  end
-end
-local function unsafe_path(words, key, path)
-  if oversized_path(path) then return oversized_path(path) end
-  path = from_root(path)
-  for at in path:gmatch('()%[ *%?') do
-    local refusal = lacks(words, {'json.objkeys', key})
-    if refusal then return refusal end
-    local parent, dots = path:sub(1, at - 1):match('^(.-)([. ]*)$')
-    if has_numbered_member(key, parent)
-      or dots:find('%.%.') and has_numbered_member(key, parent .. '..*') then
-      return 'ERR ' .. words[1]:upper() .. ' is refused: a filter on an object whose members are named by
-        numbers selects the wrong member, which can crash RedisJSON; name the members in the path'
-    end
-  end
-end
-"""
+READS: Final = load_lua(__file__, "lua/rewrites/json_reads.lua", PATH_PARTS_MAX=PATH_PARTS_MAX)
+IN_PLACE_UPDATES: Final = load_lua(
+    __file__, "lua/rewrites/json_in_place_updates.lua", PATH_PARTS_MAX=PATH_PARTS_MAX
 )
-# The end of a rewrite. It runs the update `words`, and logs the whole document `key` if the update fails.
-RUN_AND_LOG_FAILURE: Final = b"""
-  local reply = redis.pcall(unpack(words))
-  if type(reply) ~= 'table' or not reply.err then return reply end
-  local document = redis.pcall('json.get', key)
-  if type(document) == 'string' and redis.pcall('json.set', key, '$', document).err then
-    local expiry = ('%.0f'):format(math.max(0, redis.call('pexpiretime', key)))
-    redis.call('restore', key, expiry, redis.call('dump', key), 'replace', 'absttl')
-  end
-  return nil, reply.err
-"""
-READS: Final = (
-    OVERSIZED_PATH
-    + b"""
-rewrites['json.get'] = function(run, words)
-  local name = words[1]:lower()
-  local first = name == 'json.debug' and 4 or 3
-  for at = first, name == 'json.get' and #words or first do
-    if oversized_path(words[at]) then return nil, oversized_path(words[at]) end
-  end
-  return run(unpack(words))
-end
-for name in ('arrindex arrlen debug objkeys objlen resp strlen type'):gmatch('%a+') do
-  rewrites['json.' .. name] = rewrites['json.get']
-end
-"""
-)
-IN_PLACE_UPDATES: Final = (
-    PATH_CHECKS
-    + b"""
-rewrites['json.del'] = function(run, words)
-  local has_path = not is_refused(words, words[1]:lower() == 'json.strappend' and 4 or 3)
-  local refusal = has_path and unsafe_path(words, words[2], words[3])
-  if refusal then return nil, refusal end
-  return run(unpack(words))
-end
-for name in ('arrappend clear forget strappend toggle'):gmatch('%a+') do
-  rewrites['json.' .. name] = rewrites['json.del']
-end
-"""
-)
-# `overlaps` records an update in a tree of the paths' leading names and indexes. A node has the entry 1 if
-# an earlier update replaces its structure, and 2 if such an update is at or below it.
-OVERLAPS: Final = rb"""
-local function overlaps(node, path, replaces)
-  local at = 2
-  while true do
-    if node[1] then return true end
-    local step, after
-    for _, form in ipairs{'^%.([^%s.*[]+)()', '^%[(%d+)%]()', "^%['([^'\\]*)'%]()", '^%["([^"\\]*)"%]()'} do
-      if not step then step, after = path:match(form, at) end
-    end
-    if not step and node[2] and at <= #path then return true end
-    node[2] = node[2] or replaces
-    if not step then node[1] = replaces return false end
-    node[step] = node[step] or {}
-    node, at = node[step], after
-  end
-end
-"""
-SET_VALUES: Final = (
-    PATH_CHECKS
-    + OVERLAPS
-    + rb"""
-rewrites['json.set'] = function(run, words)
-  if #words > 7900 then
-    return nil, 'ERR JSON.MSET that repeats a key or has .. or a filter in a path takes at most 2600
-      updates: send several commands'
-  end
-  if is_refused(words, 4) then return run(unpack(words)) end
-  local trees = {}
-  for at = 2, words[1]:lower() == 'json.mset' and #words - 2 or 2, 3 do
-    local key, path = words[at], from_root(words[at + 1])
-    local has_array, name = tostring(words[at + 2]):find('[', 1, true), tostring(key)
-    local refusal = unsafe_path(words, key, path) or has_array and nested_matches(words, key, path, '%a+')
-    if refusal then return nil, refusal end
-    trees[name] = trees[name] or {}
-    if overlaps(trees[name], path, has_array or path == '$') then
-      return nil, 'ERR JSON.MSET is refused: two paths of one key may overlap, which can crash RedisJSON; send
-        one JSON.SET for each path, in a transaction'
-    end
-  end
-  return run(unpack(words))
-end
-rewrites['json.merge'], rewrites['json.mset'] = rewrites['json.set'], rewrites['json.set']
-"""
-)
+SET_VALUES: Final = load_lua(__file__, "lua/rewrites/json_set.lua", PATH_PARTS_MAX=PATH_PARTS_MAX)
 
 
 def _may_be_oversized(path: bytes) -> bool:

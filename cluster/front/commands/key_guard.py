@@ -23,6 +23,7 @@ from azimuth.cluster.front.commands import determinism, script_limits
 from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.lua_files import LuaTemplate, load_lua
 
 TEXT_BYTES_MAX: Final = 256 << 10  # analysis takes up to 0.1 s, in which the node sends no heartbeat
 _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
@@ -40,194 +41,15 @@ _SET: Final = re.compile(rb"\s*=(?!=)")
 # In `redis.call, x = …` it is unclear whether `redis.call` is assigned or is an element of a table.
 _FIELD: Final = re.compile(rb"\s*\.\s*(?!p?call\s*(?=,)%b)\w" % _ASSIGNED.pattern)
 
-_GUARD: Final = b"""
-local azimuth_keys, azimuth_calls do
-  local home, slots, mark, passed, found, ask
-  local function tag_of(key) return key:match('^[^{]*{([^}]+)}') or key end
-  local function begin(keys) passed = keys[1] and tag_of(keys[1]) home = passed or false end
-  %b
-  function azimuth_keys(call, here, one_key)
-    if home == nil or call ~= redis.call and call ~= redis.pcall then return call end
-    return function(...)
-      local name, key = ...
-      %b
-      return here(call, ...)
-    end
-  end
-end
-"""
-_CHECK_KEYS: Final = b"""
-local refusal
-if one_key then refusal = judge(key) else refusal = judge_all({...}) end
-if refusal then return call == redis.pcall and {err = refusal} or here(error, {err = refusal}) end
-"""
-# Without permission for INFO, a library invents a mark, which is lost with its engine like the real one.
-_CHECK_CURSOR: Final = b"""
-local at = not one_key and cursor_at[tostring(name):lower()]
-if at then
-  if not mark then
-    local _, run_id = ask()
-    if run_id == false then
-      local now = redis.acl_check_cmd('time') and redis.call('time') or {}
-      run_id = redis.sha1hex(tostring(now) .. table.concat(now))
-    end
-    mark = run_id and mark_of(run_id)
-  end
-  return scan(mark, at, here, call, ...)
-end
-"""
-# A key with the hash tag of KEYS[1] passes at once. If the slots are unknown, so does a key that exists.
-_JUDGE: Final = b"""
-local function slot_of(tag)
-  local crc, xor, band, shift = 0, bit.bxor, bit.band, bit.rshift
-  for at = 1, #tag do
-    local x = xor(shift(crc, 8), tag:byte(at))
-    x = xor(x, shift(x, 4))
-    crc = band(xor(crc * 256, x * 4096, x * 32, x), 65535)
-  end
-  return crc % 16384
-end
-local function judge(key)
-  if type(key) == 'number' then key = ('%.17g'):format(key) elseif type(key) ~= 'string' then return end
-  local tag = tag_of(key)
-  if tag == home or tag == passed then return end
-  local slot = slot_of(tag)
-  slots = slots or ask()
-  for first, last in slots:gmatch('(%d+)-(%d+)') do
-    if slot >= first + 0 and slot <= last + 0 then passed = tag return end
-  end
-  if home and slot == slot_of(home) then return end
-  local refusal = 'ERR Attempted to access a non local key in a cluster node'
-  if slots ~= '?' then return refusal end
-  if found[slot] then return end
-  if not redis.acl_check_cmd('exists', key) or redis.call('exists', key) == 0 then
-    return refusal .. ', or one that may be: pass a key of its slot to FCALL, or use Valkey and a user
-      with +info'
-  end
-  found[slot] = true
-end
-"""
-# `shapes`: see `_shape`.
-_JUDGE_ALL: Final = b"""
-local function judge_all(words)
-  local shapes, name = '$SHAPES', tostring(words[1]):lower()
-  local at = shapes:find(' ' .. name .. '=', 1, true)
-  if not at then return end
-  for kind, first, last, step in shapes:match('=(%S*)', at):gmatch('(%a)(%d+),(-?%d+),(%d+)') do
-    first, last = first + 1, last + 1
-    if kind == 'n' then
-      first, last = first + 1, first + (tonumber(words[first]) or 0) * step
-    elseif kind == 's' then
-      while words[first] and tostring(words[first]):lower() ~= 'streams' do first = first + 1 end
-      first, last = first + 1, (first + #words) / 2
-    elseif last <= 0 then
-      last = #words + last
-    end
-    for at = first, math.min(last, #words), step do
-      local refusal = judge(words[at])
-      if refusal then return refusal end
-    end
-  end
-  at = 3
-  while (name == 'sort' or name == 'sort_ro') and at < #words do
-    local option, word = tostring(words[at]):upper(), tostring(words[at + 1])
-    local is_pattern = option == 'BY' or option == 'GET'
-    if option == 'STORE' and judge(word) then return judge(word) end
-    if is_pattern and word:find('*', 1, true) then
-      local tag = word:match('^[^{*]*{([^}*]+)}')
-      if not tag or slot_of(tag) ~= slot_of(tag_of(tostring(words[2]))) then
-        return 'ERR ' .. option .. ' option of SORT denied in Cluster mode when keys formed by the pattern
-          may be in different slots.'
-      end
-    end
-    at = at + ((is_pattern or option == 'STORE') and 2 or 1)
-  end
-end
-"""
-_BEGIN_SCRIPT: Final = b"begin(KEYS) mark, slots = table.remove(ARGV):match(' (%d+) (%S*)$')"
-# `ask` returns the slots and the `run_id`. Azimuth's engines have no TCP port, and Redis has no INFO field
-# that can carry the slots.
-_BEGIN_LIBRARY: Final = b"""
-function ask()
-  local command = 'info'
-  if not redis.acl_check_cmd(command) then return '?', false end
-  local text = redis.call(command, 'server')
-  if type(text) == 'table' then text = text.verbatim_string.string end
-  local at = text:find(';slots=', 1, true)
-  local told = at and text:match('=([%d,-]*)', at)
-    or text:find('tcp_port:0', 1, true) and not text:find('valkey_version:', 1, true) and '?'
-  return told or '0-16383', told and text:match(':(%x+)', text:find('run_id:', 1, true)) or nil
-end
-function azimuth_calls(register, on_call)
-  local function begun(callback)
-    return function(keys, args)
-      begin(keys)
-      slots, found = nil, {}
-      if on_call then on_call() end
-      return callback(keys, args)
-    end
-  end
-  return function(...)
-    local spec, callback, more = ...
-    if callback and not more then return register(spec, begun(callback)) end
-    if spec and spec.callback then spec.callback = begun(spec.callback) end
-    return register(...)
-  end
-end
-"""
-# Local variables shadow the globals, also for code that is compiled later. While a library loads, the engine
-# gives it a different `redis`, and no other global.
-_REPLACE: Final = b"""
-local function azimuth_all() return _G end
-local redis, server, _G, getfenv, load, loadstring = redis do
-  local first, loading = redis
-  local function replace()
-    if _G then return end
-    local real = azimuth_all()
-    local function copy(from)
-      local to = {}
-      for name, value in pairs(from) do to[name] = value end
-      return setmetatable(to, {__index = from, __newindex = from})
-    end
-    local function here(f, ...) return f(...) end
-    if loading then setmetatable(loading, {__index = first, __newindex = first}) end
-    redis, _G = copy(real.redis), copy(real)
-    server, redis.call, redis.pcall = redis, azimuth_keys(redis.call, here), azimuth_keys(redis.pcall, here)
-    function getfenv(of)
-      local found = real.getfenv(type(of) == 'number' and of > 0 and of + 1 or of or 2)
-      return rawget(found, 'redis') == real.redis and _G or getmetatable(found)
-        and getmetatable(found).__index == real and _G or found
-    end
-    function loadstring(text, name)
-      local chunk, why = real.loadstring(text, name)
-      if not chunk then return chunk, why end
-      local head = 'local redis, server, _G, getfenv, load, loadstring = ... return function(...) '
-      chunk = real.loadstring(head .. text .. '\\nend', name or text)
-      return chunk(redis, server, _G, getfenv, load, loadstring)
-    end
-    function load(read, name)
-      local pieces = {}
-      for piece in read do
-        if piece == '' then break end
-        pieces[#pieces + 1] = piece
-      end
-      return loadstring(table.concat(pieces), name or '=(load)')
-    end
-    _G.redis, _G._G, _G.load, _G.loadstring = redis, _G, load, loadstring
-    for name, ours in pairs{server = server, getfenv = getfenv} do
-      if rawget(_G, name) then _G[name] = ours end
-    end
-  end
-  %b
-end
-"""
-_WHILE_LOADING: Final = b"""
-loading = {register_function = azimuth_calls(redis.register_function, replace)}
-local names = 'log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM'
-if %b then names = names .. ' SERVER_NAME VALKEY_VERSION VALKEY_VERSION_NUM' end
-for name in names:gmatch('%%S+') do loading[name] = redis[name] end
-redis, server = loading, loading
-"""
+_GUARD: Final = LuaTemplate(__file__, "lua/script/guard.lua")
+_CHECK_KEYS: Final = load_lua(__file__, "lua/script/check_keys.lua")
+_CHECK_CURSOR: Final = load_lua(__file__, "lua/script/check_cursor.lua")
+_JUDGE: Final = load_lua(__file__, "lua/script/one_key.lua")
+_JUDGE_ALL: Final = LuaTemplate(__file__, "lua/script/all_keys.lua")
+_BEGIN_SCRIPT: Final = load_lua(__file__, "lua/script/begin_script.lua")
+_BEGIN_LIBRARY: Final = load_lua(__file__, "lua/script/begin_library.lua")
+_REPLACE: Final = LuaTemplate(__file__, "lua/script/replace_api.lua")
+_WHILE_LOADING: Final = LuaTemplate(__file__, "lua/script/while_loading.lua")
 
 
 def slots_text(slots: Iterable[SlotRange]) -> str:
@@ -316,30 +138,30 @@ def _wrappers(
     * `rewritten` names the commands that may have to be made deterministic, or checked against a limit.
     * `keys` enables the check that rejects keys of other shards.
     """
-    parts, checks = _BEGIN_LIBRARY if library else _BEGIN_SCRIPT, b""
+    parts, checks = [_BEGIN_LIBRARY if library else _BEGIN_SCRIPT], []
     if keys:
         shapes = "".join(
             f" {name}={shape}" for name in sorted(commands) if (shape := _shape(table.specs[name]))
         )
-        parts += _JUDGE + (_JUDGE_ALL.replace(b"$SHAPES", shapes.encode()) if commands else b"")
-        checks += _CHECK_KEYS
+        parts += [_JUDGE, _JUDGE_ALL.fill(SHAPES=shapes) if commands else b""]
+        checks.append(_CHECK_KEYS)
     if commands & cursors.CURSOR_AT.keys():
-        parts += cursors.IN_LUA
-        checks += _CHECK_CURSOR
+        parts.append(cursors.IN_LUA)
+        checks.append(_CHECK_CURSOR)
     if limits := script_limits.for_scripts(rewritten, table):
-        parts += limits
-        checks += script_limits.CHECK_IN_SCRIPT
+        parts.append(limits)
+        checks.append(script_limits.CHECK_IN_SCRIPT)
     if rewrites := determinism.for_scripts(rewritten, table):
-        parts += rewrites
-        checks += determinism.CHECK_IN_SCRIPT
-    return _GUARD % (parts, checks)
+        parts.append(rewrites)
+        checks.append(determinism.CHECK_IN_SCRIPT)
+    return _GUARD.fill(HELPERS=b" ".join(parts), CHECKS=b" ".join(checks))
 
 
 def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -> bytes:
     for_valkey = b"true" if b".VALKEY_VERSION" in code or b".SERVER_NAME" in code else b"false"
-    replace = _REPLACE % (_WHILE_LOADING % for_valkey if library else b"replace()")
+    replace = _REPLACE.fill(START=_WHILE_LOADING.fill(FOR_VALKEY=for_valkey) if library else b"replace()")
     names = set(table.specs)
-    return lua.prelude(_wrappers(names, names, table, library=library, keys=keys) + replace) + code
+    return lua.prelude(_wrappers(names, names, table, library=library, keys=keys), replace) + code
 
 
 def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:

@@ -26,8 +26,9 @@ from azimuth.cluster.front.commands import filter_guards, json_guards, valkey_js
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_elements
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import encode_array, encode_command, encode_integer, encode_null
+from azimuth.cluster.lua_files import LuaTemplate, load_lua
 
-_MATCHES_SEVERAL: Final = re.compile(rb"[*,:?]|\.\.")  # as in _PARTIAL_UPDATE, and in translation.c
+_MATCHES_SEVERAL: Final = re.compile(rb"[*,:?]|\.\.")  # as in json_partial_updates.lua and translation.c
 _NUMERIC: Final = ("json.numincrby", "json.nummultby", "json.numpowby")
 PARTIAL_UPDATES: Final = ("json.arrinsert", "json.arrpop", "json.arrtrim", *_NUMERIC)
 JSON_SETS: Final = ("json.set", "json.merge", "json.mset")
@@ -42,96 +43,13 @@ FILTER_INSERTS: Final = ("bf.insert", "cf.insert", "cf.insertnx")
 _BOOLEANS: Final = {b":-1\r\n": b"#f\r\n", b":0\r\n": b"#f\r\n", b":1\r\n": b"#t\r\n"}
 _INVALID: Final = b"\xff["  # neither a JSON path, nor a number, nor an option
 
-# One call for each key, so that the engine also tracks each key for client-side caching.
-_EACH_KEY: Final = (
-    json_guards.OVERSIZED_PATH
-    + b"""
-rewrites['json.mget'] = function(run, words)
-  if oversized_path(words[#words]) then return nil, oversized_path(words[#words]) end
-  if #words < 4 then return run(unpack(words)) end
-  local replies = {}
-  for at = 2, #words - 1 do
-    local reply = run(words[1], words[at], words[#words])
-    if reply.err then return reply end
-    replies[at - 1] = reply[1]
-  end
-  return replies
-end
-"""
+_EACH_KEY: Final = load_lua(__file__, "lua/rewrites/json_mget.lua", PATH_PARTS_MAX=json_guards.PATH_PARTS_MAX)
+_MERGE_SOURCES: Final = load_lua(__file__, "lua/rewrites/merge_sketches.lua")
+_PARTIAL_UPDATE: Final = load_lua(
+    __file__, "lua/rewrites/json_partial_updates.lua", PATH_PARTS_MAX=json_guards.PATH_PARTS_MAX
 )
-_MERGE_SOURCES: Final = b"""
-rewrites['cms.merge'] = function(run, words)
-  if is_refused(words, 4) then return run(unpack(words)) end
-  local count = tonumber(words[3])
-  if count and (count < 1 or count > #words - 3) then return nil, 'CMS: wrong number of keys' end
-  for at = 4, 3 + (count or 0) do
-    local key = words[at]
-    if not (redis.acl_check_cmd('cms.info', key) or redis.acl_check_cmd('cms.merge', key, 1, key)) then
-      return nil, 'NOPERM No permissions to access a key'
-    end
-  end
-  return run(unpack(words))
-end
-"""
-# A sum can overflow only if the increment is at least half the distance between the two largest doubles.
-_PARTIAL_UPDATE: Final = (
-    json_guards.PATH_CHECKS
-    + b"""
-rewrites['json.arrpop'] = function(run, words)
-  local name, key, path = words[1]:lower(), words[2], tostring(words[3])
-  if name == 'json.arrpop' and path:lower() == 'format' and words[4] then
-    return nil, "ERR 'json.arrpop' with FORMAT is refused: replicas would not execute it; omit the option"
-  end
-  local unsafe = not is_refused(words, 3) and unsafe_path(words, key, path)
-  if unsafe then return nil, unsafe end
-  local is_safe = not (path:find('[*,:?]') or path:find('..', 1, true))
-    or name == 'json.numincrby' and math.abs(tonumber(words[4]) or 0) < 1e290
-  if is_safe or is_refused(words, 3) then return run(unpack(words)) end
-  local refusal = lacks(words, {'json.get', key}, {'json.set', key, '$', ''})
-    or name:find('arr') and nested_matches(words, key, path, 'array')
-  if refusal then return nil, refusal end
-"""
-    + json_guards.RUN_AND_LOG_FAILURE
-    + b"""
-end
-for name in ('arrinsert arrtrim numincrby nummultby numpowby'):gmatch('%a+') do
-  rewrites['json.' .. name] = rewrites['json.arrpop']
-end
-"""
-)
-_CUCKOO_CHUNK: Final = (
-    filter_guards.CUCKOO_HEADER
-    + b"""
-rewrites['cf.loadchunk'] = function(run, words)
-  if is_refused(words, 4, 4) then return run(unpack(words)) end
-  if tonumber(words[3]) == 1 then
-    local refusal = header_too_big(words)
-    if refusal then return nil, refusal end
-    return run(unpack(words))
-  end
-  local key = words[2]
-  local refusal = lacks(words, {'memory', 'usage', key}, {'pexpiretime', key}, {'dump', key},
-    {'restore', key, 0, ''})
-  refusal = refusal or too_large(words, {''}, redis.call('memory', 'usage', key) or 0)
-  if refusal then return nil, (refusal:gsub(': $', ': add the items again, or import a snapshot')) end
-  local reply = run(unpack(words))
-  if reply.err then return reply end
-  local expiry = ('%.0f'):format(math.max(0, redis.call('pexpiretime', key)))
-  redis.call('restore', key, expiry, redis.call('dump', key), 'replace', 'absttl')
-  return reply
-end
-"""
-)
-# The engine's user decides whether an unknown command is allowed, so a script needs no new edit if that
-# changes.
-_REFUSE: Final = b"""
-for name in ('%b'):gmatch('%%S+') do
-  rewrites[name] = function(run, words)
-    if %b then return run(unpack(words)) end
-    return nil, "ERR '" .. name .. [['%b]]
-  end
-end
-"""
+_CUCKOO_CHUNK: Final = load_lua(__file__, "lua/rewrites/cuckoo_chunk.lua", **filter_guards.SIZE_LIMITS)
+_REFUSE: Final = LuaTemplate(__file__, "lua/rewrites/refuse.lua")
 _IS_ALLOWED: Final = b"redis.acl_check_cmd(unpack(words))"
 _UNKNOWN_IN_SCRIPT: Final = (
     " is refused: unknown to this version of azimuth; allow it with `azimuth commands allow`, and grant it "
@@ -291,6 +209,6 @@ def refusals_in_scripts(names: Collection[str], table: CommandTable) -> set[byte
             by_error.setdefault(error, []).append(spec.name)
     restores = {filter_guards.RESTORED_BLOOM for name in names if may_restore_bloom_filter(name, table)}
     return restores | {
-        _REFUSE % (" ".join(refused).encode(), condition, text.encode())
+        _REFUSE.fill(COMMANDS=" ".join(refused), IS_ALLOWED=condition, REASON=text)
         for (condition, text), refused in by_error.items()
     }

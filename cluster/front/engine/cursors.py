@@ -12,29 +12,10 @@ It consists of one digit for the length of the position, as many digits of the m
 from typing import Final
 
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
+from azimuth.cluster.lua_files import load_lua
 
 CURSOR_AT: Final = {"scan": 1, "hscan": 2, "sscan": 2, "zscan": 2}
-# The same logic for scripts (front/commands/key_guard.py). `mark` is nil on a server that is not Azimuth.
-IN_LUA: Final = b"""
-local cursor_at = {scan = 2, hscan = 3, sscan = 3, zscan = 3}
-local function mark_of(run_id) return tostring(tonumber(run_id:sub(1, 10), 16) + 1e12) end
-local function scan(mark, at, here, call, ...)
-  if not mark then return here(call, ...) end
-  local function marked(place)
-    if #place == 1 then place = '0' .. place end
-    return (#place - 1) .. mark:sub(#place + 1) .. place
-  end
-  local words = {...}
-  local cursor = tostring(words[at])
-  if cursor:find('^[1-9]%d*$') then
-    local place = cursor:sub(-1 - cursor:sub(1, 1))
-    words[at] = marked(place) == cursor and tostring(place + 0) or '0'
-  end
-  local reply = here(call, unpack(words, 1, select('#', ...)))
-  if reply[1] and reply[1] ~= '0' then reply[1] = marked(reply[1]) end
-  return reply
-end
-"""
+IN_LUA: Final = load_lua(__file__, "cursors.lua")
 
 
 def mark_of(run_id: str) -> int:

@@ -13,6 +13,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from azimuth.cluster.lua_files import LuaTemplate, load_lua
+
 NO_CLUSTER: Final = "Can not run script on cluster, 'no-cluster' flag is set."
 PLACE_SETTING: Final = "availability-zone"  # the only free-text setting that an engine shows in INFO
 COMMENT_OR_STRING: Final = (
@@ -37,47 +39,8 @@ _GUARDED: Final = re.compile(
     rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
 )
 
-_INFO: Final = b"""
-local function azimuth_info(call, here)
-  local function told(text)
-    local place = %b
-    place = type(place) == 'table' and place.verbatim_string and place.verbatim_string.string or place
-    place = tostring(place):match('azimuth(;[^\\r]*)') or ''
-    return (text:gsub('\\n([%%w_]+):[^\\r\\n]*', function(name)
-      local value = place:match(';' .. name .. '=([^;]*)')
-      return value and '\\n' .. name .. ':' .. value
-    end))
-  end
-  local function pass(reply, ...)
-    if type(reply) == 'string' then reply = told(reply) end
-    local verbatim = type(reply) == 'table' and reply.verbatim_string
-    if verbatim then verbatim.string = told(verbatim.string) end
-    return reply, ...
-  end
-  return function(...) return pass(here(call, ...)) end
-end
-"""
-# `type` and `ipairs` are not available while a library loads. If the user may not run INFO, the function is
-# rejected, as it was in the cluster that loaded it.
-_REGISTERS: Final = b"""
-local function azimuth_register(register)
-  return function(spec, ...)
-    local flags = ... == nil and spec and spec.callback and spec.flags or {}
-    for at = 1, #flags do
-      if flags[at] == 'no-cluster' then
-        local callback = spec.callback
-        spec.callback = function(keys, args)
-          if redis.acl_check_cmd('info') and not redis.call('info', 'server'):find(';cluster_enabled=1') then
-            return callback(keys, args)
-          end
-          return {err = "ERR %b"}
-        end
-      end
-    end
-    return register(spec, ...)
-  end
-end
-""" % NO_CLUSTER.encode()
+_INFO: Final = LuaTemplate(__file__, "info_wrapper.lua")
+_REGISTERS: Final = load_lua(__file__, "register_wrapper.lua", NO_CLUSTER=NO_CLUSTER)
 
 
 def place_text(place: Mapping[str, object]) -> str:
@@ -94,7 +57,7 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
     engine's. `place` returns those values by field name."""
     if not _CALLS_INFO.search(text):
         return text
-    return _wrapped(text, _INFO % f"[==[{place_text(place())}]==]".encode(), registers=False)
+    return _wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False)
 
 
 def library_for_engine(
@@ -109,7 +72,7 @@ def library_for_engine(
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
         return text
-    wrappers = _INFO % b"redis.pcall('info', 'server')" + (_REGISTERS if registers else b"")
+    wrappers = _INFO.fill(PLACE="redis.pcall('info', 'server')") + (b" " + _REGISTERS if registers else b"")
     return _wrapped(text, wrappers, registers=registers)
 
 
@@ -125,8 +88,8 @@ def as_written(text: bytes) -> bytes:
     return head + code
 
 
-def prelude(wrappers: bytes) -> bytes:
-    return _BEGIN + b" ".join(wrappers.split()) + _END
+def prelude(*wrappers: bytes) -> bytes:
+    return _BEGIN + b" ".join(b" ".join(wrappers).split()) + _END
 
 
 def split(text: bytes) -> tuple[bytes, bytes]:

@@ -9,9 +9,9 @@ from typing import Final
 
 import msgpack
 
-from azimuth.cluster.front.search.definition_store import LUA_HELPERS, LUA_STAMP, RECORDED_NAMES
-from azimuth.cluster.front.search.definitions import Definitions, Index
+from azimuth.cluster.front.search.definitions import RECORDS, Definitions, Index
 from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.lua_files import load_lua
 
 DELETED_AT_ONCE: Final = 2_000
 VECTORS_DELETED_AT_ONCE: Final = 100  # while their graph exists
@@ -20,45 +20,12 @@ EMPTIED_DOCUMENTS_MAX: Final = 250_000
 EMPTIED_KEY_BYTES_MAX: Final = 32 << 20
 _TERMS_AT_ONCE: Final = 4_000  # Lua limits the number of arguments
 
-# ARGV: the index, its stamp, the size of a batch, and the commands that create the index if it has a graph.
-# Returns '' if no documents are left, and otherwise a hash of the deleted keys.
-_DELETE: Final = (
-    LUA_HELPERS
-    + LUA_STAMP
-    + RECORDED_NAMES
-    + b"""
-local name, batch = ARGV[1], tonumber(ARGV[3])
-if stamp_of(name) ~= ARGV[2] then return redis.error_reply('TRYAGAIN The index was changed meanwhile') end
-local function documents(run, count)
-  return run('FT.SEARCH', name, '*', 'NOCONTENT', 'WITHOUTCOUNT', 'TIMEOUT', 0, 'LIMIT', 0, count)
-end
-local function unlink(found)
-  for at = 2, #found, 4000 do redis.call('UNLINK', unpack(found, at, math.min(at + 3999, #found))) end
-end
-local function maybe_empty()
-  local info = describe(name)
-  local count = info and tonumber(text(info.indexing)) == 0 and tonumber(text(info.num_docs)) or 0
-  if count < batch or count > %d then return false end
-  local found, bytes = documents(redis.pcall, count + 1), 0
-  for at = 2, #found do bytes = bytes + #found[at] end
-  if found.err or #found > count + 1 or bytes > %d then return false end
-  local commands = cmsgpack.unpack(ARGV[4])
-  for _, alias in ipairs(recorded_names(aliases)) do
-    if text((describe(alias) or {}).index_name) == name and alias ~= name then
-      commands[#commands + 1] = {'FT.ALIASADD', alias, name}
-    end
-  end
-  redis.call('FT.DROPINDEX', name)
-  unlink(found)
-  for _, words in ipairs(commands) do redis.call(unpack(words)) end
-  return true
-end
-if ARGV[4] and maybe_empty() then return '' end
-local found = documents(redis.call, batch)
-unlink(found)
-return #found > batch and redis.sha1hex(table.concat(found, ' ', 2)) or ''
-"""
-    % (EMPTIED_DOCUMENTS_MAX, EMPTIED_KEY_BYTES_MAX)
+_DELETE: Final = load_lua(
+    __file__,
+    "lua/delete_documents.lua",
+    RECORDS=RECORDS,
+    DOCUMENTS_MAX=EMPTIED_DOCUMENTS_MAX,
+    KEY_BYTES_MAX=EMPTIED_KEY_BYTES_MAX,
 )
 
 

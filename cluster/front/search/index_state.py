@@ -17,42 +17,14 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from azimuth.cluster.front.search.definition_store import LUA_HELPERS, LUA_STAMP
+from azimuth.cluster.front.search.definitions import RECORDS
 from azimuth.cluster.front.search.plan import Words
+from azimuth.cluster.lua_files import load_lua
 
 EXPIRY_ROUNDS_MAX: Final = 10  # each deleted match makes room for another, which may have expired too
 
-# ARGV: the index, 1 if queued writes count as filling, and optionally an FT.SEARCH … NOCONTENT.
-_CHECK: Final = (
-    LUA_HELPERS
-    + LUA_STAMP
-    + b"""
-local info = describe(ARGV[1])
-if not info then return '' end
-local policy = redis.pcall('FT.CONFIG', 'GET', 'ON_TIMEOUT')
-if policy[1] and text(policy[1][2]) ~= 'fail' then redis.call('FT.CONFIG', 'SET', 'ON_TIMEOUT', 'FAIL') end
-local function deletes_expired()
-  local found, existing = redis.call(unpack(ARGV, 3)), 0
-  for at = 2, #found, 4000 do
-    existing = existing + redis.call('EXISTS', unpack(found, at, math.min(at + 3999, #found)))
-  end
-  return existing < #found - 1
-end
-local is_filling = tonumber(text(info.indexing or info.backfill_in_progress)) ~= 0
-  or ARGV[2] == '1' and (tonumber(text(info.mutation_queue_size)) or 0) > 0
-if ARGV[3] and not is_filling and redis.call('INFO', 'keyspace'):find('db0:keys=%%d+,expires=[1-9]') then
-  for _ = 1, %d do
-    local is_valid, has_deleted = pcall(deletes_expired)  -- the query itself will report an error
-    if not (is_valid and has_deleted) then break end
-  end
-end
-local name, prefixes = text(info.index_name), {}
-for at, prefix in ipairs(as_map(info.index_definition).prefixes or {}) do prefixes[at] = text(prefix) end
-local filled = tonumber(text(info.percent_indexed or info.backfill_complete_percent)) or 0
-local percent = is_filling and math.floor(100 * filled) or 100
-return cmsgpack.pack({name, stamp_of(name), prefixes, is_filling, percent})
-"""
-    % EXPIRY_ROUNDS_MAX
+_CHECK: Final = load_lua(
+    __file__, "lua/check_index.lua", RECORDS=RECORDS, EXPIRY_ROUNDS_MAX=EXPIRY_ROUNDS_MAX
 )
 
 

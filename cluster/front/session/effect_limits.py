@@ -22,6 +22,7 @@ from typing import Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import Command, encode_command, strict_integer
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 
 # Well below the 72 MB of an entry, because the size of SPOP's effects is an estimate.
@@ -30,22 +31,7 @@ CLAIM_BYTES: Final = 240  # of the longest XCLAIM effect, without the names of k
 _AUTOCLAIM_DEFAULT_COUNT: Final = 100
 _EXPIRY_OPTIONS: Final = frozenset({b"ex", b"px", b"exat", b"pxat"})
 
-# Returns 1 if ARGV[1] random members of the set KEYS[1] have more than ARGV[2] bytes in the log. To pop the
-# whole set is logged as one deletion. The sample grows from one member, so that huge members end it early.
-_POP_IS_TOO_LARGE: Final = b"""
-local count, bytes_max = tonumber(ARGV[1]), tonumber(ARGV[2])
-local size = redis.pcall('SCARD', KEYS[1])
-if type(size) ~= 'number' or count >= size then return 0 end
-local wanted, sampled, bytes = math.min(count, 100000), 0, 0
-while sampled < wanted and bytes <= bytes_max do
-    local more = math.min(sampled + 1, wanted - sampled, 256)
-    for _, member in ipairs(redis.call('SRANDMEMBER', KEYS[1], -more)) do
-        bytes = bytes + #member + 5 + #tostring(#member)
-    end
-    sampled = sampled + more
-end
-return bytes / sampled * count + count / 1024 * (#KEYS[1] + 32) > bytes_max and 1 or 0
-"""
+_POP_IS_TOO_LARGE: Final = load_lua(__file__, "pop_size.lua")
 
 
 def limit_effects(command: Command) -> Command:

@@ -32,21 +32,13 @@ import redis
 from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.live.clients.demo_check import Kind, Op, Outcome, geo_score
 from azimuth.cluster.live.clients.redis_py import classify, connect
+from azimuth.cluster.lua_files import LuaTemplate
 from azimuth.cluster.types import SLOT_COUNT
 
 REPORT_INTERVAL_S = 0.25
 SHARED_KEYS = 2  # number of lists and of counters per shard, each written by all workers
 FAILED_PAUSE_S = 0.01  # after an error, so that a dead shard is not hammered
-# Runs a write command and sets its key's expiry, atomically. A user who may not do both writes nothing.
-WITH_EXPIRY = """
-if not (redis.acl_check_cmd('{command}', KEYS[1], unpack(ARGV))
-    and redis.acl_check_cmd('EXPIRE', KEYS[1], '1')) then
-  return redis.error_reply('NOPERM this user may not run {command} and EXPIRE')
-end
-local reply = redis.call('{command}', KEYS[1], unpack(ARGV))
-redis.call('EXPIRE', KEYS[1], {ttl_s})
-return reply
-"""
+WITH_EXPIRY = LuaTemplate(__file__, "with_expiry.lua")
 
 
 def slot_of(key: str) -> int:
@@ -181,7 +173,7 @@ class ShardWriter(threading.Thread):
     def _write(self, client: Any, command: str, key: str, *arguments: object) -> Callable[[], object]:
         """Return a function that sends a write command for `key`, with an expiry if the job asks for one."""
         if self._expires:
-            return partial(client.eval, WITH_EXPIRY.format(command=command, ttl_s=TTL_S), 1, key, *arguments)
+            return partial(client.eval, WITH_EXPIRY.fill(COMMAND=command, TTL_S=TTL_S), 1, key, *arguments)
         return partial(client.execute_command, command, key, *arguments)
 
     def _string(self, client: Any, turn: int) -> bool:

@@ -13,89 +13,14 @@ Only the effects of a script reach the log, so replicas, followers and the archi
 from collections.abc import Callable
 from typing import Final
 
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.node.following.rewrites import Words, stream_options_end
 
 _STRATEGIES: Final = (b"keepref", b"delref", b"acked")
 _DELIVERIES_MAX: Final = b"%d" % (2**63 - 1)  # what XNACK FATAL sets
-# An id has two numbers of 64 bits, which Lua would round, so ids are compared as padded text.
-_STREAM_LUA: Final = b"""
-local key, groups = KEYS[1], {}
-if redis.call('exists', key) == 0 then return end
-local function sortable(id)
-  local ms, sequence = id:match('^(%d+)-?(%d*)')
-  return ('0'):rep(24 - #ms) .. ms .. ('0'):rep(24 - #sequence) .. sequence
-end
-local function pending(group, id)
-  id = id:find('-', 1, true) and id or id .. '-0'
-  return redis.call('xpending', key, group, id, id, 1)[1]
-end
-local delivered
-for at, info in ipairs(redis.call('xinfo', 'groups', key)) do
-  groups[at] = info[2]
-  if not delivered or sortable(info[8]) < sortable(delivered) then delivered = info[8] end
-end
-local function is_referenced(id)
-  if delivered and sortable(id) > sortable(delivered) then return true end
-  for _, group in ipairs(groups) do
-    if pending(group, id) then return true end
-  end
-end
-local function acknowledge_everywhere(id)
-  for _, group in ipairs(groups) do redis.call('xack', key, group, id) end
-end
-"""
-# ARGV: the strategy, "1" if only entries that the group has acknowledged now are deleted, the group, the ids
-_DELETE_LUA: Final = (
-    _STREAM_LUA
-    + b"""
-for at = 4, #ARGV do
-  local id = ARGV[at]
-  if ARGV[2] ~= '1' or redis.call('xack', key, ARGV[3], id) == 1 then
-    if ARGV[1] == 'delref' then acknowledge_everywhere(id) end
-    if ARGV[1] ~= 'acked' or not is_referenced(id) then redis.call('xdel', key, id) end
-  end
-end
-"""
-)
-# ARGV: the strategy, "maxlen" or "minid", the threshold. XTRIM removes the entries before the first one that
-# stays, because XDEL would also change how the groups' lag is computed.
-_TRIM_LUA: Final = (
-    _STREAM_LUA
-    + b"""
-local length, from, is_oldest = redis.call('xlen', key), '-', true
-local to = ARGV[1] == 'acked' and delivered or '+'
-while ARGV[2] == 'minid' or length > tonumber(ARGV[3]) do
-  local entry = redis.call('xrange', key, from, to, 'count', 1)[1]
-  if not entry or ARGV[2] == 'minid' and sortable(entry[1]) >= sortable(ARGV[3]) then break end
-  if ARGV[1] == 'acked' and is_referenced(entry[1]) then
-    is_oldest = false
-  else
-    acknowledge_everywhere(entry[1])
-    length = length - 1
-    if is_oldest then redis.call('xtrim', key, 'maxlen', length) else redis.call('xdel', key, entry[1]) end
-  end
-  if entry[1] == '18446744073709551615-18446744073709551615' then break end
-  from = '(' .. entry[1]
-end
-"""
-)
-# ARGV: the group, the mode, the delivery count to set or "", "1" for FORCE, the ids
-_RELEASE_LUA: Final = (
-    _STREAM_LUA
-    + b"""
-for at = 5, #ARGV do
-  local entry, count = pending(ARGV[1], ARGV[at]), ARGV[3]
-  if entry or ARGV[4] == '1' then
-    local words = {'xclaim', key, ARGV[1], '', 0, ARGV[at], 'time', 0, 'force', 'justid'}
-    if count == '' and not entry then count = 0
-    elseif count == '' and ARGV[2] == 'silent' and entry[4] < 2 ^ 53 then count = math.max(entry[4] - 1, 0)
-    end
-    if count ~= '' then words[11], words[12] = 'retrycount', count end
-    redis.call(unpack(words))
-  end
-end
-"""
-)
+_DELETE_LUA: Final = load_lua(__file__, "stream_delete.lua")
+_TRIM_LUA: Final = load_lua(__file__, "stream_trim.lua")
+_RELEASE_LUA: Final = load_lua(__file__, "stream_release.lua")
 
 
 def _script(code: bytes, key: bytes, *arguments: bytes) -> Words:

@@ -7,27 +7,12 @@ precedes each renewal. It writes the document without changing it, on the connec
 
 from typing import Final
 
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.node.following.rewrites import Words
 
 _OF_KEYS: Final = frozenset({"expire", "pexpire", "expireat", "pexpireat", "persist"})
 RENEWING_NAMES: Final = _OF_KEYS | {f"h{name}" for name in _OF_KEYS}
-# ARGV: 1 if only the key's own expiry time matters. The margin of five seconds is for replicas, which apply
-# the renewal later. A float is multiplied by 1, because parsing its text may change the last digit.
-_REINDEX: Final = b" ".join(
-    b"""local key = KEYS[1]
-local at, now = redis.call('PEXPIRETIME', key), redis.call('TIME')[1] * 1000
-if ARGV[1] == '1' and (at < 0 or at > now + 5000) then return end
-local kind, field = redis.call('TYPE', key).ok, 'azimuth:reindex'
-if kind == 'hash' and redis.call('HSETNX', key, field, '') == 1 then redis.call('HDEL', key, field) end
-if kind ~= 'ReJSON-RL' then return end
-local root = redis.call('JSON.TYPE', key)
-if root == 'object' then redis.pcall('JSON.MERGE', key, '$', '{}') return end
-if root == 'array' then redis.pcall('JSON.ARRTRIM', key, '$', 0, -1) return end
-if root == 'string' then redis.pcall('JSON.STRAPPEND', key, '$', '""') return end
-local text = redis.call('JSON.GET', key)
-if root == 'number' and text:find('%D') then redis.pcall('JSON.NUMMULTBY', key, '$', 1) return end
-redis.pcall('JSON.SET', key, '$', text)""".split()
-)
+_REINDEX: Final = load_lua(__file__, "reindex.lua")
 _HEAD: Final = b"*5\r\n$4\r\nEVAL\r\n$%d\r\n%b" % (len(_REINDEX), _REINDEX)
 _WRITE_BYTES: Final = 40  # of one of the script's two writes in the log, besides its arguments
 

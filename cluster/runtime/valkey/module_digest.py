@@ -15,6 +15,8 @@ time. Redis shows no command a key that has expired since, so a file's digest wo
 from collections.abc import Sequence
 from typing import Final
 
+from azimuth.cluster.lua_files import load_lua
+
 JSON: Final = b"ReJSON-RL"
 BLOOM: Final = b"MBbloom--"
 CUCKOO: Final = b"MBbloomCF"
@@ -27,67 +29,15 @@ DUMP_TRAILER_BYTES: Final = 10  # the RDB version and a checksum
 COMPRESSION_OFF: Final = (b"CONFIG", b"SET", b"rdbcompression", b"no")
 COMPRESSION_ON: Final = (b"CONFIG", b"SET", b"rdbcompression", b"yes")
 
-# Filters are read in chunks, because they may be too large to copy. SCANDUMP omits an empty cuckoo filter.
-_HASHES: Final = b"""
-redis.set_repl(redis.REPL_NONE)
-local function filter(family, key)
-  local hash, cursor = family == 'cf' and redis.call('cf.debug', key) or '', 0
-  repeat
-    local chunk = redis.call(family .. '.scandump', key, ('%%.0f'):format(cursor))
-    cursor, hash = chunk[1], redis.sha1hex(hash .. redis.sha1hex(chunk[2] or ''))
-  until cursor == 0
-  return hash
-end
-local function dumped(key) return redis.sha1hex(redis.call('dump', key):sub(1, -1 - %d)) end
-local documents = {['as stored'] = dumped}
-documents['as saved'] = function(key)
-  local copy = '\\0azimuth.digest'
-  while redis.call('exists', copy) == 1 do copy = copy .. '+' end
-  redis.call('restore', copy, 0, redis.call('dump', key))
-  local hash = dumped(copy)
-  redis.call('del', copy)
-  return hash
-end
-documents['without floats'] = function(key)
-  return redis.sha1hex((redis.call('json.get', key):gsub('%%f[%%d]%%d+[.e][-+e%%d]+', '')))
-end
-local hashes = {
-  ['%b'] = documents[ARGV[1]],
-  ['%b'] = function(key) return filter('bf', key) end,
-  ['%b'] = function(key) return filter('cf', key) end,
-  ['%b'] = dumped,
+_CONSTANTS: Final[dict[str, bytes | int]] = {
+    "TRAILER_BYTES": DUMP_TRAILER_BYTES,
+    "JSON": JSON,
+    "BLOOM": BLOOM,
+    "CUCKOO": CUCKOO,
+    "SKETCH": SKETCH,
 }
-""" % (DUMP_TRAILER_BYTES, *TYPES)
-_OF_ALL_KEYS: Final = b"""
-local function has(command) return (pcall(redis.acl_check_cmd, command, 'key', 'item')) end
-if not (has('json.get') or has('bf.add')) then return '0' end
-local sum = {0, 0, 0, 0, 0}
-for database in redis.call('info', 'keyspace'):gmatch('db(%d+):') do
-  redis.call('select', database)
-  local cursor, seen = '0', {}
-  repeat
-    local page = redis.call('scan', cursor, 'count', 1000)
-    cursor = page[1]
-    for _, key in ipairs(page[2]) do
-      local hash = hashes[redis.call('type', key).ok]
-      if hash and not seen[key] and redis.call('pexpiretime', key) == -1 then
-        seen[key], hash = true, redis.sha1hex(database .. ' ' .. hash(key) .. key)
-        for at = 1, 5 do sum[at] = bit.bxor(sum[at], tonumber(hash:sub(8 * at - 7, 8 * at), 16)) end
-      end
-    end
-  until cursor == '0'
-end
-for at = 1, 5 do sum[at] = bit.tohex(sum[at]) end
-return table.concat(sum)
-"""
-_OF_EACH_KEY: Final = b"""
-local found = {}
-for at, key in ipairs(KEYS) do
-  local hash = hashes[redis.call('type', key).ok]
-  found[at] = hash and hash(key) or ''
-end
-return found
-"""
+_OF_ALL_KEYS: Final = load_lua(__file__, "module_digest_all_keys.lua", **_CONSTANTS)
+_OF_EACH_KEY: Final = load_lua(__file__, "module_digest_each_key.lua", **_CONSTANTS)
 
 
 def digest_commands(*, as_saved: bool) -> list[tuple[str, ...]]:
@@ -103,7 +53,7 @@ def value_digest_commands(keys: Sequence[bytes]) -> list[tuple[str, ...]]:
 
 
 def _commands(script: bytes, keys: Sequence[bytes], documents: bytes) -> list[tuple[str, ...]]:
-    call = (b"EVAL", _HASHES + script, b"%d" % len(keys), *keys, documents)
+    call = (b"EVAL", script, b"%d" % len(keys), *keys, documents)
     return [tuple(map(bytes.decode, words)) for words in (COMPRESSION_OFF, call, COMPRESSION_ON)]
 
 

@@ -35,6 +35,7 @@ from azimuth.cluster.control.snapshots.restore.shard_link import (
 )
 from azimuth.cluster.control.snapshots.scratch_engine import BATCH_KEYS, Scratch
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.modules import locate_modules
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
@@ -47,13 +48,7 @@ MORE_MEMORY: Final = "raise it with `azimuth parameters`, or add shards"  # the 
 TAKEN: Final = frozenset({b"OK", 1})  # the replies to a successful write
 ATTEMPTS_MAX: Final = 10  # attempts for a batch whose replies are lost
 LIBRARIES_SPREAD_S: Final = 15.0  # for the first shard to send its libraries to the others
-# Returns the number of write commands that it executed, and whether the key existed already. The deadline is
-# set in the same step, or it could hit a value that a client has written in between.
-_PUBLISH: Final = """if redis.call('EXISTS', KEYS[1]) == 0 then return {0, 0} end
-if redis.call('RENAMENX', KEYS[1], KEYS[2]) == 0 then return {1, 1} end
-if ARGV[1] == '0' then return {1, 0} end
-redis.call('PEXPIREAT', KEYS[2], ARGV[1])
-return {2, 0}"""
+_PUBLISH: Final = load_lua(__file__, "publish_key.lua").decode()
 
 
 class RestoreFailed(AzimuthError):

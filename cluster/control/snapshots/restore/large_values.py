@@ -18,22 +18,18 @@ import redis
 
 from azimuth.cluster.control.snapshots.restore.shard_link import Words
 from azimuth.cluster.errors import ConfigError, shown
+from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
 
 PART_BYTES: Final = 512 << 10  # half of the smallest command size limit that a cluster may have
 PART_ELEMENTS: Final = 2_000  # Lua can unpack only a few thousand values
 _PAST_LAST_ID: Final = b"(%d-%d" % (2**64 - 1, 2**64 - 1)  # the engine refuses a range that begins here
 _PERMANENT, _EXPIRED = -1, -2  # replies of HPEXPIRETIME
-_PUSH: Final = """if redis.call('LLEN', KEYS[1]) == tonumber(ARGV[1]) then
-return redis.call('RPUSH', KEYS[1], unpack(ARGV, 2)) end"""
-_RESTORE_IN_PLACE: Final = """if redis.call('TYPE', KEYS[1]).ok == 'string' then
-return redis.call('RESTORE', KEYS[1], 0, redis.call('GET', KEYS[1]), 'REPLACE') end"""
+_PUSH: Final = load_lua(__file__, "push_once.lua").decode()
+_RESTORE_IN_PLACE: Final = load_lua(__file__, "restore_in_place.lua").decode()
 # Bypasses redis-py's reply parsing, which converts scores and merges repeated fields.
 _UNPARSED: Final = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
-# The sign of a zero score depends on the encoding of the set (runtime/valkey/negative_zero.py).
-_SCORES: Final = """local flat = redis.call('ZRANGE', KEYS[1], ARGV[1], ARGV[2], 'WITHSCORES')
-for at = 2, #flat, 2 do if flat[at] == '-0' then flat[at] = '0' end end
-return flat"""
+_SCORES: Final = load_lua(__file__, "read_scores.lua").decode()
 
 
 class Part(NamedTuple):

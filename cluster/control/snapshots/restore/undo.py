@@ -14,28 +14,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from azimuth.cluster.control.snapshots.restore.shard_link import Words
+from azimuth.cluster.lua_files import load_lua
 
-_COUNT_WRITES: Final = """
-local is_write = {['config|resetstat'] = true}
-for _, name in ipairs(redis.call('COMMAND', 'LIST', 'FILTERBY', 'ACLCAT', 'write')) do
-  is_write[name] = not name:find('^function|')
-end
-local info, writes = redis.call('INFO', 'server', 'replication', 'commandstats'), 0
-for name, calls, failed in info:gmatch('cmdstat_([^:]+):calls=(%d+),[^\\r]*failed_calls=(%d+)') do
-  if is_write[name] then writes = writes + calls - failed end
-end
-local primary = info:match('run_id:(%x+)') .. info:match('master_replid:(%x+)')
-"""
-_READ: Final = _COUNT_WRITES + "return {primary, writes}"
-_REMOVE: Final = (
-    _COUNT_WRITES
-    + """
-if primary ~= ARGV[1] or writes ~= tonumber(ARGV[2]) then return {} end
-local page = redis.call('SCAN', ARGV[3], 'COUNT', ARGV[4])
-for _, key in ipairs(page[2]) do redis.call('UNLINK', key) end
-return {page[1], #page[2]}
-"""
-)
+_READ: Final = load_lua(__file__, "read_write_count.lua").decode()
+_REMOVE: Final = load_lua(__file__, "remove_keys.lua").decode()
 
 
 @dataclass(slots=True)

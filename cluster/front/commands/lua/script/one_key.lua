@@ -1,0 +1,30 @@
+-- A key with the hash tag of KEYS[1] passes at once. If the slots are unknown, so does a key that exists.
+-- luacheck: globals found passed slots, read globals ask home tag_of, ignore 211/judge
+local function slot_of(tag)
+  local crc, xor, band, shift = 0, bit.bxor, bit.band, bit.rshift
+  for at = 1, #tag do
+    local x = xor(shift(crc, 8), tag:byte(at))
+    x = xor(x, shift(x, 4))
+    crc = band(xor(crc * 256, x * 4096, x * 32, x), 65535)
+  end
+  return crc % 16384
+end
+local function judge(key)
+  if type(key) == 'number' then key = ('%.17g'):format(key) elseif type(key) ~= 'string' then return end
+  local tag = tag_of(key)
+  if tag == home or tag == passed then return end
+  local slot = slot_of(tag)
+  slots = slots or ask()
+  for first, last in slots:gmatch('(%d+)-(%d+)') do
+    if slot >= first + 0 and slot <= last + 0 then passed = tag return end
+  end
+  if home and slot == slot_of(home) then return end
+  local refusal = 'ERR Attempted to access a non local key in a cluster node'
+  if slots ~= '?' then return refusal end
+  if found[slot] then return end
+  if not redis.acl_check_cmd('exists', key) or redis.call('exists', key) == 0 then
+    return refusal .. ', or one that may be: pass a key of its slot to FCALL, or use Valkey and a user \z
+      with +info'
+  end
+  found[slot] = true
+end
