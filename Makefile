@@ -79,7 +79,7 @@ nightly: nightly-pure mutants fuzz nightly-nodes
 nightly-pure: $(VENV)/.installed-dev
 	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e"
 	AZIMUTH_EXAMPLES=150 $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
-	$(BIN)/python -m tests.sim.mutants --seeds 0
+	$(BIN)/python -m tests.mutants --simulator --seeds 0
 
 # The tests on real nodes that `make test` leaves out. Run them before a release.
 nightly-nodes: tools
@@ -125,9 +125,7 @@ soak: $(VENV)/.installed
 	done
 
 # Breaks one rule after another in scratch copies, and shows that its regression script and the random sweep notice.
-# Then the same for tests/mutants, where a named test must notice. nightly-pure runs only the regression scripts.
 mutants: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.sim.mutants --jobs 2
 	$(BIN)/python -m tests.mutants
 
 # Coverage-guided fuzzers for the command parsers and the C front. Needs clang with libFuzzer.
