@@ -14,7 +14,7 @@ from azimuth.cluster.control.kubernetes.hooks import Hooks, delete_earlier_jobs,
 from azimuth.cluster.control.kubernetes.preflight import check_no_downgrade
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.rollout import Rollout
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.local.launcher import Launcher
 
 timeout_option = click.option(
@@ -74,7 +74,7 @@ def prepare(name: str, values: str, timeout_s: int) -> None:
     """
     with opened(name, values) as (api, release, directory):
         delete_earlier_jobs(api, release)
-        Hooks(api, release, directory, Waiter(click.echo, timeout_s)).prepare()
+        Hooks(api, release, directory, JobWaiter(click.echo, timeout_s)).prepare()
 
 
 @kubernetes_group.command()
@@ -90,7 +90,7 @@ def finish(name: str, values: str, timeout_s: int) -> None:
         azimuth kubernetes finish --release db
     """
     with opened(name, values) as (api, release, directory):
-        Hooks(api, release, directory, Waiter(click.echo, timeout_s)).finish()
+        Hooks(api, release, directory, JobWaiter(click.echo, timeout_s)).finish()
 
 
 @kubernetes_group.command()
@@ -104,7 +104,7 @@ def renew(name: str, values: str, timeout_s: int) -> None:
         azimuth kubernetes renew --release db
     """
     with opened(name, values) as (api, release, directory):
-        issued = renew_certificates(api, release, directory, Waiter(click.echo, timeout_s))
+        issued = renew_certificates(api, release, directory, JobWaiter(click.echo, timeout_s))
     click.echo(f"issued certificates for {', '.join(issued)}" if issued else "no certificate expires soon")
 
 
@@ -124,5 +124,5 @@ def rollout(selector: str, timeout_s: int, directory: Path) -> None:
     """
     api, launcher = KubernetesApi.in_cluster(), Launcher(directory)
     check_no_downgrade(launcher)
-    Rollout(api, launcher, selector, Waiter(click.echo, timeout_s)).run()
+    Rollout(api, launcher, selector, JobWaiter(click.echo, timeout_s)).run()
     click.echo("all pods are up to date and ready")

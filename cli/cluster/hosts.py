@@ -20,7 +20,7 @@ from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.local.ports import WILDCARDS, node_here
-from azimuth.cluster.control.local.status import SERVING_ROLES, ask
+from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import DEFAULT_PORT, counted
 from azimuth.cluster.control.operations.placement import hosts_by_zone
 from azimuth.cluster.control.operations.plan_hosts import (
@@ -32,6 +32,7 @@ from azimuth.cluster.control.operations.plan_hosts import (
 )
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
+from azimuth.cluster.runtime.node_status import SERVING_ROLES
 from azimuth.cluster.runtime.readiness import why_not_ready
 from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import NodeId
@@ -293,7 +294,7 @@ def ready(
         if answer is not None and (answer.cluster_id, answer.node) == (topology.cluster_id, asked):
             break
         answer = None
-    role = "silent" if answer is None else answer.serving
+    role = "silent" if answer is None else answer.serving.value
     reason = "it does not answer" if answer is None else why_not_ready(answer)
     if answer is not None and cluster_config.durability == "async" and role in SERVING_ROLES:
         reason = ""  # such a node has no Raft state

@@ -39,6 +39,7 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.control.local.up import (
     up as bring_up,
 )
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.runtime.config import RETENTION_DAYS_MAX, SNAPSHOTS_NAME
 
 WATCH_INTERVAL_S = 0.5
@@ -262,12 +263,11 @@ def wait_until_healthy(poll: Callable[[], dict[str, Any]], wait_s: float) -> tup
     `poll` returns the cluster's status. The replicas must reach the commit offsets seen at the first poll.
     Returns the last status, and whether the wait succeeded.
     """
-    deadline, targets = time.monotonic() + wait_s, dict[str, int]()
+    targets: dict[str, int] = {}
     with progress("waiting") as on_progress:
-        while True:
+        for _ in Waiter(wait_s, poll_s=WATCH_INTERVAL_S).polls():
             found = poll()
-            well = found["verdict"] == "ok" and has_caught_up(found["shards"], targets)
-            if well or time.monotonic() >= deadline:
-                return found, well
+            if found["verdict"] == "ok" and has_caught_up(found["shards"], targets):
+                return found, True
             on_progress(f"waiting: {found['reason']}")
-            time.sleep(WATCH_INTERVAL_S)
+    return found, False

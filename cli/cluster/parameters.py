@@ -9,6 +9,7 @@ from rich.table import Table
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import make_console, progress
 from azimuth.cli.settings import show_change, show_settings
+from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import parameters_in, read_settings, set_parameters
 from azimuth.cluster.errors import AzimuthError
@@ -79,7 +80,7 @@ def _maxmemory_by_shard(launcher: Launcher) -> dict[str, int]:
     found: dict[str, int] = {}
     with suppress(AzimuthError), launcher.admin(allow_expired_certificate=True) as admin:
         statuses = admin.statuses(launcher.node_ids())
-        primaries = [node for node, status in statuses.items() if status.serving == "primary"]
+        primaries = [primary.node for primary in primaries_by_shard(statuses.values()).values()]
         for node, report in sorted(admin.engine_reports(primaries).items()):
             if (size := parse_info(report.info).get("maxmemory")) is not None:
                 found[statuses[node].shard] = int(size)

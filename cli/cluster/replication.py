@@ -16,7 +16,7 @@ from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.replication import start as starting
-from azimuth.cluster.control.replication.progress import Watchdog, read_report, wait_until_caught_up
+from azimuth.cluster.control.replication.progress import CatchUpWaiter, read_report, wait_until_caught_up
 from azimuth.cluster.control.replication.promote import Promotion, promote, promote_by_force
 from azimuth.cluster.control.replication.report import (
     Report,
@@ -135,7 +135,7 @@ def start(
         with progress("starting") as on_progress:
             report = starting.start(target, plan, on_progress)
             if wait or plan.was_stopped:  # it may stop again at the same command
-                report = wait_until_caught_up(target, Watchdog(timeout_s, on_progress))
+                report = wait_until_caught_up(target, CatchUpWaiter(timeout_s, on_progress))
     _warn(*omission_warnings(report))
     if as_json:
         print_json({"done": True, **report, **extra})
@@ -228,7 +228,7 @@ def status(wait: bool, timeout_s: int, watch: bool, directory: Path, as_json: bo
             time.sleep(WATCH_INTERVAL_S)
         if wait:
             with progress("waiting") as on_progress:
-                report = wait_until_caught_up(target, Watchdog(timeout_s, on_progress))
+                report = wait_until_caught_up(target, CatchUpWaiter(timeout_s, on_progress))
         else:
             report = read_report(target)
     _warn(*omission_warnings(report))

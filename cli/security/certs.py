@@ -78,9 +78,9 @@ def find_outdated(launcher: Launcher, ends: Mapping[str, datetime]) -> dict[Node
         answers = ask(launcher.topology, admin, nodes)
     outdated = {}
     for node in nodes:
-        if node not in answers or "tls_expires" not in answers[node].counters:
+        if node not in answers or answers[node].tls_expires is None:
             outdated[node] = "does not report its certificate, so it may have another one"
-        elif answers[node].counters["tls_expires"] != int(ends[node].timestamp()):
+        elif answers[node].tls_expires != int(ends[node].timestamp()):
             outdated[node] = "still has another certificate"
     return outdated
 

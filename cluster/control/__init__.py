@@ -2,7 +2,9 @@
 
 `local` starts and stops node processes and reports their status, `admin_client` calls their Admin service,
 `monitoring` collects metrics, events and logs, `operations` runs multi-step changes, and `snapshots` manages
-user snapshots. A node imports none of this package. For its daily snapshot it starts a process that does.
+user snapshots. They all interpret statuses with `cluster_status`, and poll with `waiting`.
+
+A node imports none of this package. For its daily snapshot it starts a process that does.
 """
 
 import azimuth.cluster.runtime  # noqa: F401  settings of gRPC, which it reads when it is first imported

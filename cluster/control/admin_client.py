@@ -34,6 +34,7 @@ from azimuth.cluster.control.audit import metadata
 from azimuth.cluster.control.lookup_time import lookup_time_s
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -132,11 +133,10 @@ class AdminClient:
         self._channels.clear()
         self._stubs.clear()
 
-    def statuses(
-        self, nodes: Sequence[NodeId], timeout_s: float = 1.0
-    ) -> dict[NodeId, admin_pb2.StatusReply]:
+    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
         """Return the status of each of `nodes` that answers."""
-        return self._ask_all(nodes, lambda stub: stub.Status, admin_pb2.StatusRequest(), timeout_s)
+        replies = self._ask_all(nodes, lambda stub: stub.Status, admin_pb2.StatusRequest(), timeout_s)
+        return {node: NodeStatus.from_reply(reply) for node, reply in replies.items()}
 
     def engine_reports(
         self, nodes: Sequence[NodeId], timeout_s: float = 2.0

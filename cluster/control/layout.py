@@ -5,7 +5,6 @@ store every change (cluster/runtime/storage/layout_file.py), so a command can as
 its file. Nodes of version 0.2.0 and older neither store nor report these changes.
 """
 
-import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,6 +14,7 @@ from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ADDRESS_KEYS
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -26,7 +26,6 @@ from azimuth.cluster.types import NodeId, ShardId
 
 ANSWER_S: Final = 5.0  # timeout for a node that has just answered a status request
 STORE_S: Final = 20.0
-POLL_S: Final = 0.05
 LayoutReplies = Mapping[NodeId, admin_pb2.LayoutReply]
 
 
@@ -133,19 +132,17 @@ def introduce(
     AzimuthError if a running node does not store the record, or if no node of some shard has it.
     """
     nodes = [node.id for shard in shards for node in shard.nodes]
-    deadline = time.monotonic() + STORE_S * slowness()
+    advice = "look for layout_not_written in the node's log, then run the command again"
+    waiter = Waiter(STORE_S * slowness(), advice=advice)
     informed = set[NodeId]()
-    while waiting := sorted(admin.statuses([node for node in nodes if node not in informed])):
-        if time.monotonic() > deadline:
-            raise AzimuthError(
-                f"{', '.join(waiting)} did not store the change of shard {record.shard}: look for "
-                "layout_not_written in the node's log, then run the command again"
-            )
+    waiting = sorted(admin.statuses(nodes))
+    while waiting:
         on_progress(f"notifying {len(waiting)} nodes")
         informed |= _notify(admin, waiting, record)
         if informed.issuperset(waiting):
             break
-        time.sleep(POLL_S)
+        if waiting := sorted(admin.statuses([node for node in nodes if node not in informed])):
+            waiter.sleep_or_raise(f"{', '.join(waiting)} to store the change of shard {record.shard}")
     for shard in shards:
         if not any(node.id in informed for node in shard.nodes):
             raise AzimuthError(f"no node of shard {shard.id} answers: start them, then run the command again")

@@ -4,7 +4,6 @@ node/modules.py has the rules that the nodes keep. The checks here only turn a n
 an error before anything has changed.
 """
 
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -12,9 +11,10 @@ from typing import Any, Final
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.search.valkey_search import is_version_of_valkey_search
-from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import InstalledModule, ModuleFile, find_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import identify_modules
@@ -23,7 +23,6 @@ from azimuth.cluster.shard.modules import Versions
 from azimuth.cluster.types import NodeId, ShardId
 
 LOAD_S: Final = 60.0
-POLL_S: Final = 0.05
 
 
 def configured_modules(launcher: Launcher) -> tuple[InstalledModule, ...]:
@@ -88,7 +87,7 @@ def lacking_modules(launcher: Launcher, nodes: Sequence[NodeId]) -> dict[NodeId,
     }
 
 
-def reported_requirements(answers: Iterable[StatusReply]) -> Versions:
+def reported_requirements(answers: Iterable[NodeStatus]) -> Versions:
     """Return the modules that any of the nodes with these statuses needs."""
     return modules.highest(*(answer.needed_modules for answer in answers))
 
@@ -98,19 +97,19 @@ def check_can_take_slots(launcher: Launcher, admin: AdminClient, source: ShardId
     sources, targets = (
         admin.statuses([node.id for node in launcher.topology.shard(shard).nodes]) for shard in (source, to)
     )
-    needed = modules.highest(*(it.loaded_modules for it in sources.values() if it.serving == "primary"))
+    needed = modules.highest(*(it.loaded_modules for it in sources.values() if it.is_primary))
     for node, answer in sorted(targets.items()):
         check_has_modules(f"shard {source}", needed, answer.installed_modules, f"install it on {node} first")
 
 
-def yet_to_load(answers: Sequence[StatusReply]) -> dict[str, list[str]]:
+def yet_to_load(answers: Sequence[NodeStatus]) -> dict[str, list[str]]:
     """Return the names of the modules that all nodes have, but that a node's engine has not loaded yet, by
     node. `answers` holds the status of every node of the cluster."""
     everywhere = modules.common(*(answer.installed_modules for answer in answers)) if answers else {}
     return {
         answer.node: names
         for answer in answers
-        if answer.serving in ("primary", "replica")
+        if (answer.is_primary or answer.is_replica)
         and (names := [name for name in everywhere if name not in answer.loaded_modules])
     }
 
@@ -118,26 +117,27 @@ def yet_to_load(answers: Sequence[StatusReply]) -> dict[str, list[str]]:
 def await_modules(launcher: Launcher, on_progress: Progress | None = None) -> None:
     """Wait until the serving engines have loaded the modules that all nodes have. Returns at once if a node
     does not answer. Raises LaunchError on timeout."""
-    deadline, nodes = time.monotonic() + LOAD_S * slowness(), launcher.node_ids()
+    nodes = launcher.node_ids()
+    waiter = Waiter(LOAD_S * slowness(), error=LaunchError, advice="see their logs", on_progress=on_progress)
     with launcher.admin() as admin:
         while len(answers := admin.statuses(nodes)) == len(nodes):
             if not (waiting := yet_to_load(list(answers.values()))):
                 return
-            if time.monotonic() > deadline:
-                raise LaunchError(f"{', '.join(sorted(waiting))} have not loaded the modules: see their logs")
-            if on_progress is not None:
-                on_progress("loading modules")
-            time.sleep(POLL_S)
+            seen = "; ".join(f"{node} lacks {', '.join(names)}" for node, names in sorted(waiting.items()))
+            waiter.sleep_or_raise("the engines to load the modules", seen, progress="loading modules")
 
 
-def add_module_status(shards: Sequence[dict[str, Any]], answers: Mapping[NodeId, StatusReply]) -> None:
+def add_module_status(shards: Sequence[dict[str, Any]], answers: Mapping[NodeId, NodeStatus]) -> None:
     """Add the fields `modules` and `modules_not_loaded` to the nodes in `shards` of `azimuth status --json`.
     A module that all nodes have but that is not loaded yet is also added to the node's problems."""
     nodes = [node for shard in shards for node in shard["nodes"]]
     waiting = yet_to_load(list(answers.values())) if len(answers) == len(nodes) else {}
     for node in nodes:
-        answer = answers.get(node["id"], StatusReply())
-        node["modules"] = dict(sorted(answer.loaded_modules.items())) if answer.engine_pid else {}
+        node["modules"], node["modules_not_loaded"] = {}, []
+        if (answer := answers.get(node["id"])) is None:
+            continue
+        if answer.engine_pid:
+            node["modules"] = dict(sorted(answer.loaded_modules.items()))
         node["modules_not_loaded"] = sorted(answer.installed_modules.keys() - answer.needed_modules.keys())
         if node["id"] in waiting:
             node["problems"].append(f"its engine is about to load {', '.join(waiting[node['id']])}")

@@ -16,6 +16,7 @@ from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.stopped_settings import Edit, change_stored, read_stored, write_files
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -37,7 +38,6 @@ from azimuth.cluster.types import NodeId
 NETWORK_RULES_MAX: Final = 500  # a node parses the rules on its event loop, which delays its heartbeats
 COMMIT_S: Final = 10.0  # enough for an election
 CONFIRM_S: Final = 10.0
-POLL_S: Final = 0.05
 SILENT: Final = "does not answer"
 STOPPED: Final = "is stopped"
 NOT_IN_ASYNC: Final = "an asynchronous cluster applies neither engine parameters nor network rules"
@@ -70,7 +70,7 @@ class _Nodes:
         """Ask all nodes, including those that are missing from a stale cluster.toml."""
         statuses = self.admin.statuses(self.ids)
         ours = {node: status for node, status in statuses.items() if status.cluster_id == self._cluster_id}
-        self.old = {node for node, status in ours.items() if "has_settings" not in status.counters}
+        self.old = {node for node, status in ours.items() if not status.has_settings}
         self.replies, self.records = {}, {}
         self.ask(sorted(ours.keys() - self.old))
         if (leader := self.leader) is not None:
@@ -124,13 +124,12 @@ class _Nodes:
     def wait_for(self, wanted: SettingsRecord) -> None:
         """Wait until each node that answers has applied or refused the `wanted` changes, or the time is
         up."""
-        deadline = time.monotonic() + CONFIRM_S * slowness()
         asked = [node for node in self.ids if node not in self.old]
-        while asked and time.monotonic() < deadline:
+        for _ in Waiter(CONFIRM_S * slowness()).polls():
             self.ask(asked)
-            asked = [node for node in asked if node in self.replies and self.why_pending(node, wanted)]
-            if asked := [node for node in asked if not self.refusal(node, wanted)]:
-                time.sleep(POLL_S)
+            pending = [node for node in asked if node in self.replies and self.why_pending(node, wanted)]
+            if not (asked := [node for node in pending if not self.refusal(node, wanted)]):
+                return
 
     def summary(self, values: Values, wanted: SettingsRecord) -> Settings:
         pending = {node: why for node in self.ids if (why := self.why_pending(node, wanted))}
@@ -229,11 +228,12 @@ def _edit_within_limits(edit: Edit, values: Values) -> Changes:
 
 def _commit(launcher: Launcher, nodes: _Nodes, edit: Edit) -> tuple[Values, SettingsRecord]:
     """Commit the changes that `edit` returns. Returns the earlier values and the committed changes."""
-    deadline = time.monotonic() + COMMIT_S * slowness()
     before: Values = {}
     changes: Changes = {}
     failure = ""  # of the last attempt
-    while True:
+    for attempt in Waiter(COMMIT_S * slowness()).polls():
+        if attempt:
+            nodes.survey()
         if (leader := nodes.leader) is not None:
             record = nodes.newest()  # the leader may lack a change that another node has
             # An attempt whose reply was lost may have been committed. Editing its result could fail.
@@ -253,10 +253,8 @@ def _commit(launcher: Launcher, nodes: _Nodes, edit: Edit) -> tuple[Values, Sett
             if not reply.may_retry:
                 raise ConfigError(reply.reason)
             failure = reply.reason
-        if time.monotonic() > deadline or not (failure or _may_elect(launcher, nodes)):
+        if not (failure or _may_elect(launcher, nodes)):
             break
-        time.sleep(POLL_S)
-        nodes.survey()
     if failure:
         raise AzimuthError(f"{failure}: check whether the change was made before you repeat it")
     raise ConfigError(f"{_why_no_leader(launcher, nodes)}. Nothing was changed")
@@ -362,7 +360,7 @@ def set_schedule(
     if archive_days is not None and launcher.config.durability != "async":
         with launcher.admin() as admin:
             statuses = admin.statuses(launcher.node_ids())
-        if old := sorted(node for node, status in statuses.items() if "can_archive" not in status.counters):
+        if old := sorted(node for node, status in statuses.items() if not status.can_archive):
             raise ConfigError(f"the version on {', '.join(old)} cannot archive: run `azimuth upgrade` first")
     changes = {SNAPSHOT + name: str(value) for name, value in given.items() if value is not None}
     with_changes(launcher.config, changes)

@@ -13,6 +13,7 @@ Periodic work and pacing have no condition and no deadline, and do not use this 
 import math
 import time
 from collections.abc import Callable, Iterator
+from itertools import count
 from typing import Final, Protocol
 
 from azimuth.cluster.control.progress import Progress
@@ -100,15 +101,16 @@ class Waiter:
             raise self._error(self.timeout_message(waiting_for, last_seen)) from None
         if self._on_progress is not None:
             self._on_progress(progress or f"waiting for {waiting_for}")
-        self._sleep()
+        self.sleep()
 
-    def polls(self) -> Iterator[None]:
-        """Yield once for each poll, and end at the timeout. This is for a caller that handles the timeout
-        itself."""
-        yield
-        while not self.deadline.has_passed:
-            self._sleep()
-            yield
+    def polls(self) -> Iterator[int]:
+        """Yield the number of each poll, from 0, and end at the timeout. This is for a caller that handles
+        the timeout itself."""
+        for number in count():
+            yield number
+            if self.deadline.has_passed:
+                return
+            self.sleep()
 
     def timeout_message(self, waiting_for: str, last_seen: str = "") -> str:
         """Return the message for a timeout: the limit, what was awaited and last seen, and the advice."""
@@ -119,5 +121,6 @@ class Waiter:
         advice = f": {self._advice}" if self._advice else ""
         return f"timed out after {limit}{stalled} waiting for {waiting_for}{seen}{advice}"
 
-    def _sleep(self) -> None:
-        self._clock.sleep(min(self.poll_s, self.deadline.remaining_s))
+    def sleep(self) -> None:
+        """Sleep until the next poll, or until the deadline if that comes first and has not passed yet."""
+        self._clock.sleep(min(self.poll_s, self.deadline.remaining_s or self.poll_s))

@@ -31,6 +31,12 @@ import redis
 
 from azimuth.cluster.az.topology import check_placement
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import (
+    commit_offsets,
+    describe_states,
+    has_reached_offset,
+    primaries_by_shard,
+)
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import (
@@ -42,6 +48,7 @@ from azimuth.cluster.control.local.up import (
 from azimuth.cluster.control.proof_keys import VERIFIABLE_S
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.restore.shard_link import Login
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.client_processes import ClientProcesses
 from azimuth.cluster.live.clients.demo_check import Final, Kind, Outcome, Verdict, check, longest_gaps_ms
@@ -49,6 +56,7 @@ from azimuth.cluster.live.clients.demo_worker import read_history
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.clients.redis_py import connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 from azimuth.cluster.types import Az, NodeId, ShardId
@@ -262,13 +270,12 @@ class Demo:
                 raise DemoFailed("this cluster has users: give --user and --password-file") from None
             raise DemoFailed(f"{host}:{port} refuses the demo's clients: {error}") from None
 
-    def _statuses(self) -> dict[NodeId, admin_pb2.StatusReply]:
+    def _statuses(self) -> dict[NodeId, NodeStatus]:
         assert self._admin is not None
         answers = self._admin.statuses(self._launcher.node_ids(), timeout_s=0.5)
         primaries = dict(self.view.primaries)
-        for node, answer in sorted(answers.items(), key=lambda item: item[1].term):
-            if answer.serving == "primary":
-                primaries[answer.shard] = f"{node} ({answer.az})"
+        for shard_id, answer in primaries_by_shard(answers.values()).items():
+            primaries[shard_id] = f"{answer.node} ({answer.az})"
         for shard, primary in sorted(primaries.items()):
             if self.view.primaries.get(shard) not in (None, primary):
                 self._add_event(f"shard {shard}: {primary} is primary now")
@@ -280,7 +287,7 @@ class Demo:
 
         AZs in `killed` are skipped. Ties are broken alphabetically.
         """
-        counts = Counter(answer.az for answer in self._statuses().values() if answer.serving == "primary")
+        counts = Counter(answer.az for answer in primaries_by_shard(self._statuses().values()).values())
         candidates = [az for az in sorted(self._launcher.topology.azs) if az not in killed]
         return max(candidates, key=lambda az: counts[az])
 
@@ -309,21 +316,17 @@ class Demo:
         Clients keep writing, so a node only has to reach the first commit offset that its primary reports
         during this wait.
         """
-        deadline = time.monotonic() + CATCH_UP_TIMEOUT_S * slowness()
-        goals: dict[str, int] = {}
+        waiter = Waiter(CATCH_UP_TIMEOUT_S * slowness(), error=DemoFailed)
+        goals: dict[ShardId, int] = {}
         self._set_phase("waiting until the zone has caught up")
         while True:
             answers = self._statuses()
-            for answer in answers.values():
-                if answer.serving == "primary":
-                    goals.setdefault(answer.shard, answer.commit_offset)
-            behind = [node for node in nodes if not has_caught_up(answers.get(node), goals)]
+            goals = commit_offsets(answers.values()) | goals
+            behind = [node for node in nodes if not has_reached_offset(answers.get(node), goals)]
             if not behind:
                 return
-            if time.monotonic() > deadline:
-                raise DemoFailed(f"{', '.join(behind)} did not catch up in time")
             self._update_totals()
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise(f"{', '.join(behind)} to catch up", describe_states(behind, answers))
 
     # -- writing -------------------------------------------------------------------------------------------
 
@@ -444,13 +447,6 @@ class Demo:
             down(self._launcher)
 
 
-def has_caught_up(answer: "admin_pb2.StatusReply | None", goals: dict[str, int]) -> bool:
-    if answer is None or answer.shard not in goals:
-        return False
-    offset = answer.commit_offset if answer.serving == "journal" else answer.applied_offset
-    return answer.serving in ("primary", "replica", "journal") and offset >= goals[answer.shard]
-
-
 def wait_equal_offsets(
     admin: AdminClient, shard: ShardId, nodes: Sequence[NodeId]
 ) -> "dict[NodeId, admin_pb2.DigestReply]":
@@ -459,15 +455,13 @@ def wait_equal_offsets(
 
     Returns the replies by node. Raises DemoFailed on timeout.
     """
-    deadline = time.monotonic() + DIGEST_TIMEOUT_S * slowness()
+    waiter = Waiter(DIGEST_TIMEOUT_S * slowness(), error=DemoFailed)
     while True:
         found = admin.digests(nodes)
         if len(found) == len(nodes) and len({reply.offset for reply in found.values()}) == 1:
             return found
-        if time.monotonic() > deadline:
-            offsets = ", ".join(f"{node} at {found[node].offset if node in found else '?'}" for node in nodes)
-            raise DemoFailed(f"the replicas of shard {shard} did not reach the same offset: {offsets}")
-        time.sleep(POLL_S)
+        offsets = ", ".join(f"{node} at {found[node].offset if node in found else '?'}" for node in nodes)
+        waiter.sleep_or_raise(f"the replicas of shard {shard} to reach the same offset", offsets)
 
 
 READERS: dict[Kind, Callable[[Any, str], Any]] = {
@@ -492,7 +486,7 @@ def read_back(
     """
     todo = sorted(places)
     final: dict[tuple[Kind, str], Any] = {}
-    deadline = time.monotonic() + READ_TIMEOUT_S * slowness()
+    waiter = Waiter(READ_TIMEOUT_S * slowness(), error=DemoFailed)
     while len(final) < len(todo):
         try:
             client = connect(addresses, **client_options)
@@ -502,9 +496,7 @@ def read_back(
             finally:
                 client.close()
         except (redis.RedisError, redis.exceptions.RedisClusterException) as error:
-            if time.monotonic() > deadline:
-                raise DemoFailed(f"reading back failed: {error}") from None
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise("the keys to be read back", str(error))
     return final
 
 

@@ -34,6 +34,7 @@ from typing import Any, Final, Protocol
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 
@@ -213,11 +214,12 @@ def _simulate_user(user: int, users: Users, pause_s: float, stats: UserStats, ov
     while not over.wait(pause_s):
         turn += 1
         began = time.monotonic()
-        while not _served(users, user, turn, stats):
-            if time.monotonic() - began > REQUEST_TIMEOUT_S * slowness():
-                stats.unserved.append((user, turn))
-                return
-            time.sleep(PAUSE_S)  # before the retry
+        for _ in Waiter(REQUEST_TIMEOUT_S * slowness(), poll_s=PAUSE_S).polls():
+            if _served(users, user, turn, stats):
+                break
+        else:
+            stats.unserved.append((user, turn))
+            return
         stats.done.append((user, turn))
         stats.longest_ms = max(stats.longest_ms, int((time.monotonic() - began) * 1000))
 

@@ -8,7 +8,6 @@ Faults other than kills are in fault_cluster.py.
 """
 
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -28,6 +27,7 @@ from azimuth.cluster.control.local.status import collect, has_caught_up
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions
 from azimuth.cluster.control.operations.replace_node import replace_node
 from azimuth.cluster.control.slowness import given, measured, slowness, with_scaled_timeouts
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.clients.redis_py import SOCKET_TIMEOUT_S, connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
@@ -38,7 +38,6 @@ from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId
 
 FLUSH_TIMEOUT_S = 120.0
 HEAL_TIMEOUT_S = 120.0
-POLL_S = 0.05
 
 REDIS_ERRORS = (redis.RedisError, redis.exceptions.RedisClusterException)
 _make_node: Any = redis.cluster.ClusterNode  # redis-py is only half annotated
@@ -310,9 +309,4 @@ def knows_all_slots(host: str, port: int) -> bool:
 def wait_until(true: Callable[[], bool], what: str, timeout_s: float = HEAL_TIMEOUT_S) -> None:
     """Poll the function `true` until it returns True. Raises LaunchError on timeout; `what` describes the
     condition in the error message."""
-    timeout_s *= slowness()
-    deadline = time.monotonic() + timeout_s
-    while not true():
-        if time.monotonic() > deadline:
-            raise LaunchError(f"timed out after {timeout_s:.0f} s waiting until {what}")
-        time.sleep(POLL_S)
+    Waiter(timeout_s * slowness(), error=LaunchError).until(true, f"the condition that {what}")

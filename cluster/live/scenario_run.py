@@ -30,18 +30,19 @@ from pathlib import Path
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.control.cluster_status import commit_offsets, has_reached_offset, primary_of
 from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
 from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
-from azimuth.cluster.live.demo import has_caught_up
 from azimuth.cluster.live.faults.lost_disk import corrupt_log, erase_data
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster, Undo, fault_tools_for
 from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import Durability
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.sim.checkers import check_digests, check_history
 from azimuth.cluster.sim.scenario.effects import Applied, NodeState
 from azimuth.cluster.sim.scenario.schema import Scenario, Step
@@ -99,7 +100,7 @@ class StatusWatch(threading.Thread):
         super().__init__(name="status", daemon=True)
         self._cluster = cluster
         self._over = threading.Event()
-        self.answers: dict[NodeId, admin_pb2.StatusReply] = {}
+        self.answers: dict[NodeId, NodeStatus] = {}
 
     def run(self) -> None:
         with self._cluster.launcher.admin() as admin:
@@ -124,7 +125,7 @@ class LiveScene:
         self._watch = watch
         self._due: list[tuple[int, int, Callable[[], None]]] = []
         self._order = itertools.count()
-        self._goals: dict[str, int] = {}
+        self._goals: dict[ShardId, int] = {}
         self._goals_us = 0
         self.on_step: Callable[[Step, Sequence[NodeId]], None] = lambda step, nodes: None
 
@@ -166,27 +167,26 @@ class LiveScene:
         answers = self._cluster.statuses()  # poll now: cached replies may predate the fault
         goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
         self._goals_us = now_us()
-        self._goals = {
-            answer.shard: answer.commit_offset for answer in answers.values() if answer.serving == "primary"
-        }
+        self._goals = commit_offsets(answers.values())
         paused = self._cluster.launcher.paused()
         alive = [node for node in self._cluster.launcher.running() if node not in paused]
         return len(goals) == len(self._goals) == len(self.topology.shards) and all(
-            has_caught_up(answers.get(node), goals) for node in alive
+            has_reached_offset(answers.get(node), goals) for node in alive
         )
 
     def primaries_of(self, shard: ShardId) -> list[NodeId]:
         answers = self._watch.answers
-        found = [a for a in answers.values() if a.shard == shard and a.serving == "primary"]
-        return [NodeId(a.node) for a in sorted(found, key=lambda a: -a.term)]
+        found = [a for a in answers.values() if a.shard == shard and a.is_primary]
+        return [a.node for a in sorted(found, key=lambda a: -a.term)]
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        return next(iter(self.primaries_of(shard)), None)
+        primary = primary_of(it for it in self._watch.answers.values() if it.shard == shard)
+        return None if primary is None else primary.node
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
         answers = self._watch.answers
-        leads = (a for a in answers.values() if a.shard == shard and a.raft_role == "leader")
-        return next((NodeId(a.node) for a in leads), None)
+        leads = (a for a in answers.values() if a.shard == shard and a.is_leader)
+        return next((a.node for a in leads), None)
 
     # -- actions -------------------------------------------------------------------------------------------
 
@@ -447,9 +447,8 @@ class LiveRun:
         for done in record.steps:
             if done.until_us is None and done.lasts:
                 done.until_us = began
-        deadline = time.monotonic() + SERVE_TIMEOUT_S * slowness()
         serves_us: int | None = None
-        while True:
+        for _ in Waiter(SERVE_TIMEOUT_S * slowness(), poll_s=POLL_S).polls():
             self._supervise(cluster)
             if serves_us is None and scene.serving():
                 serves_us = now_us()
@@ -457,26 +456,20 @@ class LiveRun:
                 if record.recovery_ms is None:
                     record.recovery_ms = (now_us() - (record.last_fault_us() or began)) // 1000
                 return
-            if time.monotonic() > deadline:
-                what = "nodes did not catch up" if serves_us is not None else "not every shard serves"
-                text = f"{what} {SERVE_TIMEOUT_S * slowness():.0f} s after everything was healed"
-                record.violations.append(Violation(LIVENESS, "", text))
-                return
-            time.sleep(POLL_S)
+        what = "nodes did not catch up" if serves_us is not None else "not every shard serves"
+        text = f"{what} {SERVE_TIMEOUT_S * slowness():.0f} s after everything was healed"
+        record.violations.append(Violation(LIVENESS, "", text))
 
     def _compare_digests(self, cluster: LiveCluster, record: Record) -> None:
         for shard in cluster.topology.shards:
             nodes = [node.id for node in shard.nodes if not node.journal_only]
-            deadline = time.monotonic() + DIGEST_TIMEOUT_S * slowness()
-            while True:
+            for _ in Waiter(DIGEST_TIMEOUT_S * slowness(), poll_s=POLL_S).polls():
                 found = cluster.admin.digests(nodes)
                 if len(found) == len(nodes) and len({reply.offset for reply in found.values()}) == 1:
                     break
-                if time.monotonic() > deadline:
-                    text = f"{len(found)} of {len(nodes)} replicas answered, at no common offset"
-                    record.violations.append(Violation(DIVERGED, shard.id, text))
-                    break
-                time.sleep(POLL_S)
+            else:
+                text = f"{len(found)} of {len(nodes)} replicas answered, at no common offset"
+                record.violations.append(Violation(DIVERGED, shard.id, text))
             digests = {str(node): (reply.offset, reply.digest) for node, reply in found.items()}
             record.digests[shard.id] = {node: digest for node, (_, digest) in sorted(digests.items())}
             record.violations += check_digests(shard.id, digests)
@@ -501,7 +494,7 @@ class LiveRun:
         self.on_change(self.view)
 
 
-def versions(answers: dict[NodeId, admin_pb2.StatusReply]) -> dict[str, str]:
+def versions(answers: dict[NodeId, NodeStatus]) -> dict[str, str]:
     from importlib.metadata import version
 
     from azimuth import __version__

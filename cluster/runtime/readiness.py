@@ -7,24 +7,24 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
 from typing import Final
 
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 
-SERVING_ROLES: Final = ("primary", "replica", "journal")
 PROBES_MAX: Final = 8  # at a time; the port has no login, and must not use up descriptors
 PROBE_TIMEOUT_S: Final = 5.0
 REQUEST_BYTES_MAX: Final = 8192
 
 
-def why_not_ready(answer: admin_pb2.StatusReply) -> str:
+def why_not_ready(answer: NodeStatus) -> str:
     """Return why the node with the status `answer` does not count for its shard's majority, or "" if it
     serves, may vote and has a leader."""
-    if answer.serving not in SERVING_ROLES:
+    if not answer.is_serving:
         return answer.engine_trouble or f"it is {answer.serving}"
-    if answer.counters.get("recovering"):
+    if answer.recovering:
         return "it has lost its disk, and may not vote yet"
     if not answer.leader:
         return "it has no leader"
-    if answer.serving == "primary" and not answer.confirmed:
+    if answer.is_primary and not answer.confirmed:
         return "no majority follows it"
     return ""
 
@@ -48,7 +48,8 @@ class ReadinessPort:
         with closing(writer), suppress(OSError, EOFError, asyncio.LimitOverrunError):
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 await reader.readuntil(b"\r\n\r\n")
-                status = b"503 Not ready" if why_not_ready(await self._status()) else b"200 OK"
+                answer = NodeStatus.from_reply(await self._status())
+                status = b"503 Not ready" if why_not_ready(answer) else b"200 OK"
             if not writer.is_closing():
                 writer.write(b"HTTP/1.1 %s\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)
         self._probes.pop(writer, None)

@@ -17,8 +17,8 @@ from azimuth.cluster.control.local.status import unowned_slots
 from azimuth.cluster.control.monitoring.logs import ClusterLogs
 from azimuth.cluster.control.monitoring.poller import ClusterPoller
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.service.status_cache import CachedStatus
+from tests.support.statuses import node_status
 
 
 def plan(directory: Path, shards: int) -> Launcher:
@@ -43,7 +43,7 @@ class FakeCluster:
 
     def statuses(self, nodes, timeout_s=1.0):
         return {
-            node.id: admin_pb2.StatusReply(
+            node.id: node_status(
                 cluster_id=self.topology.cluster_id,
                 node=node.id,
                 shard=shard.id,

@@ -8,7 +8,7 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.runtime.config import ClusterConfig, save
-from azimuth.cluster.runtime.pb import admin_pb2
+from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
 
@@ -34,7 +34,7 @@ def test_node_is_ready_only_while_it_counts_for_the_majority(
         "serving": "replica",
         "leader": "0001-002",
     }
-    answer = admin_pb2.StatusReply(**usual | status)
+    answer = node_status(**usual | status)
     monkeypatch.setattr(AdminClient, "statuses", lambda *_: {"0001-001": answer})
     done = CliRunner().invoke(cli, ["node", "ready", "--config", str(path), "--node", "0001-001"])
     assert done.exit_code == exit_code and text in done.output

@@ -22,6 +22,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
+from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.types import NodeId
 from tests.e2e.conftest import RunningCluster, wait_until
@@ -250,7 +251,7 @@ def test_proxy_can_cut_links_between_nodes(tmp_path: Path) -> None:
             assert client.set("key:0", "to be lost")
         heal()
         wait_until(
-            lambda: cluster.admin.statuses([old], ANSWER_S)[old].raft_role == "follower",
+            lambda: cluster.admin.statuses([old], ANSWER_S)[old].raft_role is Role.FOLLOWER,
             "the old primary follows",
         )
         check_replicas_agree(cluster)

@@ -13,7 +13,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.up import UpOptions, up
-from azimuth.cluster.control.operations import move_slots
+from azimuth.cluster.control.operations import find_primary
 from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.shard.routing.slots import key_slot
@@ -153,7 +153,7 @@ def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster
 def test_no_client_waits_for_a_shard_that_cannot_take_slots(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(move_slots, "FIND_S", 1e6)  # any wait for the shard would never end
+    monkeypatch.setattr(find_primary, "FIND_S", 1e6)  # any wait for the shard would never end
     cluster = make_cluster(shards=2, replicas=1)
     cluster.launcher.kill([NodeId("0002-001"), NodeId("0002-002")])
     argv = ["slots", "move", "0-9", "--to", "0002", "--dir", str(cluster.launcher.directory)]

@@ -285,7 +285,7 @@ def assert_is_not_elected(cluster: SmallLogs, candidate: NodeId) -> None:
     def has_asked_often() -> bool:
         answers = cluster.admin.statuses(NODES).values()
         assert "primary" not in {answer.serving for answer in answers}
-        roles.extend(answer.raft_role for answer in answers if answer.node == candidate)
+        roles.extend(answer.raft_role.value for answer in answers if answer.node == candidate)
         return roles.count("pre_candidate") >= 30
 
     wait_until(has_asked_often, "it asks for votes")

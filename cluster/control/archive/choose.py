@@ -17,6 +17,7 @@ from azimuth.cluster.control.archive.listing import (
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.snapshots.catalog import IncompleteData, Report
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.shard.archive.catalog import Catalog, list_cluster_ids
 from azimuth.cluster.shard.archive.layout import ClusterInfo
@@ -93,7 +94,7 @@ def choose_plan(
                 )
             raise NotRestorable(f"the log archive of {archive.label}{gap} {archive.ranges_text()}{detail}")
         time_ms = archive.ranges[-1][1]
-    deadline = time.monotonic() + RUNNING_LAG_MS / 1000
+    waiter = Waiter(RUNNING_LAG_MS / 1000, poll_s=POLL_S)
     while True:
         try:
             plan = with_relisting(catalog, partial(plan_restore, time_ms=time_ms))
@@ -104,14 +105,14 @@ def choose_plan(
         except NotRestorable as error:
             archive, now_ms = summarize(catalog), _now_ms()
             end_ms = archive.ranges[-1][1] if archive.ranges else time_ms - 1
-            if not now_ms - RUNNING_LAG_MS < end_ms < time_ms <= now_ms or time.monotonic() > deadline:
+            if not now_ms - RUNNING_LAG_MS < end_ms < time_ms <= now_ms or waiter.deadline.has_passed:
                 why = _why_not(archive, time_ms, now_ms, str(error))
                 raise NotRestorable(
                     f"{time_text(time_ms)} cannot be restored from the log archive of {archive.label}: "
                     f"{why}; {archive.ranges_text()}"
                 ) from None
         report(f"waiting for the archive to reach {time_text(time_ms)}", 0, 0)
-        time.sleep(POLL_S)
+        waiter.sleep()
         listed_ms = _now_ms()
         catalog.refresh()
 

@@ -4,7 +4,6 @@ All nodes hold their clients' writes, and the primaries archive without delay. T
 every shard reaches a whole second after the last write of any shard, because users restore to seconds.
 """
 
-import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -12,6 +11,7 @@ from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb.admin_pb2 import ArchiveReply
 from azimuth.cluster.types import NodeId, ShardId
@@ -35,13 +35,14 @@ def complete_archive(admin: AdminClient, shards: Sequence[ShardSpec], on_progres
     """
     nodes = [node.id for shard in shards for node in shard.nodes]
     statuses = admin.statuses(nodes)
-    if not any("archive_failures" in status.counters for status in statuses.values()):
+    if not any(status.archive_enabled for status in statuses.values()):
         return 0 if statuses else None
     on_progress("completing the log archive")
     replies = admin.archive(nodes, pause_writes=True)
     watches = {shard.id: _Watch(shard, replies) for shard in shards}
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)  # each shard has its own deadlines
     while True:
-        time.sleep(POLL_S)
+        waiter.sleep()
         replies = admin.archive(nodes, pause_writes=True)
         primaries = {shard: watch.update(replies) for shard, watch in watches.items()}
         wanted_ms = -(-max((it.settled_ms for it in primaries.values() if it), default=0) // 1000) * 1000
@@ -64,7 +65,8 @@ class _Watch:
         self._failures_before = {node: reply.failures for node, reply in replies.items()}
         self._primary: tuple[NodeId, ArchiveReply] | None = None
         self._progress: object = None
-        self._progress_s = time.monotonic()
+        self._stall = Deadline(STALL_S * slowness())
+        self._no_primary = Deadline(NO_PRIMARY_S_MAX)
 
     def update(self, replies: Mapping[NodeId, ArchiveReply]) -> ArchiveReply | None:
         """Record the latest replies, and return the primary's. Returns None unless exactly one node
@@ -75,15 +77,16 @@ class _Watch:
             return None
         node, reply = self._primary
         if (node, reply.backlog_done) != self._progress:
-            self._progress, self._progress_s = (node, reply.backlog_done), time.monotonic()
+            self._progress = node, reply.backlog_done
+            self._stall.extend()
+            self._no_primary.extend()
         return reply
 
     def trouble(self) -> str:
         """Return why there is no point in waiting longer, or ""."""
-        waited_s = time.monotonic() - self._progress_s
-        is_stalled = waited_s > STALL_S * slowness()
+        is_stalled = self._stall.has_passed
         if self._primary is None:
-            return "it has no primary" if is_stalled or waited_s > NO_PRIMARY_S_MAX else ""
+            return "it has no primary" if is_stalled or self._no_primary.has_passed else ""
         node, reply = self._primary
         if reply.failure and reply.failures - self._failures_before.get(node, 0) >= FAILURES_MAX:
             return reply.failure

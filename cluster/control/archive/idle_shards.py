@@ -17,6 +17,7 @@ from azimuth.cluster.control.archive.times import time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.snapshots.catalog import Report
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.shard.archive.plan import plan_restore
 from azimuth.cluster.shard.archive.writer import ArchivePolicy
@@ -51,17 +52,17 @@ def confirm_idle_shards(
     `flush` is `request_flush` for the archive's cluster, or None if its nodes are unknown. In that case the
     function waits until the shards' next segments are due, if `may_wait_long` is set.
     """
-    plan, now_ms, pause_s = choice.plan, time.time_ns() // 1_000_000, POLL_S_MIN
+    plan, now_ms = choice.plan, time.time_ns() // 1_000_000
     is_end, wait_ms = _is_end_of_history(choice), 0
     if flush is not None:
         wait_ms = RUNNING_LAG_MS if flush() else 0
     elif may_wait_long and not is_end:
         wait_ms = min(plan.idle_until_ms + RUNNING_LAG_MS - now_ms, WAIT_MS_MAX)
-    deadline = time.monotonic() + wait_ms / 1000
-    while plan.idle_shards and (left_s := deadline - time.monotonic()) > 0:
+    waiter = Waiter(wait_ms / 1000, poll_s=POLL_S_MIN)
+    while plan.idle_shards and (left_s := waiter.deadline.remaining_s):
         report(f"waiting up to {left_s:.0f} s for the log of idle shard {', '.join(plan.idle_shards)}", 0, 0)
-        time.sleep(min(pause_s, left_s))
-        pause_s = min(2 * pause_s, POLL_S_MAX)
+        waiter.sleep()
+        waiter.poll_s = min(2 * waiter.poll_s, POLL_S_MAX)
         choice.catalog.refresh()
         plan = with_relisting(choice.catalog, partial(plan_restore, time_ms=plan.time_ms))
         if flush is not None and plan.idle_shards:

@@ -19,7 +19,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.certificates import key_and_signing_request, unusable_certificates
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.release import Release
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.security.tls import AUTHORITY, load_certificate, load_chain
 
@@ -35,7 +35,7 @@ def request_certificates(
     topology: Topology,
     names: Sequence[str],
     directory: Path,
-    waiter: Waiter,
+    waiter: JobWaiter,
 ) -> None:
     """Have the release's issuer sign new certificates for `names`, and write them to `directory`, with their
     keys and the CA's certificate. Raises AzimuthError if it refuses, or if a node could not use them."""

@@ -18,7 +18,7 @@ from azimuth.cluster.control.certificates import due_certificates, ensure_certif
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, secret_data, secret_files
 from azimuth.cluster.control.kubernetes.cert_manager import request_certificates
 from azimuth.cluster.control.kubernetes.release import Release
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.passwords import hash_passwords
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.security.tls import AUTHORITY, identity
@@ -40,7 +40,7 @@ def download_certificates(api: KubernetesApi, release: Release, directory: Path)
 
 
 def provide_certificates(
-    api: KubernetesApi, release: Release, topology: Topology, directory: Path, waiter: Waiter
+    api: KubernetesApi, release: Release, topology: Topology, directory: Path, waiter: JobWaiter
 ) -> list[str]:
     """Make sure that the release's Secret has a valid certificate for every node of `topology`.
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
+from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.kubernetes import preflight
 from azimuth.cluster.control.kubernetes.api import KubernetesApi
 from azimuth.cluster.control.kubernetes.credentials import (
@@ -32,7 +33,7 @@ from azimuth.cluster.control.kubernetes.credentials import (
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.rollout import Rollout, pod_name
 from azimuth.cluster.control.kubernetes.state import StoredCluster
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.modules import await_modules
 from azimuth.cluster.control.operations.move_slots import move_slots, plan_rebalance, read_owners
@@ -50,7 +51,7 @@ class Hooks:
     """The steps of the Jobs for one release. `directory` is an empty directory for working files. Methods
     raise AzimuthError."""
 
-    def __init__(self, api: KubernetesApi, release: Release, directory: Path, waiter: Waiter) -> None:
+    def __init__(self, api: KubernetesApi, release: Release, directory: Path, waiter: JobWaiter) -> None:
         """Wait until no other Job of the release runs, then read the stored cluster."""
         self._api, self._release, self._waiter, self._log = api, release, waiter, waiter.log
         waiter.until(self._other_jobs)
@@ -299,8 +300,7 @@ class Hooks:
         launcher = self._stored.launcher()
         with launcher.admin() as admin:
             answers = ask(launcher.topology, admin, launcher.node_ids()).values()
-        served = {answer.shard for answer in answers if answer.serving == "primary"}
-        excused = {*served, *self._state.adding, *self._state.removing}
+        excused = {*primaries_by_shard(answers), *self._state.adding, *self._state.removing}
         missing = _ids(shard for shard in launcher.topology.shards if shard.id not in excused)
         return missing and f"a primary in shard {missing}"
 
@@ -312,7 +312,7 @@ def delete_earlier_jobs(api: KubernetesApi, release: Release) -> None:
         api.delete("jobs", f"{release.name}-{name}")
 
 
-def renew_certificates(api: KubernetesApi, release: Release, directory: Path, waiter: Waiter) -> list[str]:
+def renew_certificates(api: KubernetesApi, release: Release, directory: Path, waiter: JobWaiter) -> list[str]:
     """Reissue the release's certificates that expire soon, and return their names."""
     stored = StoredCluster(api, release, directory)
     if not stored.exists:

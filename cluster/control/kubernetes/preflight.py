@@ -12,6 +12,7 @@ from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.modules import check_has_modules, reported_requirements
 from azimuth.cluster.control.operations.upgrade import check_no_step_back
 from azimuth.cluster.errors import ConfigError, EngineError
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
@@ -42,11 +43,10 @@ def check_no_downgrade(launcher: Launcher, state: ReleaseState | None = None) ->
     with launcher.admin() as admin:
         answers = list(ask(launcher.topology, admin, launcher.node_ids()).values())
     if state is not None and state.version:
-        answers.append(
-            admin_pb2.StatusReply(
-                node="the cluster", version=state.version, engine_version=state.engine_version
-            )
+        reply = admin_pb2.StatusReply(
+            node="the cluster", version=state.version, engine_version=state.engine_version
         )
+        answers.append(NodeStatus.from_reply(reply))
     try:
         check_no_step_back(answers, __version__, check_engine(find_engine(None)))
     except ConfigError as error:

@@ -20,11 +20,11 @@ from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.operations.drain import RECONNECT_S, await_clients, stands_without
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.readiness import why_not_ready
 
 
@@ -63,7 +63,7 @@ def choose_pod(shards: Sequence[Sequence[Member]]) -> Member | None:
 
 
 def describe_member(
-    node: NodeSpec, pod: Resource | None, statefulset: Resource | None, answer: admin_pb2.StatusReply | None
+    node: NodeSpec, pod: Resource | None, statefulset: Resource | None, answer: NodeStatus | None
 ) -> Member:
     """Combine what Kubernetes reports about a pod and its StatefulSet with the node's own status `answer`."""
     if pod is None or statefulset is None:
@@ -94,7 +94,7 @@ def describe_member(
         uid=metadata["uid"],
         is_outdated=metadata["labels"]["controller-revision-hash"] != controller["updateRevision"],
         is_running="running" in state or answer is not None,
-        is_primary=answer is not None and answer.serving == "primary",
+        is_primary=answer is not None and answer.is_primary,
         problem=problem,
     )
 
@@ -102,7 +102,7 @@ def describe_member(
 class Rollout:
     """One rolling update of the pods and StatefulSets that match the label `selector`."""
 
-    def __init__(self, api: KubernetesApi, launcher: Launcher, selector: str, waiter: Waiter) -> None:
+    def __init__(self, api: KubernetesApi, launcher: Launcher, selector: str, waiter: JobWaiter) -> None:
         self._api, self._launcher, self._selector, self._waiter = api, launcher, selector, waiter
         self._is_complete = False
         self.replaced: list[str] = []

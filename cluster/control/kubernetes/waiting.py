@@ -1,17 +1,16 @@
 """Polling with a timeout, for Jobs whose only output is their log."""
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.control.waiting import Waiter
 
 POLL_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
-class Waiter:
+class JobWaiter:
     """A Job's log, and the time for which the Job waits for any one condition."""
 
     log: Callable[[str], None]
@@ -20,11 +19,14 @@ class Waiter:
     def until(self, pending: Callable[[], str]) -> None:
         """Call `pending` until it returns "". Any other result describes what is missing, and is logged when
         it changes. Raises AzimuthError with the last description at the timeout."""
-        deadline, logged = time.monotonic() + self.timeout_s, ""
+        logged = ""
+
+        def log_change(text: str) -> None:
+            nonlocal logged
+            if text != logged:
+                self.log(text)
+                logged = text
+
+        waiter = Waiter(self.timeout_s, poll_s=POLL_S, on_progress=log_change)
         while missing := pending():
-            if time.monotonic() > deadline:
-                raise AzimuthError(f"timed out after {self.timeout_s:g} s waiting for {missing}")
-            if missing != logged:
-                self.log(f"waiting for {missing}")
-                logged = missing
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise(missing)

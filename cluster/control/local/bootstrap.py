@@ -6,25 +6,26 @@ node gets a new, non-zero founder id only by forming its shard, so a changed one
 """
 
 import json
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from azimuth.cluster.az.topology import ShardSpec
-from azimuth.cluster.control.local.cluster_directory import POLL_S, ClusterDirectory, LaunchError
+from azimuth.cluster.control.cluster_status import describe_states, primary_of
+from azimuth.cluster.control.local.cluster_directory import ClusterDirectory, LaunchError
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.bootstrap import NOT_STARTED
 from azimuth.cluster.raft.messages import BootstrapPhase
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.system.directory import make_directories, save_atomically
 from azimuth.cluster.runtime.system.markers import FOUNDERS, shared_marker
 from azimuth.cluster.types import NodeId
 
-Answers = Mapping[NodeId, admin_pb2.StatusReply]
+Answers = Mapping[NodeId, NodeStatus]
 FORM_TIMEOUT_S = 60.0
 
 
@@ -60,8 +61,8 @@ def why_majority_lost(shard: ShardSpec, answers: Answers) -> FormationProblem | 
     """Return the problem of a `shard` without a leader in which half of the voters or more have lost their
     logs, or None. For a moment, a shard that is forming can look the same."""
     voters = _voters(shard)
-    lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
-    has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
+    lost = [node for node in voters if node in answers and answers[node].recovering]
+    has_leader = any(answers[node].is_leader for node in voters if node in answers)
     if 2 * len(lost) < len(voters) or has_leader or why_not_formed(shard, answers):
         return None
     return FormationProblem(
@@ -74,8 +75,8 @@ def why_majority_lost(shard: ShardSpec, answers: Answers) -> FormationProblem | 
 
 def has_log_entries(shard: ShardSpec, answers: Answers) -> bool:
     """Return whether a voter of `shard` reports log entries, which proves that the shard is not forming."""
-    counters = [answers[node].counters for node in _voters(shard) if node in answers]
-    return any(each.get("bootstrap_phase") == BootstrapPhase.NONE for each in counters)
+    phases = [answers[node].bootstrap_phase for node in _voters(shard) if node in answers]
+    return BootstrapPhase.NONE in phases
 
 
 def why_not_recovering(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
@@ -86,9 +87,9 @@ def why_not_recovering(shard: ShardSpec, answers: Answers) -> FormationProblem |
     wait, and the healthy majority can do that.
     """
     voters = _voters(shard)
-    lost = [node for node in voters if node in answers and answers[node].counters.get("recovering")]
+    lost = [node for node in voters if node in answers and answers[node].recovering]
     silent = [node for node in voters if node not in answers]
-    has_leader = any(answers[node].raft_role == "leader" for node in voters if node in answers)
+    has_leader = any(answers[node].is_leader for node in voters if node in answers)
     if not lost or not has_leader or 2 * (len(lost) + len(silent)) >= len(voters):
         return None
     if len(lost) > 1:
@@ -115,13 +116,13 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
         return FormationProblem(text, is_loss=False)
     if BootstrapPhase.LOST in phases and phases <= NOT_STARTED:
         return FormationProblem(f"shard {shard.id} lost all its disks: {way_out}", is_loss=True)
-    if all(answers[node].counters.get("bootstrap_lacks_seed") for node in voters):
+    if all(answers[node].bootstrap_lacks_seed for node in voters):
         return FormationProblem(f"no node of shard {shard.id} has the restored data: {way_out}", is_loss=True)
-    if cut_off := ", ".join(node for node in voters if answers[node].counters.get("bootstrap_unanswered")):
+    if cut_off := ", ".join(node for node in voters if answers[node].bootstrap_unanswered):
         return FormationProblem(
             f"shard {shard.id} is forming: {cut_off} cannot reach every voter yet", is_loss=False
         )
-    if BootstrapPhase.STARTED in phases and sum(answers[n].counters.get("recovering", 0) for n in voters) > 1:
+    if BootstrapPhase.STARTED in phases and sum(answers[n].recovering for n in voters) > 1:
         return None  # several disks were lost after it had started
     return FormationProblem(f"shard {shard.id} is forming", is_loss=False)
 
@@ -140,7 +141,7 @@ def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progres
     voters, record = _voters(shard), _record_path(directory, shard)
     with directory.locked(on_progress), directory.admin() as admin:
         answers = admin.statuses(voters)
-        archiving = [node for node, it in answers.items() if it.counters.get("archive_history_lost")]
+        archiving = [node for node, it in answers.items() if it.archive_history_lost]
         for node in archiving:
             admin.accept_loss(node)
         if _has_formed_again(directory, shard, answers) or archiving:
@@ -151,12 +152,12 @@ def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progres
         for node in voters:
             admin.accept_loss(node)
         record.unlink(missing_ok=True)
-        deadline = time.monotonic() + FORM_TIMEOUT_S * slowness()
-        while not any(answer.serving == "primary" for answer in admin.statuses(voters).values()):
-            if time.monotonic() > deadline:
-                raise LaunchError(f"shard {shard.id} has no primary yet: see `azimuth status`")
-            on_progress(f"waiting for a primary of shard {shard.id}")
-            time.sleep(POLL_S)
+        advice = "see `azimuth status`"
+        waiter = Waiter(
+            FORM_TIMEOUT_S * slowness(), error=LaunchError, advice=advice, on_progress=on_progress
+        )
+        while primary_of((answers := admin.statuses(voters)).values()) is None:
+            waiter.sleep_or_raise(f"a primary of shard {shard.id}", describe_states(voters, answers))
     return True
 
 
@@ -197,7 +198,7 @@ def _has_formed_again(directory: ClusterDirectory, shard: ShardSpec, answers: An
     return lost
 
 
-def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
+def _founder_id(answer: NodeStatus | None) -> int | None:
     """Return the id that a node got when it bootstrapped its shard, taken from its status reply `answer`.
 
     Returns None if the id is not known yet. Version 0.2.0 has no such ids, so its nodes count as having the
@@ -205,9 +206,9 @@ def _founder_id(answer: admin_pb2.StatusReply | None) -> int | None:
     """
     if answer is None:
         return None
-    if "bootstrap_phase" not in answer.counters and answer.commit_offset:
+    if answer.bootstrap_phase is None and answer.commit_offset:
         return 0
-    return answer.counters.get("founder_id")
+    return answer.founder_id
 
 
 def _read_record(path: Path) -> tuple[dict[str, int], bool]:
@@ -226,5 +227,5 @@ def _voters(shard: ShardSpec) -> list[NodeId]:
     return [node.id for node in shard.nodes if not node.joining]
 
 
-def _phase(answer: admin_pb2.StatusReply) -> BootstrapPhase:
-    return BootstrapPhase(answer.counters.get("bootstrap_phase", 0))
+def _phase(answer: NodeStatus) -> BootstrapPhase:
+    return answer.bootstrap_phase or BootstrapPhase.NONE

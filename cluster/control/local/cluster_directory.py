@@ -21,7 +21,6 @@ import fcntl
 import json
 import os
 import shutil
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -31,6 +30,7 @@ from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.processes import ProcessRef
 from azimuth.cluster.control.progress import Progress
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME, BYTES_MAX, read_events
@@ -64,7 +64,6 @@ LOG_NAMES = (
 )
 
 LOCK_TIMEOUT_S = 90.0
-POLL_S = 0.05
 
 # By directory: the outdated contents of cluster.toml, and what is used instead (`using_topology`).
 _replacements: dict[Path, tuple[ClusterConfig, ClusterConfig]] = {}
@@ -350,7 +349,7 @@ class ClusterDirectory:
         with suppress(OSError):
             if os.statvfs(self.directory).f_flag & os.ST_RDONLY:  # as in a container: no file can be created
                 path, flags = self.directory, os.O_RDONLY
-        deadline = time.monotonic() + self.lock_timeout_s
+        waiter = Waiter(self.lock_timeout_s, error=LaunchError)
         has_reported_wait = False
         while True:
             try:
@@ -372,14 +371,10 @@ class ClusterDirectory:
             except BaseException:
                 os.close(descriptor)
                 raise
-            if time.monotonic() > deadline:
-                raise LaunchError(
-                    f"another azimuth command has been working on {self.directory} for too long"
-                )
-            if not has_reported_wait and on_wait is not None:
+            if not (has_reported_wait or waiter.deadline.has_passed) and on_wait is not None:
                 on_wait("waiting for another azimuth command on this directory")
                 has_reported_wait = True
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise(f"another azimuth command to finish working on {self.directory}")
 
     def state(self) -> State:
         return State.read(self.directory / STATE_NAME)

@@ -15,7 +15,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
@@ -24,13 +23,12 @@ from pathlib import Path
 import psutil
 
 from azimuth.cluster.control.admin_client import Unreachable
-from azimuth.cluster.control.load_progress import LoadDeadline
+from azimuth.cluster.control.cluster_status import describe_states, extend_while_loading, primaries_by_shard
 from azimuth.cluster.control.local.bootstrap import has_log_entries, why_majority_lost, why_not_formed
 from azimuth.cluster.control.local.cluster_directory import (
     CONFIG_NAME,
     LOCK_NAME,
     LOG_NAMES,
-    POLL_S,
     RESTORING_NAME,
     STATE_NAME,
     ClusterDirectory,
@@ -57,10 +55,11 @@ from azimuth.cluster.control.local.processes import (
 )
 from azimuth.cluster.control.progress import Progress as Progress
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import fork_server
 from azimuth.cluster.runtime.config import check_survives_a_zone
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.system.directory import make_directories
 from azimuth.cluster.runtime.system.markers import MARKERS_NAME
@@ -299,18 +298,17 @@ class Launcher(ClusterDirectory):
         a dict that maps each such node to its last line of output.
         """
         wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
-        timeout_s *= slowness()
-        deadline = LoadDeadline(timeout_s)
+        waiter = Waiter(timeout_s * slowness())
         lost_before: set[ShardId] = set()
         with self.admin() as admin:
-            while True:
+            for _ in waiter.polls():
                 ended = self._ended(wanted)
                 electable = self.electable_shards()
                 if ended and not (spare_the_rest and len(electable) == len(self.topology.shards)):
                     raise LaunchError(next(f"node {node} ended: {words}" for node, words in ended.items()))
                 answers = admin.statuses(self.node_ids())
                 silent = [node for node in wanted if node not in answers and node not in ended]
-                primaries = {answer.shard for answer in answers.values() if answer.serving == "primary"}
+                primaries = primaries_by_shard(answers.values())
                 waiting = [shard for shard in electable if shard not in primaries]
                 if not silent and not waiting:
                     return ended
@@ -320,26 +318,25 @@ class Launcher(ClusterDirectory):
                     problem.text for problem in problems if problem is not None and problem.is_loss
                 ]:
                     raise ShardLost(losses[0])
-                missing = [f"node {node}" for node in silent] or [f"a primary of shard {s}" for s in waiting]
-                deadline.observe(answer for answer in answers.values() if answer.shard in waiting)
+                extend_while_loading(waiter.deadline, (it for it in answers.values() if it.shard in waiting))
                 lost_now = set()
                 for spec in map(self.topology.shard, waiting):
                     if lost := why_majority_lost(spec, answers):
                         # The nodes answer at different moments, so one round of answers is no proof.
-                        if deadline.has_passed or spec.id in lost_before:
+                        if waiter.deadline.has_passed or spec.id in lost_before:
                             raise ShardLost(lost.text)
                         if has_log_entries(spec, answers):
                             lost_now.add(spec.id)
                 lost_before = lost_now
-                if deadline.has_passed:
-                    causes = dict.fromkeys(filter(None, map(self.why_start_is_delayed, silent)))
-                    problem = f"after {timeout_s:.0f} s still waiting for {', '.join(missing)}"
-                    raise LaunchError(": ".join([problem, *causes]))
                 if on_progress is not None:
                     shards = len(self.topology.shards)
                     answering = f"{len(wanted) - len(silent) - len(ended)} of {len(wanted)} nodes answer"
                     on_progress(f"{answering}, {shards - len(waiting)} of {shards} shards serve")
-                time.sleep(POLL_S)
+        missing = [f"node {node}" for node in silent] or [f"a primary of shard {shard}" for shard in waiting]
+        causes = dict.fromkeys(filter(None, map(self.why_start_is_delayed, silent)))
+        members = [node.id for shard in waiting for node in self.topology.shard(shard).nodes]
+        seen = "; ".join(causes) if silent else describe_states(members, answers)
+        raise LaunchError(waiter.timeout_message(", ".join(missing), seen))
 
     def electable_shards(self, answering: Iterable[NodeId] = ()) -> list[ShardId]:
         """Return the shards in which a majority of voters is running and not paused. Nodes in `answering`
@@ -356,10 +353,10 @@ class Launcher(ClusterDirectory):
         running = self.running()
         return {node: self.last_words(node) for node in nodes if node not in running}
 
-    def _check_engines(self, answers: Sequence[admin_pb2.StatusReply]) -> None:
+    def _check_engines(self, answers: Sequence[NodeStatus]) -> None:
         able = {it.shard for it in answers if not missing_modules(it.needed_modules, it.installed_modules)}
         for answer in sorted(answers, key=lambda answer: answer.node):
-            members = {node.id for node in self.topology.shard(ShardId(answer.shard)).nodes}
+            members = {node.id for node in self.topology.shard(answer.shard).nodes}
             if answer.shard not in able and members <= {it.node for it in answers} and answer.engine_trouble:
                 raise LaunchError(f"the engine of node {answer.node} {answer.engine_trouble}")
             if answer.engine_deaths >= ENGINE_DEATHS_MAX:

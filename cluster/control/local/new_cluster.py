@@ -11,7 +11,7 @@ from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.system.markers import FORMED, is_marked
 from azimuth.cluster.types import NodeId
 
@@ -65,17 +65,19 @@ def freeze_and_find_writes(launcher: Launcher) -> bool:
     if not launcher.exists():
         return False
     answers = _isolate_and_read_statuses(launcher)
-    return any(
-        one.commit_offset > (one.counters["snapshot_offset"] if one.counters["snapshot_index"] <= 1 else 0)
-        for one in answers.values()
-    ) or any(
+    return any(one.commit_offset > _restored_offset(one) for one in answers.values()) or any(
         any(node.id not in answers for node in shard.nodes)
         and any(is_marked(launcher.node_directory(node.id), FORMED) for node in shard.nodes)
         for shard in launcher.topology.shards
     )
 
 
-def _isolate_and_read_statuses(launcher: Launcher) -> dict[NodeId, admin_pb2.StatusReply]:
+def _restored_offset(status: NodeStatus) -> int:
+    """Return the offset of the snapshot that a node was started with, or 0 if it has none or a later one."""
+    return (status.snapshot_offset or 0) if (status.snapshot_index or 0) <= 1 else 0
+
+
+def _isolate_and_read_statuses(launcher: Launcher) -> dict[NodeId, NodeStatus]:
     """Cut each running node off from the other zones, and return the status of those that confirmed it."""
     running = sorted(launcher.running())
     if not running:

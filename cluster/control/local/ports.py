@@ -5,13 +5,13 @@ if the kernel had assigned the port to another process's outgoing connection, it
 """
 
 import socket
-import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 import psutil
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.types import NodeId
@@ -34,15 +34,15 @@ def once_released(action: Callable[[], _T], on_progress: Callable[[str], None] |
     `action` must raise PortsLinger for such a port. The error is re-raised after RELEASED_WITHIN_S seconds,
     or at once if there is no `on_progress` callback to report the wait to.
     """
-    deadline = time.monotonic() + RELEASED_WITHIN_S
-    while True:
+    for _ in Waiter(RELEASED_WITHIN_S, poll_s=POLL_S).polls():
         try:
             return action()
         except PortsLinger as error:
-            if on_progress is None or time.monotonic() > deadline:
+            if on_progress is None:
                 raise
             on_progress(str(error).partition(": ")[0])
-            time.sleep(POLL_S)
+            last_error = error
+    raise last_error
 
 
 def check_ports_free(config: ClusterConfig, nodes: Sequence[NodeId] | None = None) -> None:

@@ -18,7 +18,6 @@ import os
 import signal
 import subprocess
 import threading
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -26,6 +25,8 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+
+from azimuth.cluster.control.waiting import Waiter
 
 POLL_S = 0.01
 
@@ -142,21 +143,19 @@ def signal_all(refs: Iterable[ProcessRef], number: signal.Signals) -> int:
 
 def wait_gone(refs: Sequence[ProcessRef], timeout_s: float) -> list[ProcessRef]:
     """Wait up to `timeout_s` for the processes to exit, and return those that are still alive."""
-    deadline = time.monotonic() + timeout_s
-    while True:
+    for _ in Waiter(timeout_s, poll_s=POLL_S).polls():
         reap_children()
-        alive = [ref for ref in refs if is_alive(ref)]
-        if not alive or time.monotonic() >= deadline:
-            return alive
-        time.sleep(POLL_S)
+        if not (alive := [ref for ref in refs if is_alive(ref)]):
+            break
+    return alive
 
 
 def wait_held(refs: Sequence[ProcessRef], held: bool, timeout_s: float = 5.0) -> None:
     """Wait up to `timeout_s` until every live process in `refs` is suspended (if `held` is True) or running
     (if False). SIGSTOP and SIGCONT can take a while on a busy machine."""
-    deadline = time.monotonic() + timeout_s
-    while any(is_alive(ref) and is_stopped(ref) != held for ref in refs) and time.monotonic() < deadline:
-        time.sleep(POLL_S / 10)
+    for _ in Waiter(timeout_s, poll_s=POLL_S / 10).polls():
+        if not any(is_alive(ref) and is_stopped(ref) != held for ref in refs):
+            return
 
 
 def kill_families(leaders: Sequence[ProcessRef], timeout_s: float = 10.0) -> list[ProcessRef]:

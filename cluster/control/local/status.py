@@ -40,6 +40,7 @@ from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, SlotRange, Topology
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import primary_of
 from azimuth.cluster.control.local.bootstrap import formation_problem, why_majority_lost
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
@@ -48,8 +49,7 @@ from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.control.replication.report import migration_for_status
-from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.runtime.readiness import SERVING_ROLES as SERVING_ROLES  # also imported from here
+from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, ServingState
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
 
 OFFSET_ANSWER_S = 0.02
@@ -62,7 +62,7 @@ class PolledStatus:
     topology: Topology
     running: dict[NodeId, ProcessRef]
     held: set[NodeId]  # paused
-    answers: dict[NodeId, admin_pb2.StatusReply]
+    answers: dict[NodeId, NodeStatus]
 
 
 def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
@@ -102,7 +102,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
     verdict, reason = judge(shards, isolated)
     if verdict != "down" and (missing := ", ".join(map(str, unowned_slots(shards)))):
         others = "" if verdict == "ok" else f"; {reason}"
-        if any(it.counters.get("shards_known", 0) > len(shards) for it in seen.answers.values()):
+        if any(it.shards_known > len(shards) for it in seen.answers.values()):
             verdict = "down"
             reason = (
                 f"slots {missing} are in a shard that cluster.toml lacks: run `azimuth node sync`{others}"
@@ -163,9 +163,7 @@ def shared_host_warnings(topology: Topology) -> list[str]:
     ]
 
 
-def shard_problem(
-    launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId, admin_pb2.StatusReply]
-) -> str | None:
+def shard_problem(launcher: Launcher, shard: ShardSpec, answers: Mapping[NodeId, NodeStatus]) -> str | None:
     """Return a message if `shard` has not bootstrapped or has lost too many of its disks, otherwise None.
     `answers` holds the nodes' status replies."""
     if launcher.config.durability == "async":
@@ -193,7 +191,7 @@ def judge(shards: Sequence[Mapping[str, Any]], isolated: Sequence[str]) -> tuple
     ]
     symptoms += [f"{az} is isolated" for az in isolated]
     causes = [shard["problem"] for shard in shards if shard.get("problem")] + _node_problems(nodes)
-    is_blocked = any(node.get("blocked") and node["role"] == "primary" for node in nodes)
+    is_blocked = any(node.get("blocked") and node["role"] == ServingState.PRIMARY for node in nodes)
     if not symptoms and not causes:
         return "ok", f"all serve: {counted(len(nodes), 'node')} in {counted(len(shards), 'shard')}"
     reason = "; ".join(filter(None, [", ".join(symptoms), *causes]))
@@ -229,15 +227,13 @@ def has_caught_up(shards: Sequence[Mapping[str, Any]], targets: dict[str, int]) 
     return all(
         shard["primary"]
         and node["role"] in SERVING_ROLES
-        and (node["role"] == "journal" or node["applied_offset"] >= targets[shard["id"]])
+        and (node["role"] == ServingState.JOURNAL or node["applied_offset"] >= targets[shard["id"]])
         for shard in shards
         for node in shard["nodes"]
     )
 
 
-def ask(
-    topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]
-) -> dict[NodeId, admin_pb2.StatusReply]:
+def ask(topology: Topology, admin: AdminClient, nodes: Sequence[NodeId]) -> dict[NodeId, NodeStatus]:
     """Return the status of each of `nodes` that answers with the right cluster id and node id. The ids are
     checked because another cluster may be using the ports of a dead node."""
     found = admin.statuses(nodes)
@@ -249,17 +245,16 @@ def describe_shard(
     shard: ShardSpec,
     running: dict[NodeId, ProcessRef],
     held: set[NodeId],
-    answers: dict[NodeId, admin_pb2.StatusReply],
+    answers: dict[NodeId, NodeStatus],
 ) -> dict[str, Any]:
     own = {node.id: answers[node.id] for node in shard.nodes if node.id in answers}
-    serving = [(answer.term, node) for node, answer in own.items() if answer.serving == "primary"]
-    primary = max(serving)[1] if serving else None
-    committed = own[primary].commit_offset if primary is not None else None
+    primary = primary_of(own.values())
+    committed = None if primary is None else primary.commit_offset
     return {
         "id": shard.id,
         "slots": owned_slots(shard, primary, own),
         "term": max((answer.term for answer in own.values()), default=None),
-        "primary": primary,
+        "primary": None if primary is None else primary.node,
         "nodes": [
             describe_node(node, running.get(node.id), node.id in held, own.get(node.id), committed)
             for node in shard.nodes
@@ -268,12 +263,12 @@ def describe_shard(
 
 
 def owned_slots(
-    shard: ShardSpec, primary: NodeId | None, answers: Mapping[NodeId, admin_pb2.StatusReply]
+    shard: ShardSpec, primary: NodeStatus | None, answers: Mapping[NodeId, NodeStatus]
 ) -> list[str]:
     """Return the shard's slot ranges as reported by its primary, or else by any of its nodes, or else as
     configured."""
-    order = sorted(answers, key=lambda node: (node != primary, node))
-    reported = (list(answers[node].slots) for node in order if answers[node].tells_slots)
+    order = sorted(answers.values(), key=lambda it: (it is not primary, it.node))
+    reported = (list(it.slots) for it in order if it.slots is not None)
     return next(reported, [str(slots) for slots in shard.slots])
 
 
@@ -281,7 +276,7 @@ def describe_node(
     node: NodeSpec,
     process: ProcessRef | None,
     held: bool,
-    answer: "admin_pb2.StatusReply | None",
+    answer: NodeStatus | None,
     committed: int | None,
 ) -> dict[str, Any]:
     if held:
@@ -320,8 +315,9 @@ def describe_node(
         "blocked": False,
     }
     if answer is not None:
+        total = answer.installing_total
         described |= {
-            "role": answer.serving,
+            "role": answer.serving.value,
             "term": answer.term,
             "leader": answer.leader or None,
             "commit_offset": answer.commit_offset,
@@ -332,27 +328,17 @@ def describe_node(
             "engine_trouble": answer.engine_trouble or None,
             "uptime_ms": answer.uptime_ms,
             "isolated_from": list(answer.isolated_from),
-            "path": {1: "native", 0: "python"}.get(answer.counters.get("native", -1)),
+            "path": {True: "native", False: "python", None: None}[answer.native],
             "problems": list(answer.problems),
             "blocked": answer.blocked,
-            "loaded_bytes": answer.counters.get("engine_loaded_bytes"),
-            **describe_storage(answer.counters),
+            "loaded_bytes": answer.engine_loaded_bytes,
+            "serving_after_ms": answer.serving_after_ms or None,
+            "recovering": answer.recovering,
+            "snapshot_index": answer.snapshot_index,
+            "snapshot_offset": answer.snapshot_offset,
+            "log_bytes": answer.log_bytes,
+            "installing": round(answer.installing_bytes / total, 3) if total else None,
         }
     if node.journal_only:
         described |= {"address": None, "applied_offset": None, "lag": None}
     return described
-
-
-def describe_storage(counters: Mapping[str, int]) -> dict[str, Any]:
-    """Return the fields of `azimuth status --json` that describe a node's log and snapshot, taken from its
-    `counters`. The values are None or False for a node of an asynchronous cluster, which has no such
-    counters."""
-    total = counters.get("installing_total", 0)
-    return {
-        "serving_after_ms": counters.get("serving_after_ms") or None,
-        "recovering": bool(counters.get("recovering")),
-        "snapshot_index": counters.get("snapshot_index"),
-        "snapshot_offset": counters.get("snapshot_offset"),
-        "log_bytes": counters.get("log_bytes"),
-        "installing": round(counters.get("installing_bytes", 0) / total, 3) if total else None,
-    }

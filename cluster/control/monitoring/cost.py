@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.settings import effective_config
@@ -150,7 +151,7 @@ def measure(launcher: Launcher, admin: AdminClient, seconds: float, on_progress:
 
 def _read(launcher: Launcher, admin: AdminClient) -> _Reading:
     answers = ask(launcher.topology, admin, launcher.node_ids())
-    primaries = {answer.shard: node for node, answer in answers.items() if answer.serving == "primary"}
+    primaries = {shard: it.node for shard, it in primaries_by_shard(answers.values()).items()}
     missing = [shard.id for shard in launcher.topology.shards if shard.id not in primaries]
     if missing:
         raise LaunchError(f"shard {missing[0]} has no primary to measure; `azimuth status` says why")
@@ -165,7 +166,7 @@ def _read(launcher: Launcher, admin: AdminClient) -> _Reading:
     return _Reading(
         time.monotonic(),
         {shard: answers[node].commit_offset for shard, node in primaries.items()},
-        {node: answer.counters.get("commands", 0) for node, answer in answers.items()},
+        {node: answer.commands or 0 for node, answer in answers.items()},
         {
             node: figure(node, "total_net_input_bytes") - figure(node, "total_net_repl_input_bytes")
             + figure(node, "total_net_output_bytes") - figure(node, "total_net_repl_output_bytes")

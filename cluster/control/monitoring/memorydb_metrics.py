@@ -21,6 +21,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.runtime.node_status import ServingState
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
 from azimuth.cluster.types import NodeId
 
@@ -40,7 +41,7 @@ class NodeSample:
     statistics."""
 
     at_s: float = 0.0  # monotonic
-    serving: str = ""
+    serving: ServingState = ServingState.UNKNOWN
     confirmed: bool = False
     committed: int = 0  # bytes of effects
     lag_s: float = 0.0
@@ -132,13 +133,15 @@ def _memory_limit(sample: NodeSample) -> float:
 
 
 def _is_in_sync(sample: NodeSample) -> float:
-    if sample.serving == "journal":
+    if sample.serving == ServingState.JOURNAL:
         raise KeyError("it has no engine")
-    return sample.confirmed if sample.serving == "primary" else sample.serving == "replica"
+    if sample.serving == ServingState.PRIMARY:
+        return sample.confirmed
+    return sample.serving == ServingState.REPLICA
 
 
 def _lag(sample: NodeSample) -> float:
-    if sample.serving in ("primary", "journal"):
+    if sample.serving in (ServingState.PRIMARY, ServingState.JOURNAL):
         raise KeyError("only replicas have one")
     return sample.lag_s
 
@@ -173,7 +176,7 @@ METRICS: Final = (
     _Metric("ErrorCount", "Count", _info("total_error_replies"), grows=True),
     _Metric("Evictions", "Count", _info("evicted_keys"), grows=True),
     _Metric("FreeableMemory", "Bytes", _host("memory_free_bytes"), of="hosts"),
-    _Metric("IsPrimary", "Count", lambda sample: sample.serving == "primary"),
+    _Metric("IsPrimary", "Count", lambda sample: sample.serving == ServingState.PRIMARY),
     _Metric("KeyAuthorizationFailures", "Count", _info("acl_access_denied_key"), grows=True),
     _Metric("KeysTracked", "Percent", _info("tracking_total_keys"), lambda sample: _TRACKED_MAX),
     _Metric("KeyspaceHits", "Count", _info("keyspace_hits"), grows=True),
@@ -302,7 +305,7 @@ def measure(
 
 
 def _asked(before: NodeSample | None, now: NodeSample) -> tuple[NodeSample | None, NodeSample]:
-    is_replica = now.serving != "primary"
+    is_replica = now.serving != ServingState.PRIMARY
     return before and before.asked(is_replica=is_replica), now.asked(is_replica=is_replica)
 
 
@@ -349,7 +352,9 @@ def _of_cluster(
 ) -> Iterator[Datum]:
     parts: dict[str, _Part] = {}
     for node in topology.nodes:
-        if node.id not in pairs or (metric.of == "primaries" and pairs[node.id][1].serving != "primary"):
+        if node.id not in pairs or (
+            metric.of == "primaries" and pairs[node.id][1].serving != ServingState.PRIMARY
+        ):
             continue
         start, end = pairs[node.id]
         if metric.grows and metric.of != "nodes":

@@ -20,7 +20,7 @@ from azimuth.cluster.control.monitoring.counters import Counters
 from azimuth.cluster.control.monitoring.memorydb_metrics import fields_of, in_databases, measure
 from azimuth.cluster.control.monitoring.poller import Answers, ClusterPoller, ClusterSample, committed_in
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import parse_info
 
 LABELS = ("node", "shard", "az")
@@ -31,7 +31,7 @@ DAY_S = 86_400
 class Figure:
     """The definition of one metric of a node or its engine."""
 
-    source: str  # a counter of StatusReply, or a field of INFO
+    source: str  # a counter of NodeStatus, or a field of INFO
     name: str
     help: str
     kind: Literal["counter", "gauge"] = "counter"
@@ -178,10 +178,8 @@ def _memorydb(sample: ClusterSample, counters: Counters) -> Iterator[Metric]:
     yield from found.values()
 
 
-def _add_node(
-    found: _Families, labels: tuple[str, ...], answer: admin_pb2.StatusReply, committed: int | None
-) -> None:
-    found.gauge("primary", "Whether it serves as its shard's primary.", labels, answer.serving == "primary")
+def _add_node(found: _Families, labels: tuple[str, ...], answer: NodeStatus, committed: int | None) -> None:
+    found.gauge("primary", "Whether it serves as its shard's primary.", labels, answer.is_primary)
     found.gauge("term", "Elections of the shard, as the node knows.", labels, answer.term)
     found.gauge("uptime_seconds", "Since the node began.", labels, answer.uptime_ms / 1000)
     found.gauge("commit_offset_bytes", "Committed effects.", labels, answer.commit_offset)
@@ -198,9 +196,9 @@ def _add_node(
             with_reason = (*labels, name.removeprefix("fallbacks_"))
             found.counter("native_fallbacks", text, with_reason, counters[name], "reason")
     if "replies_waited" in counters:
-        count, micros = counters["replies_waited"], counters["replies_waited_us"]
+        count, micros = counters["replies_waited"], counters.get("replies_waited_us", 0)
         found.summary("commit_wait_seconds", "How long replies waited for a commit.", labels, count, micros)
-        count, micros = counters["wal_batches"], counters["wal_write_us"]
+        count, micros = counters.get("wal_batches", 0), counters.get("wal_write_us", 0)
         found.summary("log_write_seconds", "Writes of the log, synced.", labels, count, micros)
 
 

@@ -15,15 +15,17 @@ from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import primary_of
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.local.status import OFFSET_ANSWER_S, ask
 from azimuth.cluster.control.monitoring.memorydb_metrics import NodeSample, baselines, calls_in
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.types import NodeId, ShardId
 
 MARKS_KEPT: Final = 500
-Answers = Mapping[NodeId, admin_pb2.StatusReply]
+Answers = Mapping[NodeId, NodeStatus]
 Reports = Mapping[NodeId, admin_pb2.EngineInfoReply]
 
 
@@ -44,12 +46,8 @@ class ClusterSample:
 
 def committed_in(shard: ShardSpec, answers: Answers) -> int | None:
     """Return the commit offset that the shard's primary reports, or None if no primary answered."""
-    offsets = [
-        answers[node.id].commit_offset
-        for node in shard.nodes
-        if node.id in answers and answers[node.id].serving == "primary"
-    ]
-    return max(offsets, default=None)
+    primary = primary_of(answers[node.id] for node in shard.nodes if node.id in answers)
+    return None if primary is None else primary.commit_offset
 
 
 class ClusterPoller:
@@ -105,9 +103,9 @@ class ClusterPoller:
                 self._marks[shard.id].append((time.monotonic(), committed))
 
     def _sample_node(
-        self, shard: ShardId, answer: admin_pb2.StatusReply, report: admin_pb2.EngineInfoReply | None
+        self, shard: ShardId, answer: NodeStatus, report: admin_pb2.EngineInfoReply | None
     ) -> NodeSample:
-        at_s, node = time.monotonic(), NodeId(answer.node)
+        at_s, node = time.monotonic(), answer.node
         # A rebuilt engine restarts at offset 0. Lag counts from when the node stopped making progress.
         self._reached[node] = reached = max(self._reached.get(node, 0), answer.applied_offset)
         info = {} if report is None else parse_info(report.info)
@@ -119,7 +117,7 @@ class ClusterPoller:
             committed=answer.commit_offset,
             lag_s=at_s - next(since, at_s),
             age_s=self._engine_age_s(node, info, at_s),
-            counters=dict(answer.counters),  # a protobuf map would return 0 for missing keys
+            counters=answer.counters,
             info=info,
             host={} if report is None else dict(report.host),
             calls=() if report is None else calls_in(info, report.categories),

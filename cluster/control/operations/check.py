@@ -7,14 +7,17 @@ from typing import Final
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.cluster_status import primary_of
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.progress import Part, Progress, within
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.runtime.consistency.checker import from_message
 from azimuth.cluster.runtime.consistency.compare import Mismatch
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -80,8 +83,8 @@ def _check_shard(
         status = _wait_for_primary(launcher, admin, shard)
         if status is None:
             return ShardCheck(shard.id, error="it has no primary; `azimuth status` says why")
-        primary = NodeId(status.node)
-        if "check_keys" not in status.counters:
+        primary = status.node
+        if not status.can_check:
             return ShardCheck(
                 shard.id, primary, error=f"{primary} runs a version without the check: upgrade it"
             )
@@ -105,14 +108,11 @@ def _check_shard(
     return ShardCheck(shard.id, error=error)
 
 
-def _wait_for_primary(
-    launcher: Launcher, admin: AdminClient, shard: ShardSpec
-) -> admin_pb2.StatusReply | None:
+def _wait_for_primary(launcher: Launcher, admin: AdminClient, shard: ShardSpec) -> NodeStatus | None:
     """Return the status of the shard's primary. Return None if none appears within a few seconds."""
-    deadline = time.monotonic() + PRIMARY_WAIT_S * slowness()
-    while True:
+    for _ in Waiter(PRIMARY_WAIT_S * slowness(), poll_s=POLL_S).polls():
         answers = ask(launcher.topology, admin, [node.id for node in shard.nodes])
-        primary = next((answer for answer in answers.values() if answer.confirmed), None)
-        if primary is not None or not answers or time.monotonic() >= deadline:
-            return primary
-        time.sleep(POLL_S)
+        primary = primary_of(answers.values(), confirmed=True)
+        if primary is not None or not answers:
+            break
+    return primary

@@ -14,16 +14,18 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import describe_states, primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.processes import is_alive
 from azimuth.cluster.control.local.rejoin import await_serving
-from azimuth.cluster.control.local.status import SERVING_ROLES, ask, collect, has_caught_up
+from azimuth.cluster.control.local.status import ask, collect, has_caught_up
 from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor, fail_over
 from azimuth.cluster.control.progress import Part, within
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Deadline, Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus
 from azimuth.cluster.types import NodeId, ShardId
 
 STAND_S = 60.0  # timeout for the other nodes to apply what was committed
@@ -32,7 +34,6 @@ CATCH_UP_S = 600.0  # timeout without any progress
 # Clients reconnect to a lost node with growing backoff, up to 3.8 s in valkey-glide. Commands that are
 # redirected to the node during the backoff fail, so a restarted node does not become primary at once.
 RECONNECT_S = 4.0
-POLL_S = 0.05
 
 
 @dataclass(slots=True)
@@ -75,9 +76,7 @@ def leave(
     on_progress: Progress,
 ) -> None:
     """Fail over every shard whose primary is one of `nodes`, and append the results to `moved`."""
-    answers = admin.statuses(nodes)
-    leading = [ShardId(answer.shard) for answer in answers.values() if answer.serving == "primary"]
-    for shard in sorted(leading):
+    for shard in sorted(primaries_by_shard(admin.statuses(nodes).values())):
         moved.append(fail_over(launcher, admin, shard, on_progress, avoid=nodes))
 
 
@@ -102,18 +101,19 @@ def stands_without(
     check_has_successor(launcher, shard_id, gone)
     voters = [node for node in launcher.topology.shard(shard_id).nodes if not node.joining]
     others = [node for node in voters if node.id not in gone]
-    committed, deadline = 0, time.monotonic() + STAND_S * slowness()
+    committed = 0
+    waiter = Waiter(
+        STAND_S * slowness(), error=LaunchError, advice="start it, or wait", on_progress=on_progress
+    )
     while True:
         answers = ask(launcher.topology, admin, [node.id for node in voters])
         committed = committed or max((answer.commit_offset for answer in answers.values()), default=0)
         # A node that is recovering its log cannot vote.
-        voting = [
-            node for node in others if node.id in answers and not answers[node.id].counters["recovering"]
-        ]
+        voting = [node for node in others if node.id in answers and not answers[node.id].recovering]
         ready = [
             node
             for node in voting
-            if answers[node.id].serving in SERVING_ROLES
+            if answers[node.id].is_serving
             and (node.journal_only or answers[node.id].applied_offset >= committed)
         ]
         storing = [node for node in voting if node in ready or _only_stores(answers[node.id], committed)]
@@ -123,13 +123,16 @@ def stands_without(
         if not late:
             raise LaunchError(f"shard {shard_id} has no majority, or no engine, elsewhere")
         silent = [node for node in late if node not in answers]
-        if 2 * (len(others) - len(silent)) <= len(voters) or time.monotonic() > deadline:
+        if 2 * (len(others) - len(silent)) <= len(voters):
             raise LaunchError(f"shard {shard_id} needs {', '.join(silent or late)} first: start it, or wait")
-        on_progress(f"shard {shard_id}: waiting for {', '.join(late)}")
-        time.sleep(POLL_S)
+        waiter.sleep_or_raise(
+            f"shard {shard_id}, which needs {', '.join(late)} first",
+            describe_states(late, answers),
+            progress=f"shard {shard_id}: waiting for {', '.join(late)}",
+        )
 
 
-def _only_stores(answer: admin_pb2.StatusReply, committed: int) -> bool:
+def _only_stores(answer: NodeStatus, committed: int) -> bool:
     """Return whether a node has the log up to the offset `committed`, but no working engine to apply it.
 
     That happens in an upgrade, to the members with the older engine, once an upgraded one has become primary.
@@ -176,7 +179,10 @@ def await_caught_up(
     Other nodes may be down. Raises LaunchError if one of `nodes` exits or progress stops.
     """
     targets: dict[str, int] = {}
-    applied, deadline, lag_most, answered_at = -1, 0.0, 0, time.monotonic()
+    applied, lag_most = -1, 0
+    silence = Deadline(SILENT_S * slowness())
+    advice = "`azimuth status` says what is wrong"
+    waiter = Waiter(CATCH_UP_S, error=LaunchError, advice=advice, on_progress=on_progress)
     while True:
         shards = [
             {**shard, "nodes": [node for node in shard["nodes"] if node["id"] in {shard["primary"], *nodes}]}
@@ -192,8 +198,8 @@ def await_caught_up(
         awaited = [node for node in asked if node["id"] in nodes]
         dead = [node["id"] for node in awaited if node["state"] == "dead"]
         if not dead:
-            answered_at = time.monotonic()
-        elif time.monotonic() - answered_at > SILENT_S * slowness():
+            silence.extend()
+        elif silence.has_passed:
             raise LaunchError(
                 f"no answer from {', '.join(dead)}: see the log on its host, start it, and repeat the command"
             )
@@ -201,15 +207,17 @@ def await_caught_up(
         now = sum((node["applied_offset"] or 0) + (node["commit_offset"] or 0) for node in awaited)
         now += sum(node.get("loaded_bytes") or 0 for node in awaited)
         if now != applied:
-            applied, deadline = now, time.monotonic() + CATCH_UP_S
-        late = [node["id"] for node in asked if node["role"] not in SERVING_ROLES or node["lag"]]
-        if time.monotonic() > deadline:
-            raise LaunchError(f"{', '.join(late)} did not catch up; `azimuth status` says what is wrong")
+            applied = now
+            waiter.deadline.extend()
+        late = [node for node in asked if node["role"] not in SERVING_ROLES or node["lag"]]
         lag = sum(node["lag"] or 0 for node in asked)
         lag_most = max(lag_most, lag)
-        text = f"waiting for {', '.join(late) or 'the last writes'} to catch up"
-        on_progress(Part(text, lag_most - lag, lag_most) if lag_most else text)
-        time.sleep(POLL_S)
+        goal = f"{', '.join(node['id'] for node in late) or 'the last writes'} to catch up"
+        waiter.sleep_or_raise(
+            goal,
+            ", ".join(f"{node['id']} is {node['role'] or node['state']}" for node in late),
+            progress=Part(f"waiting for {goal}", lag_most - lag, lag_most) if lag_most else "",
+        )
 
 
 def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progress) -> list[FailedOver]:
@@ -221,10 +229,8 @@ def spread_primaries(launcher: Launcher, admin: AdminClient, on_progress: Progre
     topology = effective_topology(launcher)
     for shard in topology.shards:
         answers = ask(topology, admin, launcher.node_ids())
-        primaries = {
-            ShardId(answer.shard): node for node, answer in answers.items() if answer.serving == "primary"
-        }
-        able = [node for node, answer in answers.items() if answer.serving == "replica"]
+        primaries = {shard: it.node for shard, it in primaries_by_shard(answers.values()).items()}
+        able = [node for node, answer in answers.items() if answer.is_replica]
         if (to := better_place(topology, shard.id, primaries, able)) is not None:
             moved.append(fail_over(launcher, admin, shard.id, on_progress, to))
     return moved

@@ -13,12 +13,14 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.cluster_status import describe_states
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.operations.move_slots import find_primary
+from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.types import Az, NodeId, ShardId
+from azimuth.cluster.types import NodeId, ShardId
 
 READY_S = 60.0  # timeout for the next primary to apply what was committed at the time of the request
 TAKE_OVER_S = 15.0
@@ -56,10 +58,10 @@ def fail_over(
         return FailedOver(shard, old, old, 0.0)
     check_has_successor(launcher, shard, [old, *avoid])
     new = _wait_ready(launcher, admin, old, NodeId(to) if to else None, avoid, on_progress)
-    begin, deadline = 0.0, time.monotonic() + TAKE_OVER_S * slowness()
+    begin, waiter = 0.0, Waiter(TAKE_OVER_S * slowness(), poll_s=POLL_S)
     on_progress(f"shard {shard}: {old} hands over to {new}")
     refusal = "it does not answer"
-    while time.monotonic() < deadline:
+    while not waiter.deadline.has_passed:
         asked = time.monotonic()
         try:
             reply = admin.transfer(old, new)
@@ -67,9 +69,9 @@ def fail_over(
             begin = begin or (asked if reply.accepted else 0.0)
         except Unreachable:
             pass  # the request may still have arrived
-        if (since := _await_primary(admin, old, new, deadline)) is not None:
+        if (since := _await_primary(admin, old, new, waiter)) is not None:
             return FailedOver(shard, old, new, 1000 * max(0.0, since - (begin or asked)))
-        if time.monotonic() < deadline and new not in admin.statuses([new]):
+        if not waiter.deadline.has_passed and new not in admin.statuses([new]):
             refusal = f"{new} does not answer"  # another attempt would pause the writes again
             break
     raise LaunchError(f"{old} still leads shard {shard}, and could not hand over to {new}: {refusal}")
@@ -116,7 +118,11 @@ def _wait_ready(
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
     able = [to] if to else [node for node in engines if node != old and node not in avoid]
-    committed, deadline = None, time.monotonic() + READY_S * slowness()
+    committed, awaited = None, to or "another member with an engine"
+    outcome = f"{old} remains the primary of shard {shard.id}"
+    waiter = Waiter(
+        READY_S * slowness(), poll_s=POLL_S, error=LaunchError, advice=outcome, on_progress=on_progress
+    )
     while True:
         answers = admin.statuses([old, *able])
         if committed is None and old in answers:
@@ -124,34 +130,28 @@ def _wait_ready(
         ready = [
             answer
             for node, answer in answers.items()
-            if node != old and answer.serving == "replica" and answer.applied_offset >= (committed or 0)
+            if node != old and answer.is_replica and answer.applied_offset >= (committed or 0)
         ]
         if ready:
             is_preferred = effective_topology(launcher).regions.is_preferred
-            return NodeId(max(ready, key=lambda it: (is_preferred(Az(it.az)), it.applied_offset)).node)
-        awaited = to or "another member with an engine"
-        if time.monotonic() > deadline or not any(node in answers for node in able):
-            reason = (
-                f"{to} is {answers[to].serving}" if to and to in answers else f"{awaited} does not answer"
-            )
-            raise LaunchError(f"{old} remains the primary of shard {shard.id}: {reason}")
-        on_progress(f"waiting for {awaited} to catch up")
-        time.sleep(POLL_S)
+            return max(ready, key=lambda it: (is_preferred(it.az), it.applied_offset)).node
+        if not any(node in answers for node in able):
+            raise LaunchError(f"{outcome}: {awaited} does not answer")
+        waiter.sleep_or_raise(f"{awaited} to catch up", describe_states(able, answers))
 
 
-def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, deadline: float) -> float | None:
+def _await_primary(admin: AdminClient, old: NodeId, new: NodeId, waiter: Waiter) -> float | None:
     """Wait for the failover from the node `old` to the node `new` to finish.
 
     Returns the time at which `new` began to serve as primary, on the clock of `time.monotonic`. Returns None
-    if `old` remains primary or `deadline` passes.
+    if `old` remains primary or the deadline of `waiter` passes.
     """
-    while time.monotonic() < deadline:
+    for _ in waiter.polls():
         status = admin.statuses([new]).get(new)
         received_at = time.monotonic()
-        if status is not None and status.serving == "primary":
-            return received_at - status.counters["serving_us"] / 1e6
+        if status is not None and status.is_primary:
+            return received_at - status.serving_us / 1e6
         left = admin.statuses([old]).get(old)
-        if left is not None and left.serving == "primary" and not left.counters["handing_over"]:
+        if left is not None and left.is_primary and not left.handing_over:
             return None
-        time.sleep(POLL_S)
     return None

@@ -13,7 +13,8 @@ from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.modules import check_can_take_slots
-from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.operations.find_primary import find_primary
+from azimuth.cluster.control.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.migration.manager import SLOTS_MAX
@@ -22,7 +23,6 @@ from azimuth.cluster.shard.routing.slot_ownership import decode_ownership
 from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
-FIND_S: Final = 15.0  # enough for an election and a promotion
 NO_PROGRESS_TIMEOUT_S: Final = 60.0  # timeout without any slot moving
 REFUSALS_MAX: Final = 3  # consecutive refusals without any slot moving
 POLL_S: Final = 0.02
@@ -79,7 +79,7 @@ def move_slots(
         raise ConfigError(f"there is no shard {to}; there are {known}")
     wanted = sorted(set(slots))
     total = left = -1
-    deadline, refusals = 0.0, 0
+    deadline, refusals = Deadline(NO_PROGRESS_TIMEOUT_S), 0
     while True:
         owners = read_owners(launcher, client)
         missing = [slot for slot in wanted if owners.owner(slot) != to]
@@ -88,7 +88,8 @@ def move_slots(
         if not missing:
             return total
         if len(missing) != left:
-            left, deadline, refusals = len(missing), time.monotonic() + NO_PROGRESS_TIMEOUT_S, 0
+            left, refusals = len(missing), 0
+            deadline.extend()
         source = owners.owner(missing[0])
         if launcher.config.modules:
             check_can_take_slots(launcher, client, source, to)
@@ -100,7 +101,7 @@ def move_slots(
 
         trouble, refused = _move(client, launcher, source, mine, to, hold_ms, on_given)
         refusals += refused
-        if refusals == REFUSALS_MAX or time.monotonic() > deadline:
+        if refusals == REFUSALS_MAX or deadline.has_passed:
             raise AzimuthError(
                 f"{total - left} of {total} slots have moved, then: {trouble or 'no further progress'}"
             )
@@ -130,6 +131,7 @@ def _move(
         if not begun.accepted:
             time.sleep(POLL_S)  # another move is running, or a new primary has not learned of the last one
             return str(begun.reason), False
+        waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)
         while True:
             answer = client.slots([node]).get(node)
             if answer is None:
@@ -138,28 +140,9 @@ def _move(
                 was_last = answer.over == begun.number
                 return str(answer.trouble) if was_last else "", was_last and answer.refused
             on_given(len(slots) - answer.left)
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise("the move to end")
     except Unreachable as error:
         return str(error), False
-
-
-def find_primary(client: AdminClient, launcher: Launcher, shard: ShardId) -> NodeId | None:
-    """Wait up to FIND_S for the shard to have a primary whose leadership is confirmed, and return that node.
-    Returns None at the timeout, or at once if too few nodes run to elect a primary."""
-    members = [node.id for node in launcher.topology.shard(shard).nodes]
-    deadline = time.monotonic() + FIND_S * slowness()
-    while True:
-        answers = client.statuses(members)
-        serving = [
-            (status.term, node)
-            for node, status in answers.items()
-            if status.serving == "primary" and status.confirmed
-        ]
-        if serving:
-            return max(serving)[1]
-        if time.monotonic() > deadline or shard not in launcher.electable_shards(answers):
-            return None
-        time.sleep(POLL_S)
 
 
 def plan_rebalance(owners: ShardMap, without: Collection[ShardId] = ()) -> list[Planned]:

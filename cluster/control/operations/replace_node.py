@@ -24,10 +24,11 @@ from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.cluster_status import describe_states
 from azimuth.cluster.control.layout import check_upgraded
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
-from azimuth.cluster.control.local.status import SERVING_ROLES, ask
-from azimuth.cluster.control.operations.move_slots import find_primary
+from azimuth.cluster.control.local.status import ask
+from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.operations.placement import (
     Host,
     check_new_nodes,
@@ -37,8 +38,9 @@ from azimuth.cluster.control.operations.placement import (
 )
 from azimuth.cluster.control.progress import Part
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.shard.routing.members import newcomer_like, number_of
 from azimuth.cluster.types import Az, NodeId, ShardId
 
@@ -46,7 +48,6 @@ COMMAND = "node replace"  # as recorded in state.json while it is unfinished
 LEADER_S = 5.0  # timeout for an election among nodes that answer
 FIND_S = 30.0  # timeout for finding a leader that answers
 CLIENT_DRAIN_S = 5.0
-POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,8 +182,7 @@ def _revert_change(
     """Ask the shard's leader to cancel a node replacement: remove the new node `coming`, and keep the old
     node `stays`. Raises ConfigError if `stays` was already removed, and LaunchError if there is no
     primary."""
-    deadline = time.monotonic() + FIND_S * slowness()
-    while time.monotonic() < deadline:
+    for _ in Waiter(FIND_S * slowness()).polls():
         primary = find_primary(admin, launcher, stays.shard)
         if primary is None:
             break
@@ -195,7 +195,6 @@ def _revert_change(
             if reply.accepted and not reply.waits_for:
                 return
             on_progress(f"waiting for {reply.waits_for or 'a leader'}")
-        time.sleep(POLL_S)
     raise LaunchError(
         f"shard {stays.shard} has no primary that could remove {coming.id}: start its nodes first"
     )
@@ -204,12 +203,10 @@ def _revert_change(
 def let_clients_go(admin: AdminClient, gone: NodeSpec) -> None:
     """Wait briefly for the removed node `gone` to redirect its clients and close their connections. Returns
     at once if the node is down."""
-    deadline = time.monotonic() + CLIENT_DRAIN_S * slowness()
-    while time.monotonic() < deadline:
+    for _ in Waiter(CLIENT_DRAIN_S * slowness()).polls():
         answer = admin.statuses([gone.id]).get(gone.id)
-        if answer is None or not answer.counters["sessions"]:
+        if answer is None or not answer.sessions:
             return
-        time.sleep(POLL_S)
 
 
 def _already_coming(shard: ShardSpec, gone: NodeSpec) -> NodeSpec | None:
@@ -236,28 +233,24 @@ def numbers_used(launcher: Launcher, admin: AdminClient, shard: ShardSpec) -> in
     majority of voters that answer and may vote.
     """
     voters = [node.id for node in shard.nodes if not node.joining]
-    deadline = time.monotonic() + LEADER_S * slowness()
+    waiter = Waiter(LEADER_S * slowness(), error=ConfigError, advice="restore the links between its nodes")
     while True:
         answers = ask(launcher.topology, admin, [node.id for node in shard.nodes])
-        leader = next((answer for answer in answers.values() if answer.raft_role == "leader"), None)
-        current = voters if leader is None else [NodeId(node) for node in leader.voters] or voters
-        able = [node for node in current if node in answers and not answers[node].counters.get("recovering")]
+        leader = next((answer for answer in answers.values() if answer.is_leader), None)
+        current = voters if leader is None else list(leader.voters) or voters
+        able = [node for node in current if node in answers and not answers[node].recovering]
         if 2 * len(able) <= len(current):
             lacking = ", ".join(node for node in current if node not in able)
             raise ConfigError(
                 f"shard {shard.id} has no majority: start more of its nodes first ({lacking} cannot vote; if "
                 "their disks are lost, see docs/operate/recovery.md)"
             )
-        if leader is not None and (leader.confirmed or leader.serving != "primary"):
-            used = (answer.counters["members_numbers_used"] for answer in answers.values())
+        if leader is not None and (leader.confirmed or not leader.is_primary):
+            used = (answer.members_numbers_used for answer in answers.values())
             return max(
                 *used, *(number_of(node.id) for node in shard.nodes)
             )  # a joining node is in no log yet
-        if time.monotonic() > deadline:
-            raise ConfigError(
-                f"shard {shard.id} has no majority that is connected: restore the links between its nodes"
-            )
-        time.sleep(POLL_S)
+        waiter.sleep_or_raise(f"a leader of shard {shard.id}", "it has no majority that is connected")
 
 
 def newcomer(nodes: Sequence[NodeSpec], like: NodeSpec, used: int, host: Host) -> NodeSpec:
@@ -294,7 +287,8 @@ def change_members(
     exits.
     """
     members = [node.id for node in launcher.topology.shard(shard).nodes]
-    waits_for, last_reply_at = "a leader", time.monotonic()
+    waits_for, advice = "a leader", "repeat the command later to resume"
+    waiter = Waiter(FIND_S * slowness(), error=LaunchError, advice=advice, on_progress=on_progress)
     while True:
         for new in comes:
             if ours and new.id not in launcher.running():
@@ -307,7 +301,7 @@ def change_members(
         if newcomer is not None and newcomer.engine_trouble:
             waits_for = f"the engine of {newcomer.node}: {newcomer.engine_trouble}"
         for node, answer in answers.items():
-            if answer.raft_role != "leader":
+            if not answer.is_leader:
                 continue
             try:
                 reply = admin.change_members(node, comes, goes, can_serve=can_serve)
@@ -315,31 +309,30 @@ def change_members(
                 continue
             if not reply.accepted:
                 continue
-            last_reply_at = time.monotonic()
+            waiter.deadline.extend()
             if reply.reason:
                 raise ConfigError(reply.reason)
             if not reply.waits_for:
                 return
             waits_for = reply.waits_for
-        if time.monotonic() - last_reply_at > FIND_S * slowness():
-            raise LaunchError(f"no leader of shard {shard} answers; repeat the command later to resume")
-        on_progress(_how_far(f"waiting for {waits_for}", newcomer, answers.values()))
-        time.sleep(POLL_S)
+        waiter.sleep_or_raise(
+            f"a leader of shard {shard} to answer",
+            describe_states(members, answers),
+            progress=_how_far(f"waiting for {waits_for}", newcomer, answers.values()),
+        )
 
 
-def can_become_voter(answer: admin_pb2.StatusReply) -> bool:
+def can_become_voter(answer: NodeStatus) -> bool:
     """Return whether a joining node's status `answer` shows that it is ready to become a voter.
 
     The node must serve, and must have finished recovering its log. A voter can finish recovery only after
     every other voter has answered it. A node that is promoted too early would thus be stuck if one voter is
     permanently down.
     """
-    return answer.serving in SERVING_ROLES and not answer.counters.get("recovering")
+    return answer.is_serving and not answer.recovering
 
 
-def _how_far(
-    text: str, newcomer: admin_pb2.StatusReply | None, answers: Iterable[admin_pb2.StatusReply]
-) -> str:
+def _how_far(text: str, newcomer: NodeStatus | None, answers: Iterable[NodeStatus]) -> str:
     """Attach a joining node's catch-up progress to the message `text`, for a progress bar.
 
     `newcomer` is the joining node's status. During a snapshot download, progress is the bytes received.
@@ -347,7 +340,7 @@ def _how_far(
     """
     if newcomer is None:
         return text
-    if total := newcomer.counters["installing_total"]:
-        return Part(text, newcomer.counters["installing_bytes"], total)
+    if total := newcomer.installing_total:
+        return Part(text, newcomer.installing_bytes, total)
     total = max(answer.commit_offset for answer in answers)
     return Part(text, newcomer.applied_offset, total) if total else text

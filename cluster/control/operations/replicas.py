@@ -15,7 +15,7 @@ from azimuth.cluster.az.replicas import Plan, check_plan, on_hosts, plan_replica
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, voters_needed
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.operations.failover import check_shard
-from azimuth.cluster.control.operations.move_slots import find_primary
+from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.operations.placement import choose_host, parse_host
 from azimuth.cluster.control.operations.replace_node import (
     change_members,

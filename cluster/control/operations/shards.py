@@ -22,10 +22,11 @@ from dataclasses import dataclass, replace
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, plan_nodes
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.archive.complete import ArchiveIncomplete, complete_archive
+from azimuth.cluster.control.cluster_status import describe_states, primary_of
 from azimuth.cluster.control.layout import check_upgraded, introduce, read_records
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.rejoin import await_serving
-from azimuth.cluster.control.local.status import SERVING_ROLES, ask
+from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.modules import (
     await_modules,
@@ -37,11 +38,13 @@ from azimuth.cluster.control.modules import (
 )
 from azimuth.cluster.control.monitoring.memorydb_metrics import in_databases
 from azimuth.cluster.control.operations.failover import check_shard
-from azimuth.cluster.control.operations.move_slots import find_primary, read_owners
+from azimuth.cluster.control.operations.find_primary import find_primary
+from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.control.operations.placement import check_new_shard, choose_host, parse_host, place_node
 from azimuth.cluster.control.replication.report import ACTIVE
 from azimuth.cluster.control.settings import OLD_RELEASE, read_settings
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -201,7 +204,7 @@ def _check_not_following(launcher: Launcher) -> None:
     """Raise ConfigError during a live migration, in which a new shard would take no part."""
     with launcher.admin() as admin:
         statuses = admin.statuses(launcher.node_ids())
-    if any(it.serving == "primary" and it.replication.state in ACTIVE for it in statuses.values()):
+    if any(it.is_primary and it.replication.state in ACTIVE for it in statuses.values()):
         raise ConfigError(
             "the cluster follows another server: first run `azimuth replication promote` or `cancel`"
         )
@@ -234,7 +237,7 @@ def _begun(launcher: Launcher, admin: AdminClient) -> ShardSpec | None:
         return shard
     last = shards[-1]
     others = [node for node in launcher.node_ids() if node not in [member.id for member in last.nodes]]
-    known = [answer.counters["shards_numbers_used"] for answer in admin.statuses(others).values()]
+    known = [answer.shards_numbers_used for answer in admin.statuses(others).values()]
     return last if known and min(known) < int(last.id) else None
 
 
@@ -266,7 +269,7 @@ def _plan(launcher: Launcher, admin: AdminClient, wanted: ShardId | None, hosts:
     for shard in topology.shards:
         if find_primary(admin, launcher, shard.id) is None:
             raise ConfigError(f"shard {shard.id} has no primary to say which ids were used before")
-    used = [answer.counters["shards_numbers_used"] for answer in admin.statuses(launcher.node_ids()).values()]
+    used = [answer.shards_numbers_used for answer in admin.statuses(launcher.node_ids()).values()]
     number = max([*used, *(int(shard.id) for shard in topology.shards)]) + 1
     if number > NUMBER_MAX:
         raise ConfigError("all shard ids have been used: restore a snapshot into a new cluster")
@@ -302,7 +305,13 @@ def _await_started(
     `timeout_s`, and ConfigError if the shard is removed from cluster.toml meanwhile.
     """
     nodes = [node.id for node in shard.nodes if not node.joining]
-    deadline = None if timeout_s is None else time.monotonic() + timeout_s
+    waiter = Waiter(
+        NO_TIMEOUT if timeout_s is None else timeout_s,
+        poll_s=POLL_S,
+        error=LaunchError,
+        advice=f"run the command again to continue, or cancel with `azimuth shard remove {shard.id}`",
+        on_progress=on_progress,
+    )
     with launcher.admin() as admin:
         is_known = shard.id in read_records(admin, launcher.topology)
         while True:
@@ -310,20 +319,14 @@ def _await_started(
             silent = [
                 f"{it.id} on {it.host}" for it in shard.nodes if it.id in nodes and it.id not in answers
             ]
-            late = [node for node, answer in answers.items() if answer.serving not in SERVING_ROLES]
-            if any(answer.confirmed for answer in answers.values()) and (is_known or not (silent or late)):
+            late = [node for node, answer in answers.items() if not answer.is_serving]
+            if primary_of(answers.values(), confirmed=True) and (is_known or not (silent or late)):
                 return
             if any(answer.engine_trouble for answer in answers.values()):
                 _check_modules(launcher, shard)
-            awaited = ", ".join(silent) or f"shard {shard.id} to form"
-            if deadline is not None and time.monotonic() > deadline:
-                raise LaunchError(
-                    f"after {timeout_s:g} s still waiting for {awaited}: run the command again to continue, "
-                    f"or cancel with `azimuth shard remove {shard.id}`"
-                )
             check_shard(Launcher(launcher.directory), shard.id)
-            on_progress(f"waiting for {awaited}")
-            time.sleep(POLL_S)
+            awaited = ", ".join(silent) or f"shard {shard.id} to form"
+            waiter.sleep_or_raise(awaited, describe_states(late, answers))
 
 
 def _check_modules(launcher: Launcher, shard: ShardSpec) -> None:
@@ -338,28 +341,25 @@ def _await_users_and_settings(
     """Wait until the running nodes of `shard` have the cluster's users and settings in effect. Otherwise a
     redirected client might not be able to log in. Raises LaunchError at the timeout."""
     first = admin.statuses([node.id for node in launcher.topology.shards[0].nodes])
-    version = max((answer.counters["access_version"] for answer in first.values()), default=0)
-    deadline = time.monotonic() + USERS_S * slowness()
+    version = max((answer.access_version for answer in first.values()), default=0)
+    advice = "check its logs, then run the command again"
+    waiter = Waiter(
+        USERS_S * slowness(), poll_s=POLL_S, error=LaunchError, advice=advice, on_progress=on_progress
+    )
     while True:
         answers = admin.statuses([node.id for node in shard.nodes])
         pending = {
             **read_settings(launcher).pending,
-            **{
-                node: "lacks users" for node, it in answers.items() if it.counters["access_version"] < version
-            },
+            **{node: "lacks users" for node, it in answers.items() if it.access_version < version},
         }
         late = [
             f"{node} {pending[node]}" for node in answers if pending.get(node, OLD_RELEASE) != OLD_RELEASE
         ]
         if answers and not late:
             return
-        if time.monotonic() > deadline:
-            raise LaunchError(
-                f"shard {shard.id} has not applied the cluster's users and settings "
-                f"({'; '.join(late) or 'no answer'}): check its logs, then run the command again"
-            )
-        on_progress("waiting for the new nodes to apply the users and settings")
-        time.sleep(POLL_S)
+        waiter.sleep_or_raise(
+            f"shard {shard.id} to apply the users and settings", "; ".join(late) or "no answer"
+        )
 
 
 # -- removing ----------------------------------------------------------------------------------------------

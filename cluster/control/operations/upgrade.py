@@ -34,7 +34,6 @@ from azimuth.cluster.control.modules import (
     with_added_modules,
 )
 from azimuth.cluster.control.operations.drain import (
-    POLL_S,
     await_caught_up,
     await_clients,
     leave,
@@ -44,8 +43,9 @@ from azimuth.cluster.control.operations.drain import (
 from azimuth.cluster.control.operations.failover import FailedOver, check_has_successor
 from azimuth.cluster.control.progress import within
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import try_engine
@@ -131,7 +131,7 @@ def restart_each(
     launcher: Launcher,
     admin: AdminClient,
     due: Sequence[NodeId],
-    answers: Mapping[NodeId, admin_pb2.StatusReply],
+    answers: Mapping[NodeId, NodeStatus],
     done: Upgraded,
     on_progress: Progress,
     restart: str | None = None,
@@ -142,11 +142,11 @@ def restart_each(
     is the shell command that restarts a node under a supervisor.
     """
     away_s: dict[NodeId, float] = {}
-    for number, node in enumerate(sorted(due, key=lambda node: (answers[node].serving == "primary", node))):
+    for number, node in enumerate(sorted(due, key=lambda node: (answers[node].is_primary, node))):
         step_progress = within(on_progress, node, number, len(due))
         step_progress("restarting")
         shard = launcher.node(node).shard
-        if answers[node].serving == "primary":
+        if answers[node].is_primary:
             await_clients(
                 admin, {it: away_s[it] for it in away_s if answers[it].shard == shard}, step_progress
             )
@@ -202,16 +202,17 @@ def _restart_by(restart: str, launcher: Launcher, admin: AdminClient, node: Node
     if ended.returncode:
         why = ended.stderr.strip().rpartition("\n")[2] or f"exit code {ended.returncode}"
         raise LaunchError(f"`{command}` failed: {why} (fix it, and run the command again)")
-    deadline = time.monotonic() + RESTART_S * slowness()
-    while (asked := time.monotonic()) < deadline:
+    waiter = Waiter(RESTART_S * slowness(), error=LaunchError, advice="see its log on its host")
+    while True:
+        asked = time.monotonic()
         answer = admin.statuses([node]).get(node)
         if answer is not None and asked - answer.uptime_ms / 1000 > begin:
             return
-        time.sleep(POLL_S)
-    raise LaunchError(f"{node} has not restarted after `{command}`: see its log on its host")
+        seen = "it does not answer" if answer is None else "it has not restarted"
+        waiter.sleep_or_raise(f"{node} to restart after `{command}`", seen)
 
 
-def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
+def is_old(answer: NodeStatus, wanted: Upgraded) -> bool:
     """Return whether a node needs an upgrade, because its Azimuth, engine or modules differ from `wanted`.
 
     `answer` is the node's status. For a node without an engine, the engine's version does not count.
@@ -220,11 +221,11 @@ def is_old(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
     return answer.version != wanted.version or has_other_engine or _has_other_modules(answer, wanted)
 
 
-def _has_other_modules(answer: admin_pb2.StatusReply, wanted: Upgraded) -> bool:
-    return wanted.modules is not None and dict(answer.installed_modules) != wanted.modules
+def _has_other_modules(answer: NodeStatus, wanted: Upgraded) -> bool:
+    return wanted.modules is not None and answer.installed_modules != wanted.modules
 
 
-def check_no_step_back(answers: Iterable[admin_pb2.StatusReply], version: str, engine: str) -> None:
+def check_no_step_back(answers: Iterable[NodeStatus], version: str, engine: str) -> None:
     """Raise ConfigError if installing Azimuth `version` and the engine version `engine` would be a downgrade.
 
     It is a downgrade if a node runs a newer Azimuth, or if the new engine cannot replay the writes of a

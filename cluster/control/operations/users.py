@@ -1,13 +1,14 @@
 """Changes the users and ACLs of a running cluster through the first shard's primary, then waits for all
 nodes."""
 
-import time
 from dataclasses import dataclass
 from typing import Any
 
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.node.users import RULES_REFUSED
 from azimuth.cluster.shard.acl import Access, decode
@@ -15,7 +16,6 @@ from azimuth.cluster.types import NodeId
 
 FIND_S = 10.0  # enough for an election and a promotion
 SPREAD_S = 10.0  # gossip reaches every node that answers within a second or two
-POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,46 +46,37 @@ def change_access(launcher: Launcher, action: str, fields: dict[str, Any]) -> Ch
     nodes = launcher.node_ids()
     with launcher.admin() as client:
         access = _change(client, launcher, action, fields)
-        deadline = time.monotonic() + SPREAD_S * slowness()
-        while True:
+        for _ in Waiter(SPREAD_S * slowness()).polls():
             statuses = client.statuses(nodes)
-            behind = [node for node in nodes if node not in statuses]
             late = [
                 node
                 for node, status in statuses.items()
-                if status.counters["access_version"] < access.version
-                or (
-                    status.serving in ("primary", "replica") and not status.counters.get("users_in_engine", 1)
-                )
+                if status.access_version < access.version
+                or ((status.is_primary or status.is_replica) and not status.users_in_engine)
             ]
-            if not late or time.monotonic() > deadline:
-                refused = tuple(
-                    f"node {node}: {problem}"
-                    for node, status in sorted(statuses.items())
-                    for problem in status.problems
-                    if problem.startswith(f"{RULES_REFUSED} {fields.get('name')} ")
-                )
-                return Changed(access, tuple(sorted([*behind, *late])), refused)
-            time.sleep(POLL_S)
+            if not late:
+                break
+    silent = [node for node in nodes if node not in statuses]
+    refused = tuple(
+        f"node {node}: {problem}"
+        for node, status in sorted(statuses.items())
+        for problem in status.problems
+        if problem.startswith(f"{RULES_REFUSED} {fields.get('name')} ")
+    )
+    return Changed(access, tuple(sorted([*silent, *late])), refused)
 
 
 def _change(client: AdminClient, launcher: Launcher, action: str, fields: dict[str, Any]) -> Access:
-    first = launcher.topology.shards[0]
-    members = [node.id for node in first.nodes]
-    deadline = time.monotonic() + FIND_S * slowness()
-    while True:
-        answers = client.statuses(members)
-        for node, status in answers.items():
-            if status.serving == "primary":
-                try:
-                    reply = client.access(node, action, fields)
-                except Unreachable:
-                    raise AzimuthError(
-                        f"node {node} did not answer: check whether the change was made before you repeat it"
-                    ) from None
-                if reply.accepted:
-                    return decode(reply.record)
-                raise ConfigError(reply.reason)
-        if time.monotonic() > deadline or first.id not in launcher.electable_shards(answers):
-            raise ConfigError(f"shard {first.id}, which keeps the users, has no serving primary")
-        time.sleep(POLL_S)
+    first = launcher.topology.shards[0].id
+    node = find_primary(client, launcher, first, timeout_s=FIND_S, confirmed=False)
+    if node is None:
+        raise ConfigError(f"shard {first}, which keeps the users, has no serving primary")
+    try:
+        reply = client.access(node, action, fields)
+    except Unreachable:
+        raise AzimuthError(
+            f"node {node} did not answer: check whether the change was made before you repeat it"
+        ) from None
+    if not reply.accepted:
+        raise ConfigError(reply.reason)
+    return decode(reply.record)

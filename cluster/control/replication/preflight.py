@@ -35,7 +35,7 @@ class Inspection:
 def check_nodes(target: Target) -> None:
     """Raise ConfigError unless every node is known to run a version that can follow a source."""
     answers = target.statuses()
-    if old := sorted(node for node, answer in answers.items() if not answer.HasField("replication")):
+    if old := sorted(node for node, answer in answers.items() if not answer.can_migrate):
         raise ConfigError(f"the version on {', '.join(old)} cannot follow: run `azimuth upgrade` first")
     if silent := [node for node in target.launcher.node_ids() if node not in answers]:
         raise ConfigError(

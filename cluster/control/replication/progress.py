@@ -1,6 +1,5 @@
 """Reads the progress of a migration from the nodes, and waits until it has caught up."""
 
-import time
 from typing import Final
 
 from azimuth.cluster.control.progress import Part, Progress
@@ -17,6 +16,7 @@ from azimuth.cluster.control.replication.report import (
 )
 from azimuth.cluster.control.replication.target import POLL_S, Target
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 
 COPY_POLL_S: Final = 0.5  # a copy takes long, and each poll costs the busy primaries time
@@ -34,20 +34,19 @@ def read_report(target: Target) -> Report:
     return describe(target.primaries(), goals_of(source), source_problem(source))
 
 
-class Watchdog:
-    """A timeout that restarts whenever the migration gets closer to its source than it has been."""
+class CatchUpWaiter:
+    """A waiter whose timeout restarts whenever the migration gets closer to its source than it has been."""
 
     def __init__(self, timeout_s: float, on_progress: Progress) -> None:
-        self._timeout_s = timeout_s * slowness()
+        self._waiter = Waiter(timeout_s * slowness())
         self._on_progress = on_progress
-        self._progress_at = time.monotonic()
         self._least_lag: int | None = None
         self._copied_bytes = 0
         self._first_copies: dict[tuple[str, str], int] = {}  # by shard and source
 
-    def check(self, report: Report) -> None:
-        """Show the progress in `report`. Raises AzimuthError if the migration has stopped or ended, or has
-        made no progress for the timeout."""
+    def sleep_or_raise(self, report: Report, poll_s: float = POLL_S) -> None:
+        """Show the progress in `report`, and sleep until the next poll. Raises AzimuthError if the migration
+        has stopped or ended, or has made no progress for the timeout."""
         if report["state"] in ("none", "stopped", "cancelled", "promoted"):
             raise AzimuthError(summary(report))
         text = summary(report)
@@ -60,12 +59,14 @@ class Watchdog:
         is_closer = lag is not None and (self._least_lag is None or lag < self._least_lag)
         is_source_saving = any(source["phase"] == "waiting" for source in sources)
         if is_closer or copied_bytes > self._copied_bytes or is_source_saving:
-            self._progress_at = time.monotonic()
+            self._waiter.deadline.extend()
         if is_closer or report["state"] == "copying":
             self._least_lag = lag
         self._copied_bytes = copied_bytes
-        if time.monotonic() - self._progress_at > self._timeout_s:
-            raise AzimuthError(f"no progress for {self._timeout_s:.0f} s; {text}")
+        if self._waiter.deadline.has_passed:
+            raise AzimuthError(f"no progress for {self._waiter.deadline.timeout_s:.0f} s; {text}")
+        self._waiter.poll_s = poll_s
+        self._waiter.sleep()
 
     def _check_copies(self, report: Report) -> None:
         """Raise AzimuthError if a copy starts again and again, which looks like progress."""
@@ -80,9 +81,9 @@ class Watchdog:
                     )
 
 
-def wait_until_caught_up(target: Target, watchdog: Watchdog, lag_ms_max: int = 0) -> Report:
+def wait_until_caught_up(target: Target, waiter: CatchUpWaiter, lag_ms_max: int = 0) -> Report:
     """Wait until the copy is complete and everything that the source had then is committed, and return the
-    report. With `lag_ms_max`, also wait until the lag is at most that. Raises AzimuthError as `watchdog`
+    report. With `lag_ms_max`, also wait until the lag is at most that. Raises AzimuthError as `waiter`
     does.
     """
     goals: Goals = {}
@@ -100,5 +101,4 @@ def wait_until_caught_up(target: Target, watchdog: Watchdog, lag_ms_max: int = 0
             is_close = not lag_ms_max or (report["lag_ms"] or 0) <= lag_ms_max
             if is_close and has_reached(sources, goals):
                 return describe(primaries, goals)
-        watchdog.check(report)
-        time.sleep(COPY_POLL_S if report["state"] == "copying" else POLL_S)
+        waiter.sleep_or_raise(report, COPY_POLL_S if report["state"] == "copying" else POLL_S)

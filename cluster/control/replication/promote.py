@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from azimuth.cluster.control.progress import Progress
-from azimuth.cluster.control.replication.progress import Watchdog, wait_until_caught_up
+from azimuth.cluster.control.replication.progress import CatchUpWaiter, wait_until_caught_up
 from azimuth.cluster.control.replication.report import (
     ACTIVE,
     Goals,
@@ -67,14 +67,14 @@ def promote(target: Target, *, pause_s: int, timeout_s: float, on_progress: Prog
     _check_promotable(report, force=False)
     if (source := target.source()).refused:
         raise ConfigError(f"{source.reason}. Nothing was promoted")
-    watchdog = Watchdog(timeout_s, on_progress)
+    waiter = CatchUpWaiter(timeout_s, on_progress)
     earlier = [shard["id"] for shard in report["shards"] if shard["state"] == "promoted"]
     if not earlier:
         if pause_s:
-            _catch_up(target, watchdog, PAUSE_LAG_MS)
+            _catch_up(target, waiter, PAUSE_LAG_MS)
         elif report["state"] != "following":
-            _catch_up(target, watchdog, 0)
-    cutover = _Cutover(target, watchdog, pause_s)
+            _catch_up(target, waiter, 0)
+    cutover = _Cutover(target, waiter, pause_s)
     goals = cutover.stop_writes_and_catch_up(on_progress)
     behind = [it for it in earlier if not has_reached(primaries[it].replication.sources, goals)]
     omitted = omission_warnings(describe(target.primaries()))
@@ -132,9 +132,9 @@ def _check_promotable(report: Report, *, force: bool) -> None:
         )
 
 
-def _catch_up(target: Target, watchdog: Watchdog, lag_ms_max: int) -> None:
+def _catch_up(target: Target, waiter: CatchUpWaiter, lag_ms_max: int) -> None:
     try:
-        wait_until_caught_up(target, watchdog, lag_ms_max)
+        wait_until_caught_up(target, waiter, lag_ms_max)
     except AzimuthError as error:
         error.add_note(f"Nothing was promoted; {FORCE}")
         raise
@@ -161,10 +161,10 @@ def _has_changed(before: ServerInfo, after: ServerInfo) -> bool:
 class _Cutover:
     """The steps that end the writes on the source and wait for the last of them."""
 
-    def __init__(self, target: Target, watchdog: Watchdog, pause_s: int) -> None:
+    def __init__(self, target: Target, waiter: CatchUpWaiter, pause_s: int) -> None:
         self.paused_until: float | None = None
         self._target = target
-        self._watchdog = watchdog
+        self._waiter = waiter
         self._pause_s = pause_s
         self._may_be_paused = False
 
@@ -193,7 +193,7 @@ class _Cutover:
 
     def _read_source(self, pause_s: int) -> Goals:
         """Return the state of the source's primaries, after pausing them for `pause_s`. Retries until the
-        watchdog raises."""
+        waiter raises."""
         while True:
             self._may_be_paused |= pause_s > 0
             asked_at = time.time()
@@ -211,10 +211,9 @@ class _Cutover:
             if reply.refused:
                 raise ConfigError(problem)
             try:
-                self._watchdog.check(describe(primaries, {}, problem))
+                self._waiter.sleep_or_raise(describe(primaries, {}, problem), 5 * POLL_S)
             except AzimuthError as error:
                 raise AzimuthError(f"{error}; {FORCE}") from None
-            time.sleep(5 * POLL_S)
 
     def _wait_for(self, goals: Goals) -> bool:
         """Wait until all following shards have reached `goals`. Returns False if they are outdated first."""
@@ -223,13 +222,12 @@ class _Cutover:
             primaries = self._target.primaries()
             if None not in primaries.values() and has_reached(_sources(primaries, ACTIVE), goals):
                 return True
-            self._watchdog.check(describe(primaries, goals))
+            self._waiter.sleep_or_raise(describe(primaries, goals))
             if time.monotonic() - read_at > min(self._pause_s or SHORT_PAUSE_S, SHORT_PAUSE_S) / 3:
                 read_at, latest = time.monotonic(), self._read_source(min(self._pause_s, SHORT_PAUSE_S))
                 if was_written(goals, latest):
                     return False
                 goals = latest
-            time.sleep(POLL_S)
 
     def _unpause(self) -> str:
         """End the source's pause, and return the end of a sentence about that."""

@@ -24,13 +24,14 @@ from statistics import fmean
 from typing import Any, Final
 
 from azimuth.cluster.node.following.completeness import why_ended_incomplete, why_incomplete
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.source.config import parse_address
 from azimuth.cluster.runtime.source.server_info import ServerInfo
 from azimuth.cluster.types import ShardId
 
 Report = dict[str, Any]
-Primaries = Mapping[ShardId, admin_pb2.StatusReply | None]  # None: the shard has no primary
+Primaries = Mapping[ShardId, NodeStatus | None]  # None: the shard has no primary
 ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
 ENDED: Final = ("promoted", "cancelled")
 Goals = Mapping[str, ServerInfo]  # the state of each source shard's primary, by its slots
@@ -98,7 +99,7 @@ def describe(primaries: Primaries, goals: Goals | None = None, problem: str = ""
 
 
 def _describe_shard(
-    shard: ShardId, primary: admin_pb2.StatusReply | None, migration: str, goals: Goals | None
+    shard: ShardId, primary: NodeStatus | None, migration: str, goals: Goals | None
 ) -> Report:
     if primary is None:
         return {"id": shard, "primary": None, "state": None, "reason": None, "sources": []}

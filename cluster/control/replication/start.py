@@ -13,7 +13,9 @@ from azimuth.cluster.control.replication import preflight
 from azimuth.cluster.control.replication.report import ACTIVE, Report, describe, incomplete_reason, summary
 from azimuth.cluster.control.replication.target import POLL_S, Target, open_target
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.source.config import SourceConfig, parse_address
 from azimuth.cluster.runtime.source.server_info import ServerInfo
@@ -74,7 +76,7 @@ def plan_start(target: Target, config: SourceConfig) -> Plan:
 
 
 def _running_migration(
-    statuses: Mapping[ShardId, admin_pb2.StatusReply],
+    statuses: Mapping[ShardId, NodeStatus],
 ) -> admin_pb2.ReplicationStatus | None:
     """Return the migration that some shard is following. Raises ConfigError if others have already left
     it."""
@@ -85,7 +87,7 @@ def _running_migration(
     return running
 
 
-def _sources(status: admin_pb2.StatusReply, migration: str) -> Sequence[admin_pb2.SourceProgress]:
+def _sources(status: NodeStatus, migration: str) -> Sequence[admin_pb2.SourceProgress]:
     return status.replication.sources if status.replication.id == migration else ()
 
 
@@ -156,7 +158,8 @@ def start(target: Target, plan: Plan, on_progress: Progress) -> Report:
 
 def _wait_for_links(target: Target, on_progress: Progress) -> Report:
     """Wait until no link is still connecting. Raises ConfigError if the source refuses one."""
-    deadline = time.monotonic() + LINK_S * slowness()
+    advice = "the migration has started and the nodes keep trying; `azimuth replication cancel` gives up"
+    waiter = Waiter(LINK_S * slowness(), poll_s=POLL_S, advice=advice, on_progress=on_progress)
     while True:
         primaries = target.primaries()
         report = describe(primaries)
@@ -167,13 +170,8 @@ def _wait_for_links(target: Target, on_progress: Progress) -> Report:
             return report
         if report["state"] not in ("copying", "interrupted"):
             raise AzimuthError(summary(report))
-        if time.monotonic() > deadline:
-            raise AzimuthError(
-                f"the migration has started, but a link is down ({report['reason'] or 'no answer'}). The "
-                "nodes keep trying; `azimuth replication cancel` gives up"
-            )
-        on_progress("connecting to the source")
-        time.sleep(POLL_S)
+        seen = f"a link is down: {report['reason'] or 'no answer'}"
+        waiter.sleep_or_raise("the links to the source", seen, progress="connecting to the source")
 
 
 def _roll_back(target: Target, migration: str) -> str:

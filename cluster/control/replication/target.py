@@ -1,16 +1,18 @@
 """The cluster that follows the source, as the commands see it: its primaries, and the requests to them."""
 
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.replication.report import ACTIVE, Primaries
 from azimuth.cluster.control.slowness import slowness
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId, ShardId
 
@@ -25,7 +27,7 @@ class Target:
         self.launcher = launcher
         self.admin = admin
 
-    def statuses(self) -> dict[NodeId, admin_pb2.StatusReply]:
+    def statuses(self) -> dict[NodeId, NodeStatus]:
         return ask(self.launcher.topology, self.admin, self.launcher.node_ids())
 
     def primaries(self) -> Primaries:
@@ -33,30 +35,28 @@ class Target:
         answers = self.statuses()
         if not answers:
             raise ConfigError("no node answers: start the cluster")
-        confirmed = {answer.shard: answer for answer in answers.values() if answer.confirmed}
+        confirmed = primaries_by_shard(answers.values(), confirmed=True)
         return {shard.id: confirmed.get(shard.id) for shard in self.launcher.topology.shards}
 
-    def wait_for_primaries(self) -> dict[ShardId, admin_pb2.StatusReply]:
+    def wait_for_primaries(self) -> dict[ShardId, NodeStatus]:
         """Return the status of each shard's primary, after an election if necessary. Raises AzimuthError if
         a shard stays without one."""
-        deadline = time.monotonic() + ELECTION_S * slowness()
+        waiter = Waiter(ELECTION_S * slowness(), poll_s=POLL_S, advice="`azimuth status` says why")
         while True:
             primaries = self.primaries()
             missing = [shard for shard, status in primaries.items() if status is None]
             if not missing:
                 return {shard: status for shard, status in primaries.items() if status is not None}
-            if time.monotonic() > deadline:
-                raise AzimuthError(f"shard {', '.join(missing)} has no primary; `azimuth status` says why")
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise(f"shard {', '.join(missing)}", "it has no primary")
 
     def change(self, shard: ShardId, request: admin_pb2.ReplicationRequest) -> admin_pb2.ReplicationReply:
         """Have the primary of `shard` commit `request`, retrying after a failover.
 
         Raises ConfigError if the shard refuses, and AzimuthError if the outcome is unknown.
         """
-        deadline = time.monotonic() + ELECTION_S * slowness()
+        waiter = Waiter(ELECTION_S * slowness(), poll_s=POLL_S, advice="run the command again")
         failure = "it has no primary"
-        while time.monotonic() < deadline:
+        while True:
             if (primary := self.primaries()[shard]) is not None:
                 try:
                     reply = self.admin.replication(NodeId(primary.node), request)
@@ -67,8 +67,7 @@ class Target:
                 if not reply.may_retry:
                     raise ConfigError(reply.reason)
                 failure = reply.reason
-            time.sleep(POLL_S)
-        raise AzimuthError(f"shard {shard} did not confirm the change ({failure}): run the command again")
+            waiter.sleep_or_raise(f"shard {shard} to confirm the change", failure)
 
     def source(self, request: admin_pb2.SourceRequest | None = None) -> admin_pb2.SourceReply:
         """Ask a node that follows the source for the source's state. A failure is in the reply."""

@@ -23,7 +23,6 @@ import hashlib
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -33,6 +32,7 @@ from typing import Final, Protocol
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import Unreachable
+from azimuth.cluster.control.cluster_status import describe_states, primary_of
 from azimuth.cluster.control.replication.report import ACTIVE, incomplete_reason
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import (
@@ -55,8 +55,10 @@ from azimuth.cluster.control.snapshots.data_files import DataFile, make_key, wri
 from azimuth.cluster.control.snapshots.rewrap import check_key, rewrap_set
 from azimuth.cluster.control.snapshots.store import SnapshotRepository, open_new
 from azimuth.cluster.control.snapshots.without_proof_keys import without_proof_keys
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, load
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot, decode
@@ -86,9 +88,7 @@ class Source(Protocol):
 class AsksNodes(Protocol):
     """The methods of `AdminClient` that taking a snapshot needs."""
 
-    def statuses(
-        self, nodes: Sequence[NodeId], timeout_s: float = 1.0
-    ) -> dict[NodeId, admin_pb2.StatusReply]: ...
+    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]: ...
 
     def snapshot(self, node: NodeId, on_reply: OnReply, silent_s: float = 600.0) -> None: ...
 
@@ -216,24 +216,19 @@ def join_reasons(reasons: Iterable[str]) -> str:
     return "; ".join(dict.fromkeys(filter(None, reasons)))
 
 
-def _ask_primary(
-    shard: ShardSpec, admin: AsksNodes
-) -> tuple[dict[NodeId, admin_pb2.StatusReply], admin_pb2.StatusReply]:
+def _ask_primary(shard: ShardSpec, admin: AsksNodes) -> tuple[dict[NodeId, NodeStatus], NodeStatus]:
     """Return the statuses of the shard's nodes and that of its primary, waiting for an election if
     necessary. Raises Unreachable if there is no confirmed primary."""
-    deadline = time.monotonic() + ELECTED_S * slowness()
+    members, advice = [node.id for node in shard.nodes], "what is committed is not known"
+    waiter = Waiter(ELECTED_S * slowness(), poll_s=0.2, error=Unreachable, advice=advice)
     while True:
-        answers = admin.statuses([node.id for node in shard.nodes], STATUS_TIMEOUT_S)
-        for answer in answers.values():
-            if answer.serving == "primary" and answer.confirmed:
-                return answers, answer
+        answers = admin.statuses(members, STATUS_TIMEOUT_S)
+        if (primary := primary_of(answers.values(), confirmed=True)) is not None:
+            return answers, primary
         if not answers:
             raise Unreachable(f"shard {shard.id}: no node answers; is the cluster up?")
-        if time.monotonic() > deadline:
-            raise Unreachable(
-                f"shard {shard.id}: it has no primary that a majority follows: what is committed is not known"
-            )
-        time.sleep(0.2)
+        goal = f"a primary of shard {shard.id} that a majority follows"
+        waiter.sleep_or_raise(goal, describe_states(members, answers))
 
 
 @contextmanager
@@ -286,17 +281,17 @@ def _open_locked(directory: Path, how: int) -> int:
     return descriptor
 
 
-def preferred(shard: ShardSpec, answers: dict[NodeId, admin_pb2.StatusReply]) -> list[NodeId]:
+def preferred(shard: ShardSpec, answers: dict[NodeId, NodeStatus]) -> list[NodeId]:
     """Return the shard's serving nodes in the order in which to ask them for a snapshot.
 
     Up-to-date replicas come first, then the primary, then the other replicas with the most advanced first.
     """
     engines = {node.id for node in shard.nodes if not node.journal_only}
     serving = {node: answers[node] for node in sorted(answers) if node in engines}
-    primaries = [node for node, answer in serving.items() if answer.serving == "primary"]
+    primaries = [node for node, answer in serving.items() if answer.is_primary]
     committed = max((serving[node].commit_offset for node in primaries), default=0)
     replicas = sorted(
-        (node for node, answer in serving.items() if answer.serving == "replica"),
+        (node for node, answer in serving.items() if answer.is_replica),
         key=lambda node: (-serving[node].applied_offset, node),
     )
     current = [node for node in replicas if serving[node].applied_offset >= committed]

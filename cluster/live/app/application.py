@@ -6,7 +6,6 @@ proxy, which picks a node that is alive, so that address survives the loss of a 
 """
 
 import ssl
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import cache, partial
@@ -16,6 +15,7 @@ from typing import Any, Final
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.launcher import Progress
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program, ProgramExit
 from azimuth.cluster.live.app.result import (
     Period,
@@ -73,11 +73,11 @@ class UserApplication:
         Path(self._variables[MARKER]).parent.mkdir()
         self._program = program = self._launch(self._command)
         on_phase("waiting for the program's first command")
-        deadline = time.monotonic() + self._timeout_s
-        while program.is_running and time.monotonic() < deadline:
+        for _ in Waiter(self._timeout_s, poll_s=POLL_S).polls():
+            if not program.is_running:
+                break
             if self._meter.count("answered"):
                 return
-            time.sleep(POLL_S)
         self._early_exit = program.finish(0)
 
     def _launch(self, command: str) -> Program:

@@ -27,6 +27,7 @@ from azimuth.cluster.control.local.processes import (
     uninterrupted,
     wait_gone,
 )
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 
 MARKER: Final = "AZIMUTH_DONE_FILE"  # a path in the run's temporary directory, so no other process has it
@@ -152,9 +153,9 @@ class Program:
     def kill(self) -> None:
         """Kill all processes of the program. Idempotent."""
         with uninterrupted():
-            deadline = time.monotonic() + KILL_TIMEOUT_S
-            while signal_all(self._processes(), signal.SIGKILL) and time.monotonic() < deadline:
-                time.sleep(0.01)  # a process may have forked after it was listed
+            for _ in Waiter(KILL_TIMEOUT_S, poll_s=0.01).polls():  # a process may fork after it was listed
+                if not signal_all(self._processes(), signal.SIGKILL):
+                    break
             self._waiter.join(KILL_TIMEOUT_S)
             self._process.poll()
 

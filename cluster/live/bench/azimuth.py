@@ -7,12 +7,17 @@ from dataclasses import dataclass, replace
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import (
+    commit_offsets,
+    has_reached_offset,
+    primaries_by_shard,
+    primary_of,
+)
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions, UpResult
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.targets import Side, wait_until
-from azimuth.cluster.live.demo import has_caught_up
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 
 NAME = "Azimuth"
@@ -31,7 +36,7 @@ class OurCluster:
     @property
     def name(self) -> str:
         answers = self.admin.statuses(self.launcher.node_ids())
-        name = NAME if any(answer.counters.get("native") for answer in answers.values()) else PYTHON
+        name = NAME if any(answer.native for answer in answers.values()) else PYTHON
         if self.launcher.config.snapshots.archive_days:
             return f"{name}, archiving"
         if self.launcher.config.encryption:
@@ -41,10 +46,10 @@ class OurCluster:
     def primary(self, shard: str = "0001") -> NodeSpec:
         """Return the shard's current primary. Raises BenchError if it has none."""
         answers = self.admin.statuses(self.launcher.node_ids())
-        serving = [(a.term, n) for n, a in answers.items() if a.shard == shard and a.serving == "primary"]
-        if not serving:
+        primary = primary_of(it for it in answers.values() if it.shard == shard)
+        if primary is None:
             raise BenchError(f"shard {shard} has no primary")
-        return self.launcher.node(max(serving)[1])
+        return self.launcher.node(primary.node)
 
     def wait_caught_up(self) -> None:
         """Wait until each shard has a primary and all other nodes have reached its commit offset."""
@@ -52,10 +57,10 @@ class OurCluster:
 
         def caught_up() -> bool:
             answers = self.admin.statuses(nodes)
-            goals = {a.shard: a.commit_offset for a in answers.values() if a.serving == "primary"}
-            return all(has_caught_up(answers.get(node), goals) for node in nodes)
+            goals = commit_offsets(answers.values())
+            return all(has_reached_offset(answers.get(node), goals) for node in nodes)
 
-        wait_until(caught_up, "a node did not catch up")
+        wait_until(caught_up, "all nodes to catch up")
 
     def side(self) -> Side:
         """Describe this cluster for the load generator: how to connect to it, and which processes to measure.
@@ -95,7 +100,7 @@ class OurCluster:
         """Wait until all nodes have caught up, and return the term of each shard's primary."""
         self.wait_caught_up()
         answers = self.admin.statuses(self.launcher.node_ids()).values()
-        return {answer.shard: answer.term for answer in answers if answer.serving == "primary"}
+        return {shard: primary.term for shard, primary in primaries_by_shard(answers).items()}
 
     def fill(self, load: Load) -> None:
         self.side().fill(load)

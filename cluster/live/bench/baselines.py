@@ -34,7 +34,7 @@ DURABLE = "Valkey, 3 nodes, appendfsync always, WAITAOF 1 1"
 PLAIN = "Valkey alone, not durable"
 SYNCING = "Valkey alone, appendfsync always"
 SYNC_OPTIONS = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
-BEHIND = "the peer's replicas did not catch up"
+REPLICAS_CAUGHT_UP = "the peer's replicas to catch up"
 CLUSTER = "Redis Cluster, 3 nodes, WAIT 1, on no disk"
 
 
@@ -104,7 +104,7 @@ def durable_valkey(binary: Path, modules: Sequence[ModuleFile] = ()) -> Iterator
         for server in servers[1:]:
             with client(server.port) as replica:
                 replica.replicaof("127.0.0.1", str(servers[0].port))
-        wait_until(lambda: _is_confirmed(servers[0].port, "WAITAOF 1 2 1000"), BEHIND)
+        wait_until(lambda: _is_confirmed(servers[0].port, "WAITAOF 1 2 1000"), REPLICAS_CAUGHT_UP)
         with _requesting_acknowledgements(servers[0].port):
             yield _side(DURABLE, servers, "WAITAOF 1 1 0")
 
@@ -144,8 +144,8 @@ def redis_cluster(binary: Path) -> Iterator[Side]:
         for server in servers[1:]:
             with client(server.port) as replica:
                 replica.execute_command("CLUSTER", "MEET", "127.0.0.1", first.port, first.bus)
-            wait_until(partial(_follows, server.port, primary_id), BEHIND)
-        wait_until(lambda: _is_confirmed(first.port, "WAIT 2 1000"), BEHIND)
+            wait_until(partial(_follows, server.port, primary_id), REPLICAS_CAUGHT_UP)
+        wait_until(lambda: _is_confirmed(first.port, "WAIT 2 1000"), REPLICAS_CAUGHT_UP)
         yield _side(CLUSTER, servers, "WAIT 1 0")
 
 
@@ -169,7 +169,7 @@ def _valkeys(binary: Path, count: int, *options: str) -> Iterator[list[Server]]:
     ]
     with running(commands) as pids:
         for port, _ in pairs:
-            wait_until(partial(_answers, port), f"the peer Valkey on port {port} did not start")
+            wait_until(partial(_answers, port), f"the peer Valkey on port {port} to start")
         yield [Server(port, bus, pid) for (port, bus), pid in zip(pairs, pids, strict=True)]
 
 

@@ -48,7 +48,7 @@ def etcd_cluster() -> Iterator[str]:
     ]  # fmt: skip
     with running(commands):
         address = clients[0].removeprefix("http://")
-        wait_until(lambda: ctl(address, "endpoint", "health").returncode == 0, "etcd did not start")
+        wait_until(lambda: ctl(address, "endpoint", "health").returncode == 0, "etcd to start")
         yield address
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from statistics import median
 
 from azimuth.cluster.az.topology import NodeSpec
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.results import Result
@@ -49,11 +50,8 @@ class GapProbe:
 
     def wait_acked_after(self, moment_ns: int, timeout_s: float = 30.0) -> None:
         """Wait until a write is acknowledged after the given monotonic time. Raises BenchError on timeout."""
-        deadline = time.monotonic() + timeout_s
-        while not self.acked_ns or self.acked_ns[-1] <= moment_ns:
-            if time.monotonic() > deadline:
-                raise BenchError(f"no write was acknowledged for {timeout_s:.0f} s")
-            time.sleep(0.005)
+        waiter = Waiter(timeout_s, poll_s=0.005, error=BenchError)
+        waiter.until(lambda: self.acked_ns and self.acked_ns[-1] > moment_ns, "an acknowledged write")
 
     def longest_gap_ms(self, since_ns: int) -> float:
         """Return the longest time between two consecutive acknowledged writes, in ms. Only intervals that
@@ -205,6 +203,6 @@ def hand_over(ours: OurCluster, primary: NodeId) -> Callable[[], None]:
 
 def wait_other_primary(ours: OurCluster, old: NodeId) -> None:
     wait_until(lambda: any(
-        answer.serving == "primary" and node != old
+        answer.is_primary and node != old
         for node, answer in ours.admin.statuses(ours.launcher.node_ids(), timeout_s=0.5).items()
-    ), "no other node became primary")  # fmt: skip
+    ), "another node to become primary")  # fmt: skip

@@ -13,7 +13,7 @@ from typing import Final
 
 import redis
 
-from azimuth.cluster.control.replication.progress import Watchdog, wait_until_caught_up
+from azimuth.cluster.control.replication.progress import CatchUpWaiter, wait_until_caught_up
 from azimuth.cluster.control.replication.start import plan_start, start
 from azimuth.cluster.control.replication.target import Target
 from azimuth.cluster.errors import AzimuthError
@@ -86,7 +86,7 @@ def _write(port: int, block: bytes, times: int) -> None:
 
 
 def _catch_up(target: Target) -> None:
-    wait_until_caught_up(target, Watchdog(TIMEOUT_S, _ignore))
+    wait_until_caught_up(target, CatchUpWaiter(TIMEOUT_S, _ignore))
 
 
 def _read_counter(target: Target) -> int:

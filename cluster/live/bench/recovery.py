@@ -19,8 +19,10 @@ import hiredis
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
+from azimuth.cluster.control.cluster_status import describe_states
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.bench.azimuth import OurCluster, our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Figures, Load
@@ -55,18 +57,17 @@ def write(ours: OurCluster, count: int, seed: int) -> None:
     Unacknowledged writes are resent after a failover. Raises BenchError if no write is acknowledged for
     WRITE_TIMEOUT_S.
     """
-    written, progress_at = 0, time.monotonic()
+    written, waiter = 0, Waiter(WRITE_TIMEOUT_S, poll_s=POLL_S, error=BenchError)
     while written < count:
         try:
             acked, failure = _write_from(ours.primary(), written, count, seed)
         except BenchError as error:  # no primary at the moment
             acked, failure = written, str(error)
         if acked > written:
-            written, progress_at = acked, time.monotonic()
-        elif time.monotonic() > progress_at + WRITE_TIMEOUT_S:
-            raise BenchError(f"no write was acknowledged for {WRITE_TIMEOUT_S:g} s: {failure}")
+            written = acked
+            waiter.deadline.extend()
         else:
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise("an acknowledged write", failure)
 
 
 def _write_from(node: NodeSpec, first: int, count: int, seed: int) -> tuple[int, str]:
@@ -149,30 +150,28 @@ def restart_s(ours: OurCluster, node: NodeId) -> float:
     """
     ours.launcher.kill([node])
     ours.launcher.start([node])
-    return wait_counter(ours, node, "serving_after_ms") / 1000
+    return wait_serving_ms(ours, node) / 1000
 
 
-def wait_counter(ours: OurCluster, node: NodeId, name: str) -> int:
-    """Wait until the node's counter `name` is nonzero, and return its value. Raises BenchError on timeout."""
-    deadline = time.monotonic() + BACK_TIMEOUT_S
-    while time.monotonic() < deadline:
-        answer = ours.admin.statuses([node]).get(node)
-        if answer is not None and answer.counters[name]:
-            return int(answer.counters[name])
-        time.sleep(POLL_S)
-    raise BenchError(f"node {node} did not start serving in time")
+def wait_serving_ms(ours: OurCluster, node: NodeId) -> int:
+    """Wait until the node serves, and return how long after its start it began to. Raises BenchError on
+    timeout."""
+    waiter = Waiter(BACK_TIMEOUT_S, poll_s=POLL_S, error=BenchError)
+    while node not in (answers := ours.admin.statuses([node])) or not answers[node].serving_after_ms:
+        waiter.sleep_or_raise(f"node {node} to serve", describe_states([node], answers))
+    return answers[node].serving_after_ms
 
 
 def caught_up_s(ours: OurCluster, node: NodeId, offset: Offset) -> float:
     """Wait until the node's engine has applied everything up to `offset`, and return the seconds that this
     took."""
     begin = time.monotonic()
-    while time.monotonic() < begin + BACK_TIMEOUT_S:
-        answer = ours.admin.statuses([node]).get(node)
-        if answer is not None and answer.serving == "replica" and answer.applied_offset >= offset:
+    waiter = Waiter(BACK_TIMEOUT_S, poll_s=POLL_S, error=BenchError)
+    while True:
+        answers = ours.admin.statuses([node])
+        if node in answers and answers[node].is_replica and answers[node].applied_offset >= offset:
             return time.monotonic() - begin
-        time.sleep(POLL_S)
-    raise BenchError(f"node {node} did not catch up in time")
+        waiter.sleep_or_raise(f"node {node} to catch up", describe_states([node], answers))
 
 
 def committed(ours: OurCluster) -> Offset:

@@ -1,10 +1,10 @@
 """The systems under test, Azimuth or a peer, as the load generator and the result tables see them."""
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol
 
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.bench.connections import fill
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.generator import run_generator
@@ -47,11 +47,6 @@ class Side:
         fill(replace(load, port=self.port, tls=self.tls))
 
 
-def wait_until(true: Callable[[], bool], failure: str) -> None:
-    """Poll the function `true` until it returns True. Raises BenchError with the message `failure` after a
-    minute."""
-    deadline = time.monotonic() + WAIT_TIMEOUT_S
-    while not true():
-        if time.monotonic() > deadline:
-            raise BenchError(failure)
-        time.sleep(0.02)
+def wait_until(true: Callable[[], bool], waiting_for: str) -> None:
+    """Poll the function `true` until it returns True. Raises BenchError after a minute."""
+    Waiter(WAIT_TIMEOUT_S, poll_s=0.02, error=BenchError).until(true, waiting_for)

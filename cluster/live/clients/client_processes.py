@@ -13,10 +13,10 @@ from typing import Any
 
 from azimuth.cluster.control.local.launcher import tail
 from azimuth.cluster.control.local.processes import end_children
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError
 
 STOP_TIMEOUT_S = 30.0
-POLL_S = 0.05
 
 
 class WorkerFailed(AzimuthError):
@@ -71,14 +71,12 @@ class ClientProcesses:
         return sum(map(Counter, self._reports), Counter[str]())
 
     def wait_first_acks(self, timeout_s: float) -> None:
-        deadline = time.monotonic() + timeout_s
+        waiter = Waiter(timeout_s, error=WorkerFailed)
         while True:
             self.totals()
             if all(report.get("acked", 0) > 0 for report in self._reports):
                 return
-            if time.monotonic() > deadline:
-                raise WorkerFailed(f"a client process had no operation acknowledged within {timeout_s:.0f} s")
-            time.sleep(POLL_S)
+            waiter.sleep_or_raise("the client processes", "one has had no operation acknowledged")
 
     def stop(self) -> None:
         """Ask the client processes to exit, and wait until they have. Each process first finishes and logs

@@ -28,15 +28,15 @@ import random
 import shutil
 import struct
 import threading
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
 
 import msgpack
 
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 
 SIDE_NAME = "shim.unsynced"
@@ -328,15 +328,11 @@ def _take(descriptor: int, data: Path, wait_s: float) -> None:
     `descriptor` is the open file, and `data` is the node's data directory. A running node holds this lock.
     Raises ConfigError if the lock does not become free within `wait_s`.
     """
-    deadline = time.monotonic() + wait_s
-    while True:
-        try:
+    for _ in Waiter(wait_s, poll_s=POLL_S).polls():
+        with suppress(OSError):
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
-        except OSError:
-            if time.monotonic() >= deadline:
-                raise ConfigError(f"{data}: a node runs there under the shim") from None
-        time.sleep(POLL_S)
+    raise ConfigError(f"{data}: a node runs there under the shim")
 
 
 def _read_all(descriptor: int) -> bytes:

@@ -33,6 +33,7 @@ from azimuth.cluster.control.local.processes import ProcessRef, identify, kill_f
 from azimuth.cluster.control.local.up import HOST, free_base_port, without_journals
 from azimuth.cluster.control.modules import await_modules
 from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.engine_clock import compile_library
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
@@ -46,7 +47,7 @@ from azimuth.cluster.live.harness.resharding import Emptying
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
 from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
 from azimuth.cluster.runtime.config import RETURN_AFTER_S, ClusterConfig, Durability, bus_port, load
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.sim.scenario.effects import Applied
 from azimuth.cluster.sim.scenario.schema import Action, Scenario, Step
@@ -356,7 +357,7 @@ class LiveCluster:
 
     # -- cluster state -------------------------------------------------------------------------------------
 
-    def statuses(self, admin: AdminClient | None = None) -> dict[NodeId, admin_pb2.StatusReply]:
+    def statuses(self, admin: AdminClient | None = None) -> dict[NodeId, NodeStatus]:
         nodes, client = self.topology.nodes, admin or self.admin
         self.known.update((node.id, node) for node in nodes)
         client.learn(nodes)
@@ -437,14 +438,13 @@ class LiveCluster:
 
     def transfer(self, primary: NodeId) -> bool:
         """Ask `primary` for a planned failover, and return whether it accepted within ANSWER_S."""
-        deadline = time.monotonic() + ANSWER_S * slowness()
-        while time.monotonic() < deadline:
+        # It refuses while another failover is in progress, or no replica has caught up yet.
+        for _ in Waiter(ANSWER_S * slowness(), poll_s=RETRY_S).polls():
             try:
                 if self.admin.transfer(primary).accepted:
                     return True
             except Unreachable:
                 break  # the primary has died, so there is nothing to transfer
-            time.sleep(RETRY_S)  # another failover is in progress, or no replica has caught up yet
         return False
 
     # -- links -----------------------------------------------------------------------------------------

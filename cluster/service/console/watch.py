@@ -32,10 +32,11 @@ from typing import Any, Final
 
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.status import SERVING_ROLES, PolledStatus, describe, poll_status
+from azimuth.cluster.control.local.status import PolledStatus, describe, poll_status
 from azimuth.cluster.control.monitoring.events import Event, merge_events, parsed, read_history
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.logs.events import read_events
+from azimuth.cluster.runtime.node_status import SERVING_ROLES, ServingState
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.service.console.database import authority_of, connection_line
 from azimuth.cluster.service.console.proof import PAUSE_MS
@@ -310,7 +311,7 @@ class Watch:
     def _follow_access(self, seen: PolledStatus) -> None:
         """Publish whether clients must log in, if a node has newer users or ACLs than were last read."""
         assert self._admin is not None
-        versions = {node: answer.counters.get("access_version", 0) for node, answer in seen.answers.items()}
+        versions = {node: answer.access_version for node, answer in seen.answers.items()}
         if not versions or max(versions.values()) <= self._access_version:
             return
         node = max(versions, key=versions.__getitem__)
@@ -351,7 +352,7 @@ class Watch:
             }
         for node in nodes_of(cluster):
             answer = seen.answers.get(node["id"])
-            count = answer.counters.get("commands") if answer is not None else None
+            count = answer.commands if answer is not None else None
             node["ops"] = None if count is None else round(self._rates.of(node["id"], count, now), 1)
             node["memory"] = self._memory.get(node["id"]) if answer is not None else None
         cluster["zones"] = zones_of(cluster)
@@ -386,7 +387,7 @@ def zones_of(cluster: Mapping[str, Any]) -> list[Update]:
             "state": zone_state(nodes, az in cluster["isolated"]),
             "serving": sum(node["role"] in SERVING_ROLES for node in nodes),
             "nodes": len(nodes),
-            "primaries": sum(node["role"] == "primary" for node in nodes),
+            "primaries": sum(node["role"] == ServingState.PRIMARY for node in nodes),
         }
         for az, nodes in sorted(zones.items())
     ]

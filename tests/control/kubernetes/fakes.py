@@ -14,12 +14,13 @@ import yaml
 from azimuth.cluster.control.kubernetes import hooks, preflight
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.control.kubernetes.state import STATE_KEY
-from azimuth.cluster.control.kubernetes.waiting import Waiter
-from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.shard import acl
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import Ownership
 from tests.deploy.kubernetes.tools import CHART
+from tests.support.statuses import node_status
 
 DEFAULTS = yaml.safe_load((CHART / "values.yaml").read_text())
 
@@ -90,7 +91,7 @@ class FakeKubernetes:
 
     def run_job(self, release: Release, command: str) -> None:
         with tempfile.TemporaryDirectory() as directory:
-            getattr(hooks.Hooks(self, release, Path(directory), Waiter(print, 0)), command)()
+            getattr(hooks.Hooks(self, release, Path(directory), JobWaiter(print, 0)), command)()
 
     def uninstall(self) -> None:
         self.objects = {key: it for key, it in self.objects.items() if key[0] != "statefulsets"}
@@ -141,11 +142,9 @@ class FakeKubernetes:
         has_pods = bool(claims) and ("statefulsets", claims[0].removeprefix("data-")[:-2]) in self.objects
         return has_pods and shard not in self.removed
 
-    def ask(self, topology: Any, admin: Any, nodes: Any) -> dict[str, admin_pb2.StatusReply]:
+    def ask(self, topology: Any, admin: Any, nodes: Any) -> dict[str, NodeStatus]:
         return {
-            node.id: admin_pb2.StatusReply(
-                node=node.id, shard=node.shard, serving="primary", version=self.version
-            )
+            node.id: node_status(node=node.id, shard=node.shard, serving="primary", version=self.version)
             for node in topology.nodes
             if self._runs(node.shard)
         }

@@ -5,7 +5,7 @@ from cryptography import x509
 
 from azimuth.cluster.control.kubernetes.api import secret_files
 from azimuth.cluster.control.kubernetes.hooks import renew_certificates
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.errors import AzimuthError
 from tests.control.kubernetes.fakes import FakeKubernetes, make_release
 from tests.deploy.kubernetes.issuer import Issuer
@@ -32,7 +32,7 @@ def test_renewal_by_a_new_ca_keeps_trusting_the_old_one(kubernetes, tmp_path) ->
     kubernetes.sign = Issuer(days=20).status_for
     kubernetes.helm(tls=TLS)
     kubernetes.sign = Issuer().status_for
-    assert len(renew_certificates(kubernetes, make_release(tls=TLS), tmp_path, Waiter(print, 0))) == 4
+    assert len(renew_certificates(kubernetes, make_release(tls=TLS), tmp_path, JobWaiter(print, 0))) == 4
     assert (
         len(x509.load_pem_x509_certificates(secret_files(kubernetes.get("secrets", "db-tls"))["ca.crt"])) == 2
     )

@@ -11,7 +11,7 @@ import pytest
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.kubernetes.api import secret_data, secret_files
 from azimuth.cluster.control.kubernetes.hooks import renew_certificates
-from azimuth.cluster.control.kubernetes.waiting import Waiter
+from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.acl import Access
 from tests.control.kubernetes.fakes import FakeKubernetes, Killed, make_release
@@ -176,9 +176,9 @@ def test_certificates_name_the_service_and_follow_extra_hosts(kubernetes, tmp_pa
 def test_renewal_replaces_only_certificates_that_expire_soon(kubernetes, monkeypatch, tmp_path: Path) -> None:
     kubernetes.helm()
     before = files(kubernetes, "db-tls")
-    assert renew_certificates(kubernetes, make_release(), tmp_path, Waiter(print, 0)) == []
+    assert renew_certificates(kubernetes, make_release(), tmp_path, JobWaiter(print, 0)) == []
     monkeypatch.setattr(certificates, "RENEW_DAYS", 400)
-    assert len(renew_certificates(kubernetes, make_release(), tmp_path, Waiter(print, 0))) == 4
+    assert len(renew_certificates(kubernetes, make_release(), tmp_path, JobWaiter(print, 0))) == 4
     assert dict(before.items() & files(kubernetes, "db-tls").items()).keys() == {"ca.crt", "hosts.txt"}
 
 

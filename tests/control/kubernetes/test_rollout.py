@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.control.kubernetes.rollout import Member, choose_pod, describe_member
-from azimuth.cluster.runtime.pb import admin_pb2
 from tests.control.kubernetes.fakes import make_release
+from tests.support.statuses import node_status
 
 FIRST, SECOND = (shard.nodes for shard in make_release(shards=2).new_topology("id").shards)
 STATES = {
@@ -61,7 +61,7 @@ def observed(metadata=None, status=None, generation=2, **answer) -> Member:
         "metadata": {"generation": generation},
         "status": {"observedGeneration": 2, "updateRevision": "new"},
     }
-    reply = admin_pb2.StatusReply(**{"serving": "replica", "leader": "0001-002", **answer})
+    reply = node_status(**{"serving": "replica", "leader": "0001-002", **answer})
     return describe_member(FIRST[0], pod, statefulset, reply)
 
 

@@ -9,8 +9,8 @@ from azimuth.cluster.control.monitoring.counters import Counters
 from azimuth.cluster.control.monitoring.memorydb_metrics import NodeSample, baselines, measure
 from azimuth.cluster.control.monitoring.metrics import families
 from azimuth.cluster.control.monitoring.poller import ClusterSample
-from azimuth.cluster.runtime.pb import admin_pb2
 from tests.az.test_topology import plan
+from tests.support.statuses import node_status
 
 TOPOLOGY = plan(1)
 NODES = [node.id for node in TOPOLOGY.nodes]
@@ -22,7 +22,7 @@ class Exporter:
 
     def scrape(self, now: dict) -> dict[tuple[str, str], float]:
         """Return the counters by name and node. The node is "" for the cluster."""
-        answers = {node: admin_pb2.StatusReply(counters=sample.counters) for node, sample in now.items()}
+        answers = {node: node_status(counters=sample.counters) for node, sample in now.items()}
         found = list(families(ClusterSample(TOPOLOGY, answers, {}, self._before, now), self._counters))
         self._before = baselines(self._before, now, NODES)
         samples = [sample for family in found if family.type == "counter" for sample in family.samples]

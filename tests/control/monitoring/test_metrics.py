@@ -21,9 +21,11 @@ from azimuth.cluster.control.monitoring.memorydb_metrics import METRICS, NodeSam
 from azimuth.cluster.control.monitoring.metrics import ENGINE, HOST, NODE, families
 from azimuth.cluster.control.monitoring.poller import ClusterPoller, ClusterSample
 from azimuth.cluster.runtime.config import save
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
 from tests.az.test_topology import plan
+from tests.support.statuses import node_status
 
 TOPOLOGY = plan(1)
 FIRST, SECOND, THIRD = (node.id for node in TOPOLOGY.nodes)
@@ -42,7 +44,7 @@ HOST_VALUES = dict.fromkeys((figure.source for figure in HOST), 5.0)
 
 
 def exported(
-    answers: Mapping[NodeId, admin_pb2.StatusReply], infos: Mapping[NodeId, bytes]
+    answers: Mapping[NodeId, NodeStatus], infos: Mapping[NodeId, bytes]
 ) -> dict[tuple[str, str], float]:
     """Export the metrics as text, parse them back, and return the values by name and node. Other labels are
     ignored."""
@@ -73,9 +75,9 @@ def test_silent_node_has_only_up_and_voter_metrics() -> None:
 
 def test_lag_is_what_the_primary_has_committed_and_an_engine_has_not_applied() -> None:
     answers = {
-        FIRST: admin_pb2.StatusReply(serving="primary", commit_offset=100, applied_offset=120, engine_pid=1),
-        SECOND: admin_pb2.StatusReply(serving="replica", commit_offset=90, applied_offset=70, engine_pid=1),
-        THIRD: admin_pb2.StatusReply(serving="journal", commit_offset=90),
+        FIRST: node_status(serving="primary", commit_offset=100, applied_offset=120, engine_pid=1),
+        SECOND: node_status(serving="replica", commit_offset=90, applied_offset=70, engine_pid=1),
+        THIRD: node_status(serving="journal", commit_offset=90),
     }
     values = exported(answers, {})
     assert values["azimuth_lag_bytes", FIRST] == 0
@@ -93,7 +95,7 @@ def test_times_are_in_seconds_and_counters_end_in_total() -> None:
         "tls_days_left": 2,
         "commands": 9,
     }
-    values = exported({FIRST: admin_pb2.StatusReply(uptime_ms=1_500, counters=counters)}, {})
+    values = exported({FIRST: node_status(uptime_ms=1_500, counters=counters)}, {})
     assert values["azimuth_commit_wait_seconds_sum", FIRST] == 0.002
     assert values["azimuth_commit_wait_seconds_count", FIRST] == 4
     assert values["azimuth_log_write_seconds_sum", FIRST] == 5
@@ -116,7 +118,7 @@ def test_engine_metrics_come_from_info() -> None:
 
 def test_every_metric_is_documented() -> None:
     counters = {figure.source: 1 for figure in NODE} | dict.fromkeys(("replies_waited", "wal_batches"), 1)
-    answer = admin_pb2.StatusReply(serving="primary", engine_pid=1, counters=counters)
+    answer = node_status(serving="primary", engine_pid=1, counters=counters)
     info = INFO + "".join(f"{figure.source}:1\r\n" for figure in ENGINE).encode()
     explained = (Path(__file__).parents[3] / "docs" / "operate" / "metrics.md").read_text()
     for name, _ in exported({FIRST: answer}, {FIRST: info}):
@@ -233,10 +235,10 @@ def test_replica_lag_is_the_age_of_the_first_unapplied_commit(
     watcher, lags = ClusterPoller(tmp_path), []
     for committed, applied in ((100, 100), (200, 200), (300, 200), (400, 200), (400, 0), (400, 400)):
         answers = {
-            FIRST: admin_pb2.StatusReply(
+            FIRST: node_status(
                 node=FIRST, serving="primary", commit_offset=committed, applied_offset=committed
             ),
-            SECOND: admin_pb2.StatusReply(
+            SECOND: node_status(
                 node=SECOND, serving="replica", commit_offset=committed, applied_offset=applied
             ),
         }

@@ -11,7 +11,7 @@ from azimuth.cluster.control.operations import drain
 
 @pytest.mark.parametrize(
     ("state", "role", "message"),
-    [("dead", None, "no answer from 0001-002"), ("running", "rebuilding", "0001-002 did not catch up")],
+    [("dead", None, "no answer from 0001-002"), ("running", "rebuilding", "0001-002 to catch up")],
 )
 def test_writes_on_the_primary_are_not_progress_of_the_awaited_node(
     monkeypatch, state, role, message
@@ -27,6 +27,6 @@ def test_writes_on_the_primary_are_not_progress_of_the_awaited_node(
         return {"shards": [{"id": "0001", "primary": "0001-001", "nodes": nodes}]}
 
     monkeypatch.setattr(drain, "collect", collect)
-    monkeypatch.setattr(drain, "SILENT_S" if role is None else "CATCH_UP_S", drain.POLL_S / 100)
+    monkeypatch.setattr(drain, "SILENT_S" if role is None else "CATCH_UP_S", 0.0005)
     with pytest.raises(LaunchError, match=message):
         drain.await_caught_up(Mock(state=State), Mock(), ["0001-002"], lambda text: None)

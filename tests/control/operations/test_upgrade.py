@@ -4,11 +4,12 @@ import pytest
 
 from azimuth.cluster.control.operations.upgrade import Upgraded, check_no_step_back, is_old
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.node_status import NodeStatus
+from tests.support.statuses import node_status
 
 
-def node(version: str, engine: str) -> StatusReply:
-    return StatusReply(node="0001-002", version=version, engine_version=engine)
+def node(version: str, engine: str) -> NodeStatus:
+    return node_status(node="0001-002", version=version, engine_version=engine)
 
 
 @pytest.mark.parametrize(

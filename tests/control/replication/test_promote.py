@@ -3,12 +3,13 @@
 import pytest
 
 from azimuth.cluster.control.replication import promote as promote_module
-from azimuth.cluster.control.replication.progress import COPIES_MAX, Watchdog, read_report
+from azimuth.cluster.control.replication.progress import COPIES_MAX, CatchUpWaiter, read_report
 from azimuth.cluster.control.replication.promote import promote, promote_by_force
 from azimuth.cluster.control.replication.report import summary
 from azimuth.cluster.control.replication.start import cancel
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb import admin_pb2
+from tests.support.statuses import node_status
 
 ID = "a" * 40
 
@@ -51,7 +52,7 @@ class ScriptedTarget:
         status = admin_pb2.ReplicationStatus(
             state=self.states[shard], id="1", url="redis://db:1", sources=[source]
         )
-        return admin_pb2.StatusReply(node=f"{shard}-001", replication=status)
+        return node_status(node=f"{shard}-001", replication=status)
 
     def source(self, request=admin_pb2.SourceRequest()):  # noqa: B008  # never changed
         self.before_reading_source()
@@ -188,13 +189,13 @@ def test_discard_is_refused_if_an_interrupted_cancel_has_kept_the_data_of_a_shar
 
 
 def test_waiting_ends_if_the_copy_keeps_starting_again(target):
-    watchdog, report = Watchdog(3600, lambda text: None), read_report(target)
+    waiter, report = CatchUpWaiter(3600, lambda text: None), read_report(target)
     source = report["shards"][1]["sources"][0]
     for source["copies"] in range(COPIES_MAX):
-        watchdog.check(report)
+        waiter.sleep_or_raise(report, 0)
     source["copies"] += 1
     with pytest.raises(AzimuthError, match="client-output-buffer-limit"):
-        watchdog.check(report)
+        waiter.sleep_or_raise(report, 0)
 
 
 @pytest.mark.parametrize("has_copy", [False, True])

@@ -28,9 +28,11 @@ from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, SnapshotSettings, save
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.types import Az, NodeId
+from tests.support.statuses import node_status
 
 NOW = datetime(2026, 11, 29, 12, 0, tzinfo=UTC)
 CLUSTER_ID = "00112233aabbccdd"
@@ -63,15 +65,13 @@ class FakeNodes:
         self.offsets: dict[NodeId, int] = {}  # offset that each node's snapshot covers; 100 by default
         self.change: ReplyHook = lambda node, replies: replies
 
-    def statuses(
-        self, nodes: Sequence[NodeId], timeout_s: float = 1.0
-    ) -> dict[NodeId, admin_pb2.StatusReply]:
+    def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]:
         return {node: self._status(node) for node in nodes if node not in self.dead}
 
-    def _status(self, node: NodeId) -> admin_pb2.StatusReply:
+    def _status(self, node: NodeId) -> NodeStatus:
         serving = "primary" if node.endswith("001") else "replica"
         applied = 50 if node in self.lagging else 100
-        return admin_pb2.StatusReply(
+        return node_status(
             serving=serving,
             commit_offset=100,
             replication=self.replication,
@@ -222,7 +222,7 @@ def test_isolated_zone_cannot_create_a_snapshot(
     """The zone's old primary cannot know what the others have committed since."""
     monkeypatch.setattr(create, "ELECTED_S", 0.1)
     nodes.cut_off = True
-    with pytest.raises(Unreachable, match="shard 0001: it has no primary that a majority follows"):
+    with pytest.raises(Unreachable, match="a primary of shard 0001 that a majority follows"):
         create_set(store, "one", launcher, nodes, no_report, NOW)
     assert nodes.asked == []
     assert nothing_left(launcher, store)

@@ -216,7 +216,7 @@ def test_filling_gives_up_if_the_primary_refuses_every_write(monkeypatch: pytest
     with plain_valkey(VALKEY) as peer, client(peer.port) as one:
         one.config_set("maxmemory", 1)
         ours = SimpleNamespace(primary=lambda: SimpleNamespace(host="127.0.0.1", port=peer.port))
-        with pytest.raises(BenchError, match="no write was acknowledged"):
+        with pytest.raises(BenchError, match="waiting for an acknowledged write"):
             recovery.write(ours, 10, seed=0)
 
 

@@ -17,7 +17,6 @@ used only for large data sets.
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import zip_longest
@@ -25,7 +24,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.admin_client import AdminClient
-from azimuth.cluster.control.load_progress import LoadDeadline
+from azimuth.cluster.control.cluster_status import extend_while_loading, primaries_by_shard, primary_of
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.operations.move_slots import known_owners
@@ -42,12 +41,13 @@ from azimuth.cluster.control.snapshots.restore.new_cluster import (
     can_seed,
     checked_pieces,
 )
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.snapshot.bulk_load import load_timeout_us
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import ShardId
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 LOAD_BYTES_MIN: Final = 16 << 20  # for less data, writing keys is faster than restarting the engines
@@ -56,7 +56,7 @@ DISK_FACTOR: Final = 3  # space for a node's log, its snapshot, and the undo
 POLL_S: Final = 0.2  # frequent status requests slow down nodes that are loading
 
 
-def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
+def plan(launcher: Launcher, size: int) -> dict[ShardId, NodeStatus]:
     """Decide whether to restore `size` bytes by bulk load, which sends each shard a whole data file.
 
     Returns each shard's primary status if so, and an empty dict if not. The caller must check afterwards that
@@ -67,13 +67,12 @@ def plan(launcher: Launcher, size: int) -> dict[ShardId, StatusReply]:
     ours, nodes = major_minor_of(check_engine(find_engine(launcher.config.engine_path))), launcher.node_ids()
     with launcher.admin() as admin:
         answers = admin.statuses(nodes, STATUS_TIMEOUT_S)
-    primaries = {ShardId(status.shard): status for status in answers.values() if status.confirmed}
+    primaries = primaries_by_shard(answers.values(), confirmed=True)
     members = {node for status in primaries.values() for node in (*status.voters, *status.learners)}
     able = {
         node
         for node, status in answers.items()
-        if status.counters["load_bytes_max"] >= size
-        and can_apply(major_minor_of(status.engine_version), ours)
+        if status.load_bytes_max >= size and can_apply(major_minor_of(status.engine_version), ours)
     }
     return primaries if members <= able and len(primaries) == len(launcher.topology.shards) else {}
 
@@ -95,7 +94,7 @@ class Loading:
     """
 
     def __init__(
-        self, launcher: Launcher, target: Target, primaries: dict[ShardId, StatusReply], directory: Path
+        self, launcher: Launcher, target: Target, primaries: dict[ShardId, NodeStatus], directory: Path
     ) -> None:
         """Prepare a restore that sends each shard a whole data file.
 
@@ -151,7 +150,7 @@ class Loading:
             report("sending the data", done, total)
         return True
 
-    def _update_start_offsets(self, answers: Sequence[StatusReply]) -> None:
+    def _update_start_offsets(self, answers: Sequence[NodeStatus]) -> None:
         """Record the offset at which each shard's upload began, from statuses taken after the upload.
 
         The time marks of a log archive advance the offset until the upload begins. Any later effect makes
@@ -161,11 +160,11 @@ class Loading:
             offsets = [one.commit_offset for one in answers if one.shard == shard]
             self._start_offsets[shard] = max([known, *offsets])
 
-    def _nodes_have_space(self, answers: Sequence[StatusReply]) -> bool:
+    def _nodes_have_space(self, answers: Sequence[NodeStatus]) -> bool:
         """Return whether every node has the disk space to save the uploaded restore file as a snapshot. A
         node without that space would stop."""
         sizes = {shard: made.manifest.size for shard, made in self._files.items()}
-        return all(2 * one.counters["load_bytes_max"] >= sizes[ShardId(one.shard)] for one in answers)
+        return all(2 * one.load_bytes_max >= sizes[one.shard] for one in answers)
 
     def _finish(self, admin: AdminClient) -> None:
         with uninterrupted():  # otherwise the call might arrive after its outcome was checked
@@ -174,7 +173,7 @@ class Loading:
                 self._step(admin, shard, finish=True)
 
     def _step(self, admin: AdminClient, shard: ShardId, **step: bytes | int) -> bool:
-        return admin.load(NodeId(self._primaries[shard].node), step)
+        return admin.load(self._primaries[shard].node, step)
 
     def _await(self, admin: AdminClient, report: Report) -> None:
         """Wait until the shards serve again after a bulk load, and record which of them loaded their file.
@@ -183,47 +182,46 @@ class Loading:
         are ignored.
         """
         nodes, size = self._launcher.node_ids(), sum(made.manifest.size for made in self._files.values())
-        deadline = LoadDeadline(2 * load_timeout_us(size) / 1e6 * slowness())
+        advice = "see `azimuth status`"
+        waiter = Waiter(2 * load_timeout_us(size) / 1e6 * slowness(), poll_s=POLL_S, advice=advice)
         while self._awaited:
             answers = list(admin.statuses(nodes, STATUS_TIMEOUT_S).values())
             self.taken |= {
                 shard: self._files[shard] for shard in self._awaited if self._is_loaded(shard, answers)
             }
             report("the nodes load the data", sum(map(self._is_ready, answers)), len(nodes))
-            deadline.observe(answers)
-            is_late = deadline.has_passed
+            extend_while_loading(waiter.deadline, answers)
+            is_late = waiter.deadline.has_passed
             for shard in list(self._awaited):
                 members = [one for one in answers if one.shard == shard]
                 is_done = shard not in self.taken or is_late or all(map(self._is_ready, members))
-                primaries = [one for one in members if one.confirmed and not one.counters["handing_over"]]
-                if is_done and primaries:
+                primary = primary_of(members, confirmed=True)
+                if is_done and primary is not None and not primary.handing_over:
                     if shard in self.taken:
-                        self._note_loaded(shard, primaries)
+                        self._note_loaded(shard, primary)
                     self._awaited.remove(shard)
-            if is_late and self._awaited:
-                silent, self._awaited = self._awaited[0], []
-                raise RestoreFailed(
-                    f"shard {silent} does not serve again, and may have its data: see `azimuth status`"
-                )
-            time.sleep(POLL_S if self._awaited else 0)
+            if is_late or not self._awaited:
+                break
+            waiter.sleep()
+        if self._awaited:
+            silent, self._awaited = self._awaited[0], []
+            raise RestoreFailed(
+                waiter.timeout_message(f"shard {silent} to serve again", "it may have its data")
+            )
 
     def _end_of(self, shard: ShardId) -> int:
         """Return the replication offset that `shard` will have after a successful bulk load."""
         return self._start_offsets[shard] + self._files[shard].manifest.size
 
-    def _is_loaded(self, shard: ShardId, answers: Sequence[StatusReply]) -> bool:
+    def _is_loaded(self, shard: ShardId, answers: Sequence[NodeStatus]) -> bool:
         wanted = shard, self._end_of(shard), self._files[shard].manifest.size
-        return any(
-            (one.shard, one.counters["snapshot_offset"], one.counters["snapshot_bytes"]) == wanted
-            for one in answers
-        )
+        return any((one.shard, one.snapshot_offset, one.snapshot_bytes) == wanted for one in answers)
 
-    def _is_ready(self, status: StatusReply) -> bool:
-        serves = status.serving in ("primary", "replica", "journal")
-        return serves and status.commit_offset >= self._end_of(ShardId(status.shard))
+    def _is_ready(self, status: NodeStatus) -> bool:
+        return status.is_serving and status.commit_offset >= self._end_of(status.shard)
 
-    def _note_loaded(self, shard: ShardId, primaries: Sequence[StatusReply]) -> None:
-        self._target.note_loaded(shard, counts_from_file=self._is_loaded(shard, primaries))
+    def _note_loaded(self, shard: ShardId, primary: NodeStatus) -> None:
+        self._target.note_loaded(shard, counts_from_file=self._is_loaded(shard, [primary]))
         for database, (keys, expiring) in self._files[shard].counts.items():
             self._target.expect(database, shard, keys, expiring)
 

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import AdminClient
+from azimuth.cluster.control.cluster_status import primaries_by_shard
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots import catalog
 from azimuth.cluster.control.snapshots.catalog import Piece, Report, SnapshotSet
@@ -35,7 +36,7 @@ from azimuth.cluster.control.snapshots.salvage.shard_file import Replayer, with_
 from azimuth.cluster.control.snapshots.salvage.slots import SlotPlan, plan_slots
 from azimuth.cluster.control.snapshots.store import DirectoryRepository, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.runtime.valkey.trial import identify_modules
@@ -103,7 +104,7 @@ class _Salvage:
         self._report = report
         self._config = launcher.config if launcher.exists() else None
         self._admin: AdminClient | None = None
-        self._statuses: dict[NodeId, StatusReply] = {}
+        self._statuses: dict[NodeId, NodeStatus] = {}
         self._copies: dict[str, Copy] = {}
         self._unused: list[str] = []
 
@@ -140,9 +141,7 @@ class _Salvage:
         self._statuses = self._admin.statuses(self._launcher.node_ids(), STATUS_TIMEOUT_S)
 
     def _serves(self, shard: str) -> bool:
-        return any(
-            it.shard == shard and it.serving == "primary" and it.confirmed for it in self._statuses.values()
-        )
+        return shard in primaries_by_shard(self._statuses.values(), confirmed=True)
 
     def _path_of(self, place: str) -> Path:
         is_node = self._config is not None and place in self._launcher.node_ids() and not os.path.isdir(place)

@@ -8,6 +8,7 @@ import pytest
 
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb.admin_pb2 import StatusReply
 
 FILE_BYTES = 1000
@@ -24,9 +25,7 @@ class FakePrimary:
         self._mark_bytes = mark_bytes
 
     def statuses(self, *arguments):
-        copy = StatusReply()
-        copy.CopyFrom(self.status)
-        return {copy.node: copy}
+        return {self.status.node: NodeStatus.from_reply(self.status)}
 
     def load(self, node, step):
         if "manifest" in step:

@@ -1,0 +1,63 @@
+"""Conclusions from the statuses of several nodes: which is the primary, and which has caught up.
+
+Nodes answer at different moments, and a deposed primary may not know yet. So two nodes of a shard can both
+report being its primary, and the one with the higher term is right. local/status.py builds the report of
+`azimuth status` from the same statuses.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from azimuth.cluster.control.waiting import Deadline
+from azimuth.cluster.runtime.node_status import NodeStatus, ServingState
+from azimuth.cluster.types import NodeId, ShardId
+
+
+def primary_of(members: Iterable[NodeStatus], *, confirmed: bool = False) -> NodeStatus | None:
+    """Return the primary among the `members` of one shard, or None if none of them reports being one.
+
+    With `confirmed`, only a primary that a majority follows now counts. Pass it if the caller relies on the
+    primary to know everything that is committed. An asynchronous cluster has no confirmed primaries.
+    """
+    candidates = (it for it in members if it.is_primary and (it.confirmed or not confirmed))
+    return max(candidates, key=lambda it: (it.term, it.node), default=None)
+
+
+def primaries_by_shard(
+    statuses: Iterable[NodeStatus], *, confirmed: bool = False
+) -> dict[ShardId, NodeStatus]:
+    """Return the primary of each shard that has one among `statuses`, as `primary_of` chooses it."""
+    members: dict[ShardId, list[NodeStatus]] = {}
+    for status in statuses:
+        members.setdefault(status.shard, []).append(status)
+    return {shard: it for shard in members if (it := primary_of(members[shard], confirmed=confirmed))}
+
+
+def commit_offsets(statuses: Iterable[NodeStatus]) -> dict[ShardId, int]:
+    """Return the commit offset of each shard that has a primary among `statuses`."""
+    return {shard: primary.commit_offset for shard, primary in primaries_by_shard(statuses).items()}
+
+
+def has_reached_offset(status: NodeStatus | None, offsets: Mapping[ShardId, int]) -> bool:
+    """Return whether a node serves and has reached its shard's entry in `offsets`. A journal-only node must
+    have committed that offset, and any other must have applied it."""
+    if status is None or status.shard not in offsets:
+        return False
+    reached = status.commit_offset if status.serving is ServingState.JOURNAL else status.applied_offset
+    return status.is_serving and reached >= offsets[status.shard]
+
+
+def extend_while_loading(deadline: Deadline, statuses: Iterable[NodeStatus]) -> None:
+    """Extend `deadline` if an engine that is loading data has got further than before. With search indexes,
+    a small snapshot can load for hours."""
+    for status in statuses:
+        if status.serving is ServingState.REBUILDING:
+            position = status.applied_offset + (status.engine_loaded_bytes or 0)
+            deadline.extend_if_advanced(position, status.node)
+
+
+def describe_states(nodes: Iterable[NodeId], statuses: Mapping[NodeId, NodeStatus]) -> str:
+    """Describe the state of each of `nodes`, for the message of a timeout."""
+    return ", ".join(
+        f"{node} is {statuses[node].serving}" if node in statuses else f"{node} does not answer"
+        for node in nodes
+    )

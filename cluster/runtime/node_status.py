@@ -1,0 +1,210 @@
+"""The status of one node, as named and typed fields.
+
+On the wire (`StatusReply` in proto/admin.proto), states are strings, and many values are entries of the map
+`counters`. This module is the one place that reads them. An older node, or one of an asynchronous cluster,
+lacks some counters; `NodeStatus.from_reply` defines what their absence means.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, StrEnum
+from typing import Final, TypeVar
+
+from azimuth.cluster.raft.messages import BootstrapPhase
+from azimuth.cluster.raft.roles import Role
+from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, StatusReply
+from azimuth.cluster.types import Az, NodeId, ShardId
+
+_E = TypeVar("_E", bound=Enum)
+
+
+class ServingState(StrEnum):
+    """The serving state that a node reports: a value of `shard.replica_host.Serving`, or one of two more."""
+
+    BOOTING = "booting"
+    REBUILDING = "rebuilding"
+    REPLICA = "replica"
+    PROMOTING = "promoting"
+    PRIMARY = "primary"
+    DEMOTING = "demoting"
+    JOURNAL = "journal"
+    RECOVERING = "recovering"  # only in an asynchronous cluster
+    UNKNOWN = "unknown"  # a state of a newer release
+
+
+SERVING_ROLES: Final = (ServingState.PRIMARY, ServingState.REPLICA, ServingState.JOURNAL)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """A node's answer to a status request. A field is None if the node does not report it."""
+
+    cluster_id: str
+    node: NodeId
+    shard: ShardId
+    az: Az
+    version: str  # of Azimuth; empty for the first release
+    uptime_ms: int
+    problems: tuple[str, ...]
+    isolated_from: tuple[str, ...]
+
+    # Serving
+    serving: ServingState
+    serving_us: int  # the time for which it has been in that state
+    serving_after_ms: int  # from its start until it first served; 0 until then
+    confirmed: bool  # it is a primary that a majority follows now
+    handing_over: bool  # a planned failover to another node is in progress
+    sessions: int
+    commands: int | None
+    native: bool | None  # simple commands are executed in C
+
+    # Raft
+    raft_role: Role | None
+    term: int
+    leader: str  # empty if unknown
+    voters: tuple[NodeId, ...]
+    learners: tuple[NodeId, ...]
+    commit_index: int
+    commit_offset: int
+    recovering: bool  # it has lost its disk, and may not vote yet
+
+    # Bootstrap
+    bootstrap_phase: BootstrapPhase | None
+    bootstrap_lacks_seed: bool
+    bootstrap_unanswered: int  # voters that it has not reached
+    founder_id: int | None
+
+    # Engine
+    applied_offset: int
+    engine_version: str
+    engine_pid: int  # 0 if none runs
+    engine_trouble: str  # why the engine last died; empty while it runs
+    engine_deaths: int  # since the engine last ran
+    engine_loaded_bytes: int | None  # of the snapshot that it is loading
+    blocked: bool  # by a script
+    installed_modules: Mapping[str, int]
+    needed_modules: Mapping[str, int]
+    loaded_modules: Mapping[str, int]
+
+    # Storage
+    log_bytes: int | None
+    snapshot_index: int | None
+    snapshot_offset: int | None
+    snapshot_bytes: int
+    installing_bytes: int  # received so far, of a snapshot from a peer
+    installing_total: int  # the size of that snapshot; 0 if there is no download
+    load_bytes_max: int  # the largest bulk load that it accepts
+    archive_enabled: bool
+    archive_history_lost: bool
+
+    # What it knows of the cluster
+    slots: tuple[str, ...] | None  # of its shard, such as "0-5460"
+    shards_known: int
+    shards_numbers_used: int  # the highest number that a shard has ever had
+    members_numbers_used: int  # the highest number that a node of its shard has ever had
+    access_version: int  # of the users and ACLs
+    users_in_engine: bool  # its engine has those users
+    tls_expires: int | None  # Unix time
+    replication: ReplicationStatus
+
+    # What its release supports
+    has_settings: bool
+    can_archive: bool
+    can_check: bool
+    can_migrate: bool  # it can follow another server
+
+    counters: Mapping[str, int]  # all of them, for the tables of metrics; commands use the fields above
+
+    @classmethod
+    def from_reply(cls, reply: StatusReply) -> "NodeStatus":
+        """Convert the reply of a node of any release."""
+        counters = dict(reply.counters)
+        return cls(
+            cluster_id=reply.cluster_id,
+            node=NodeId(reply.node),
+            shard=ShardId(reply.shard),
+            az=Az(reply.az),
+            version=reply.version,
+            uptime_ms=reply.uptime_ms,
+            problems=tuple(reply.problems),
+            isolated_from=tuple(reply.isolated_from),
+            serving=_member_or_none(ServingState, reply.serving) or ServingState.UNKNOWN,
+            serving_us=counters.get("serving_us", 0),
+            serving_after_ms=counters.get("serving_after_ms", 0),
+            confirmed=reply.confirmed,
+            handing_over=bool(counters.get("handing_over")),
+            sessions=counters.get("sessions", 0),
+            commands=counters.get("commands"),
+            native=bool(counters["native"]) if "native" in counters else None,
+            raft_role=_member_or_none(Role, reply.raft_role),
+            term=reply.term,
+            leader=reply.leader,
+            voters=tuple(map(NodeId, reply.voters)),
+            learners=tuple(map(NodeId, reply.learners)),
+            commit_index=reply.commit_index,
+            commit_offset=reply.commit_offset,
+            recovering=bool(counters.get("recovering")),
+            bootstrap_phase=_member_or_none(BootstrapPhase, counters.get("bootstrap_phase")),
+            bootstrap_lacks_seed=bool(counters.get("bootstrap_lacks_seed")),
+            bootstrap_unanswered=counters.get("bootstrap_unanswered", 0),
+            founder_id=counters.get("founder_id"),
+            applied_offset=reply.applied_offset,
+            engine_version=reply.engine_version,
+            engine_pid=reply.engine_pid,
+            engine_trouble=reply.engine_trouble,
+            engine_deaths=reply.engine_deaths,
+            engine_loaded_bytes=counters.get("engine_loaded_bytes"),
+            blocked=reply.blocked,
+            installed_modules=dict(reply.installed_modules),
+            needed_modules=dict(reply.needed_modules),
+            loaded_modules=dict(reply.loaded_modules),
+            log_bytes=counters.get("log_bytes"),
+            snapshot_index=counters.get("snapshot_index"),
+            snapshot_offset=counters.get("snapshot_offset"),
+            snapshot_bytes=counters.get("snapshot_bytes", 0),
+            installing_bytes=counters.get("installing_bytes", 0),
+            installing_total=counters.get("installing_total", 0),
+            load_bytes_max=counters.get("load_bytes_max", 0),
+            archive_enabled="archive_failures" in counters,
+            archive_history_lost=bool(counters.get("archive_history_lost")),
+            slots=tuple(reply.slots) if reply.tells_slots else None,
+            shards_known=counters.get("shards_known", 0),
+            shards_numbers_used=counters.get("shards_numbers_used", 0),
+            members_numbers_used=counters.get("members_numbers_used", 0),
+            access_version=counters.get("access_version", 0),
+            users_in_engine=bool(counters.get("users_in_engine", 1)),
+            tls_expires=counters.get("tls_expires"),
+            replication=reply.replication,
+            has_settings="has_settings" in counters,
+            can_archive="can_archive" in counters,
+            can_check="check_keys" in counters,
+            can_migrate=reply.HasField("replication"),
+            counters=counters,
+        )
+
+    @property
+    def is_primary(self) -> bool:
+        """Whether the node reports being a primary. A deposed one may still do so, so use
+        `control.cluster_status.primary_of` to find a shard's primary."""
+        return self.serving is ServingState.PRIMARY
+
+    @property
+    def is_replica(self) -> bool:
+        return self.serving is ServingState.REPLICA
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the node is a primary, a replica or a journal-only member, and not between states."""
+        return self.serving in SERVING_ROLES
+
+    @property
+    def is_leader(self) -> bool:
+        return self.raft_role is Role.LEADER
+
+
+def _member_or_none(kind: type[_E], value: object) -> _E | None:
+    """Return the member of `kind` with `value`, or None if this release does not know the value."""
+    try:
+        return kind(value)
+    except ValueError:
+        return None
