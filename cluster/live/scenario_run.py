@@ -44,7 +44,7 @@ from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import Durability
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.sim.checkers import check_digests, check_history
-from azimuth.cluster.sim.scenario.effects import Applied, NodeState
+from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState
 from azimuth.cluster.sim.scenario.schema import Scenario, Step
 from azimuth.cluster.sim.scenario.steps import StepRunner
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Violation
@@ -212,7 +212,7 @@ class LiveScene:
                 return Applied(refusal=f"the link proxy does not cover the added nodes {' '.join(added)}")
             case "lossy" if not step.options.drop_percent:
                 return Applied(refusal="TCP delivers no duplicates; only the simulator does")
-            case "engine_kill" | "engine_hang" | "engine_slow" if not self._has_engine(nodes):
+            case _ if step.action in NEEDS_ENGINE and not self._has_engine(nodes):
                 return Applied(refusal="its nodes have no engine")
             case "empty" | "drain" | "upgrade" | "replicas":
                 return cluster.begin_operation(step, nodes)

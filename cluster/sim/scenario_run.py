@@ -22,7 +22,7 @@ from azimuth.cluster.sim.outcome import Outcome
 from azimuth.cluster.sim.result.observations import Observations
 from azimuth.cluster.sim.result.verdict import StepOutcome
 from azimuth.cluster.sim.scenario import schema as files
-from azimuth.cluster.sim.scenario.effects import Applied, NodeState, Progress, Undo, nothing
+from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Progress, Undo, nothing
 from azimuth.cluster.sim.scenario.steps import StepRunner, is_minority
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.types import NodeId, ShardId
@@ -198,7 +198,7 @@ def _refusal(sim: Simulation, machines: Sequence[Machine], step: files.Step) -> 
             return "the simulator supports it only in Azimuth's shards of at least three nodes"
         case "corrupt" if not any(_log_file(machine) for machine in machines):
             return "its nodes had no log"
-        case "engine_kill" | "engine_hang" | "engine_slow" if all(one.spec.journal_only for one in machines):
+        case _ if step.action in NEEDS_ENGINE and all(one.spec.journal_only for one in machines):
             return "its nodes have no engine"
     return ""
 

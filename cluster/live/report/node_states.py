@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final
 
+from azimuth.cluster.sim.scenario.schema import ACTIONS
+
 Result = Mapping[str, Any]
 
 DEAD: Final = "dead"
@@ -29,39 +31,16 @@ PRIMARY: Final = "primary"
 REPLICA: Final = "replica"
 STATES: Final = (DEAD, PAUSED, ISOLATED, IMPAIRED, PRIMARY, REPLICA)  # in order of precedence
 
-STATE_OF: Final = {
-    "kill": DEAD,
-    "power_cut": DEAD,
-    "restart": DEAD,
-    "lose_disk": DEAD,
-    "corrupt": DEAD,
-    "drain": DEAD,
-    "pause": PAUSED,
-    "isolate": ISOLATED,
-    "cut": ISOLATED,
-    "slow": IMPAIRED,
-    "lossy": IMPAIRED,
-    "disk_full": IMPAIRED,
-    "disk_stall": IMPAIRED,
-    "disk_slow": IMPAIRED,
-    "clock_drift": IMPAIRED,
-    "engine_hang": IMPAIRED,
-    "engine_slow": IMPAIRED,
-}
-ENDS: Final = {
-    "kill": ("start", "restart"),
-    "power_cut": ("start", "restart"),
+STATE_OF: Final[Mapping[str, str]] = {name: spec.impact for name, spec in ACTIONS.items() if spec.impact}
+# For each fault, the actions that end it. Starting or restarting a node also ends its pause.
+ENDS: Final[Mapping[str, tuple[str, ...]]] = {
+    **{
+        name: ("start", "restart") if spec.repaired_by == "start" else (spec.repaired_by,)
+        for name, spec in ACTIONS.items()
+        if spec.repaired_by
+    },
     "restart": ("start",),
-    "lose_disk": ("start", "restart"),
-    "corrupt": ("start", "restart"),
     "pause": ("resume", "start", "restart"),
-    "isolate": ("heal",),
-    "cut": ("heal",),
-    "slow": ("heal",),
-    "lossy": ("heal",),
-    "disk_full": ("disk_heal",),
-    "disk_stall": ("disk_heal",),
-    "disk_slow": ("disk_heal",),
 }
 
 # Node events, grouped by their meaning here. Other events appear only in the report's event list.

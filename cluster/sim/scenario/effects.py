@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.sim.result.verdict import StepOutcome, StepStatus
-from azimuth.cluster.sim.scenario.schema import Action, Step, TargetKind
+from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, Step, TargetKind
 from azimuth.cluster.types import NodeId, ShardId
 
 Undo = Callable[[], None]
@@ -13,16 +13,15 @@ NodeState = Literal["running", "paused", "restarting", "stopped"]  # stopped: a 
 
 # The faults that each repairing action ends.
 REPAIRS: Final[Mapping[Action, tuple[Action, ...]]] = {
-    "start": ("kill", "power_cut", "lose_disk", "corrupt"),
-    "resume": ("pause",),
-    "heal": ("isolate", "cut", "slow", "lossy"),
-    "disk_heal": ("disk_full", "disk_stall", "disk_slow"),
+    repair: faults
+    for repair in ACTIONS
+    if (faults := tuple(action for action, spec in ACTIONS.items() if spec.repaired_by == repair))
 }
-INSTANT: Final[frozenset[Action]] = frozenset({*REPAIRS, "clock_jump", "engine_kill", "transfer"})
-# These faults outlast a restart. They have an effect once one of their nodes runs.
-PERSISTENT: Final[frozenset[Action]] = frozenset(
-    {*REPAIRS["heal"], *REPAIRS["disk_heal"], "clock_drift", "engine_slow"}
-)
+# These are sets, because the random fault schedule also runs actions that scenario files do not have.
+INSTANT: Final = frozenset({*REPAIRS, *(action for action, spec in ACTIONS.items() if spec.instant)})
+PERSISTENT: Final = frozenset(action for action, spec in ACTIONS.items() if spec.persistent)
+DISTURBING: Final = frozenset(action for action, spec in ACTIONS.items() if spec.disturbs_primary)
+NEEDS_ENGINE: Final = frozenset(action for action, spec in ACTIONS.items() if spec.needs_engine)
 _DRAWN: Final[frozenset[TargetKind]] = frozenset(
     {"random_node", "random_az", "minority", "majority", "replica"}
 )

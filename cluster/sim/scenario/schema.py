@@ -376,11 +376,20 @@ class OptionSpec:
 
 @dataclass(frozen=True, slots=True)
 class ActionSpec:
+    """The declaration of an action. The parser, the step runner, the report and the reference derive their
+    rules from it."""
+
     text: str
     targets: frozenset[TargetKind]
     undo: str | None = None  # what happens when for_ms ends; None: for_ms is not allowed
     options: Mapping[str, OptionSpec] = field(default_factory=dict)
     target_required: bool = True
+    impact: Literal["dead", "paused", "isolated", "impaired"] | None = None  # its nodes' state in the report
+    repaired_by: Action | None = None  # the action of a later step that ends it
+    instant: bool = False  # it has no duration; repairing actions never have one
+    persistent: bool = False  # it outlasts a restart, and has an effect once one of its nodes runs
+    disturbs_primary: bool = False  # a shard whose primary it targets counts as having lost that primary
+    needs_engine: bool = False  # it is refused for journal-only nodes
 
 
 def _ms(text: str, default: int | None = None, most: int = 60_000) -> OptionSpec:
@@ -397,15 +406,34 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         options={
             "lose_unsynced": OptionSpec(bool, "bytes not yet fsynced are lost, too", False),
         },
+        impact="dead",
+        repaired_by="start",
+        disturbs_primary=True,
     ),
-    "power_cut": ActionSpec("`kill` with `lose_unsynced`", NODES, undo="start"),
+    "power_cut": ActionSpec(
+        "`kill` with `lose_unsynced`",
+        NODES,
+        undo="start",
+        impact="dead",
+        repaired_by="start",
+        disturbs_primary=True,
+    ),
     "start": ActionSpec("start dead nodes on their old disks", NODES),
     "restart": ActionSpec(
         "`kill`, and `start` after `down_ms`",
         NODES,
         options={"down_ms": _ms("how long the nodes stay down", 500)},
+        impact="dead",
+        disturbs_primary=True,
     ),
-    "pause": ActionSpec("SIGSTOP: the nodes freeze with all connections open", NODES, undo="resume"),
+    "pause": ActionSpec(
+        "SIGSTOP: the nodes freeze with all connections open",
+        NODES,
+        undo="resume",
+        impact="paused",
+        repaired_by="resume",
+        disturbs_primary=True,
+    ),
     "resume": ActionSpec("SIGCONT what is paused", NODES),
     "isolate": ActionSpec(
         "cut all links between the target and the other nodes",
@@ -420,6 +448,10 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
             ),
             "clients": OptionSpec(bool, "clients do not reach it either", False, needs_netns=True),
         },
+        impact="isolated",
+        repaired_by="heal",
+        persistent=True,
+        disturbs_primary=True,
     ),
     "cut": ActionSpec(
         "drop all messages `from` some nodes `to` others; the opposite direction still works",
@@ -430,12 +462,18 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
             "to": OptionSpec(Target, "the receivers", attribute="link_to"),
         },
         target_required=False,
+        impact="isolated",
+        repaired_by="heal",
+        persistent=True,
     ),
     "slow": ActionSpec(
         "delay every message between nodes that leaves or reaches the target",
         NODES,
         undo="full speed again",
         options={"delay_ms": _ms("the extra delay in each direction")},
+        impact="impaired",
+        repaired_by="heal",
+        persistent=True,
     ),
     "lossy": ActionSpec(
         "lose or duplicate some of the messages between nodes that leave or reach the target",
@@ -445,39 +483,63 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
             "drop_percent": OptionSpec(int, "how many are lost", 0, least=0, most=100),
             "duplicate_percent": OptionSpec(int, "how many arrive twice", 0, least=0, most=100),
         },
+        impact="impaired",
+        repaired_by="heal",
+        persistent=True,
     ),
     "heal": ActionSpec(
         "end `isolate`, `cut`, `slow` and `lossy`: on every link, or on those of the target",
         NODES,
         target_required=False,
     ),
-    "disk_full": ActionSpec("nothing more fits on the disk (ENOSPC)", NODES, undo="disk_heal"),
+    "disk_full": ActionSpec(
+        "nothing more fits on the disk (ENOSPC)",
+        NODES,
+        undo="disk_heal",
+        impact="impaired",
+        repaired_by="disk_heal",
+        persistent=True,
+    ),
     "disk_stall": ActionSpec(
         "the disk stalls: no fsync returns during this time",
         NODES,
         options={"stall_ms": _ms("for how long")},
+        impact="impaired",
+        repaired_by="disk_heal",
+        persistent=True,
+        disturbs_primary=True,
     ),
     "disk_slow": ActionSpec(
         "every fsync takes longer",
         NODES,
         undo="full speed again",
         options={"delay_ms": _ms("the extra time of each", most=10_000)},
+        impact="impaired",
+        repaired_by="disk_heal",
+        persistent=True,
     ),
     "disk_heal": ActionSpec("end `disk_full` and `disk_slow`, and end `disk_stall` early", NODES),
     "lose_disk": ActionSpec(
         "`kill`, and the nodes' disks are replaced by empty ones. Keep it to a minority of each shard",
         NODES - {"all", "majority"},
         undo="start",
+        impact="dead",
+        repaired_by="start",
+        disturbs_primary=True,
     ),
     "corrupt": ActionSpec(
         "`kill`, and a bit flips in synced data of each node's log. Keep it to a minority of each shard",
         NODES - {"all", "majority"},
         undo="start",
+        impact="dead",
+        repaired_by="start",
+        disturbs_primary=True,
     ),
     "clock_jump": ActionSpec(
         "the clocks jump ahead, or the wall clock steps back",
         NODES,
         options={"jump_ms": OptionSpec(int, "how far, negative: back", least=-3_600_000, most=3_600_000)},
+        instant=True,
     ),
     "clock_drift": ActionSpec(
         "the clock runs faster or slower from now on",
@@ -492,17 +554,35 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
                 most=DRIFT_PERCENT_MAX,
             )
         },
+        impact="impaired",
+        persistent=True,
     ),
-    "engine_kill": ActionSpec("SIGKILL only the engine; its node rebuilds it", NODES),
-    "engine_hang": ActionSpec("the engine stops answering", NODES, undo="resume the engine"),
+    "engine_kill": ActionSpec(
+        "SIGKILL only the engine; its node rebuilds it",
+        NODES,
+        instant=True,
+        disturbs_primary=True,
+        needs_engine=True,
+    ),
+    "engine_hang": ActionSpec(
+        "the engine stops answering",
+        NODES,
+        undo="resume the engine",
+        impact="impaired",
+        disturbs_primary=True,
+        needs_engine=True,
+    ),
     "engine_slow": ActionSpec(
         "the engine stalls again and again",
         NODES,
         undo="full speed again",
         options={"delay_ms": _ms("how long one stall lasts at most", most=5_000)},
+        impact="impaired",
+        persistent=True,
+        needs_engine=True,
     ),
     "transfer": ActionSpec(
-        "planned failover: the primary hands the shard to a replica", frozenset({"shard"})
+        "planned failover: the primary hands the shard to a replica", frozenset({"shard"}), instant=True
     ),
     "empty": ActionSpec(
         "scale in: all slots of the shard move to the others",
@@ -513,6 +593,8 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         "maintenance: primaries leave the zone, then its nodes stop",
         frozenset({"az", "random_az", "each_az", "primary_az"}),
         undo="its nodes start, and it gets its share of primaries",
+        impact="dead",
+        disturbs_primary=True,
     ),
     "upgrade": ActionSpec(
         "restart one node at a time, primaries last; in the simulator with a newer engine",

@@ -12,6 +12,7 @@ from typing import Protocol
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.sim.result.verdict import StepOutcome
 from azimuth.cluster.sim.scenario.effects import (
+    DISTURBING,
     PERSISTENT,
     REPAIRS,
     Applied,
@@ -36,22 +37,6 @@ from azimuth.cluster.types import NodeId, ShardId
 
 TRANSFER_US_MAX = 10_000_000  # a later change of primary is not attributed to a `transfer` step
 
-# For `primary_moved`, a shard has lost its primary if one of these actions targets it.
-DISTURBING: frozenset[Action] = frozenset(
-    {
-        "kill",
-        "power_cut",
-        "restart",
-        "pause",
-        "isolate",
-        "engine_kill",
-        "engine_hang",
-        "disk_stall",
-        "drain",
-        "lose_disk",
-        "corrupt",
-    }
-)
 _NO_PROGRESS: Mapping[Action, str] = {
     "transfer": "the primary did not change",
     "empty": "no slot moved",
