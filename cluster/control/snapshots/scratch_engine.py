@@ -9,7 +9,6 @@ import re
 import subprocess
 import tempfile
 import threading
-import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,6 +24,7 @@ from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.shard_link import Words, ask_raw, for_each, has_errors
 from azimuth.cluster.control.snapshots.store import write_all
+from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
@@ -286,12 +286,13 @@ def loaded(
 def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[bytes]") -> None:
     """Decrypt `rdb` and stream it to a starting engine through a named pipe. This avoids writing an
     unencrypted copy to disk. If the stream ends early, the engine reports the error."""
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)
     while process.poll() is None:
         try:
             descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             break
         except OSError:  # the engine has not opened it yet
-            time.sleep(POLL_S)
+            waiter.sleep()
     else:
         return
     pipe.unlink()  # an engine that reopens the file to diagnose a failure must not block
@@ -303,6 +304,7 @@ def _stream_to_engine(rdb: DataFile, pipe: Path, process: "subprocess.Popen[byte
 def _wait_loaded(
     process: "subprocess.Popen[bytes]", scratch: Scratch, log: Path, label: str, report: Report
 ) -> None:
+    waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S)
     while True:
         try:
             scratch.client.ping()
@@ -317,7 +319,7 @@ def _wait_loaded(
         except (redis.exceptions.ConnectionError, OSError):
             if process.poll() is not None:
                 raise SnapshotInvalid(f"{label}: the engine does not load it: {_load_error(log)}") from None
-        time.sleep(POLL_S)
+        waiter.sleep()
 
 
 def _load_error(log: Path) -> str:

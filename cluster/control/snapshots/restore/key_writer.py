@@ -34,6 +34,7 @@ from azimuth.cluster.control.snapshots.restore.shard_link import (
     Words,
 )
 from azimuth.cluster.control.snapshots.scratch_engine import BATCH_KEYS, Scratch
+from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.modules import locate_modules
@@ -196,12 +197,10 @@ class Target:
         """Wait until every shard has the same function libraries as the first shard. Raises RestoreFailed
         after a timeout."""
         first, *others = self._links
-        deadline = time.monotonic() + LIBRARIES_SPREAD_S * slowness()
+        waiter = Waiter(LIBRARIES_SPREAD_S * slowness(), poll_s=PAUSE_S, error=RestoreFailed)
         for shard in others:
             while self._functions(shard) != self._functions(first):
-                if time.monotonic() > deadline:
-                    raise RestoreFailed(f"shard {shard} has not received the function libraries")
-                time.sleep(PAUSE_S)
+                waiter.sleep_or_raise(f"shard {shard} to receive the function libraries")
 
     def check_functions(self, functions: dict[str, bytes]) -> None:
         for shard in self._links:
