@@ -8,10 +8,13 @@
 | `balancing` | moving primaries back to a recovered zone |
 | `bootstrap` | evidence on whether the shard has formed before |
 | `cross_shard` | committed effects that concern other shards |
-| `gossip` | periodic exchange of leaders, health and record versions |
+| `features` | the features that each peer has announced |
+| `gossip` | periodic exchange of leaders, health and record versions, and side messages |
 | `grace` | grace periods for large commands |
+| `legacy` | the encodings of releases without feature lists |
 | `native_handoff` | handing the log to the native path and reclaiming it |
 | `parameters` | engine settings, including CONFIG SET |
+| `records` | log records in envelopes |
 | `script_replication` | replication of the script cache |
 | `shard_memory` | the automatic `maxmemory` of the shard's members |
 | `users` | logins |

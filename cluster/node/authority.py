@@ -9,15 +9,14 @@ has just started. Rules:
    one does not answer.
 2. A change of settings is acknowledged when this node has read it from its shard's committed log.
 
-The request is a probe (psync/probes.py) with a negative number, so that a primary of release 0.3.0 answers it
-too. The version of the primary's users is a field of the gossip that carries the answer. Which commands need
-a confirmation is decided in front/session/cluster_changes.py.
+Requests and answers are side messages of gossip. Which commands need a confirmation is decided in
+front/session/cluster_changes.py.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgpack
 
@@ -33,8 +32,27 @@ from azimuth.cluster.types import NodeId, ShardId
 # ends before the 5 s after which redis-py gives up.
 WAIT_FACTOR: Final = 4
 RESEND_US: Final = 100_000
-_PROBE, _ANSWER = 1, 2
 _NOT_COMMITTED: Final = InDoubt("The change was not committed in time, but it may still take effect").resp()
+
+
+class Confirmation(NamedTuple):
+    """A request for a confirmation, or its answer."""
+
+    is_answer: bool
+    number: int
+    access_version: int = 0  # in an answer: the version of the primary's users
+
+    def encode(self) -> bytes:
+        packed: bytes = msgpack.packb(self)
+        return packed
+
+
+def decode_confirmation(data: bytes) -> Confirmation:
+    """Decode the result of `Confirmation.encode`. Raises ValueError if `data` is malformed."""
+    match msgpack.unpackb(data):
+        case [bool(is_answer), int(number), int(access_version), *_]:
+            return Confirmation(is_answer, number, access_version)
+    raise ValueError("not a confirmation")
 
 
 @dataclass(slots=True, eq=False)
@@ -49,11 +67,11 @@ class ChangeAuthority:
     """A node's `Authority`: it requests confirmations for its clients, and as a primary gives them."""
 
     def __init__(
-        self, context: NodeContext, settings: ClusterSettings, send_probe: Callable[[NodeId, bytes], None]
+        self, context: NodeContext, settings: ClusterSettings, send: Callable[[NodeId, bytes], None]
     ) -> None:
         self._context = context
         self._settings = settings
-        self._send_probe = send_probe
+        self._send = send
         self._waits: list[_Wait] = []
         self._is_resend_scheduled = False
         self._number = 0  # of the last request: its time, so that an earlier process has used other numbers
@@ -125,22 +143,19 @@ class ChangeAuthority:
         if primary == self._context.node_id:
             self._on_request(primary, number)
         elif primary is not None:
-            self._send_probe(primary, msgpack.packb([_PROBE, -number, False, []]))
+            self._send(primary, Confirmation(False, number).encode())
 
-    def maybe_handle_probe(self, sender: NodeId, data: bytes, access_version: int) -> bool:
-        """Handle a request for a confirmation, or its answer, from gossip whose sender has `access_version`
-        of the users. Returns False if `data` is another kind of probe."""
+    def on_message(self, sender: NodeId, data: bytes) -> None:
+        """Handle a peer's request for a confirmation, or its answer."""
         try:
-            kind, number, *_ = msgpack.unpackb(data)
-        except (ValueError, TypeError, msgpack.UnpackException):
-            return False
-        if not isinstance(number, int) or number >= 0:
-            return False
-        if kind == _PROBE:
-            self._on_request(sender, -number)
-        elif kind == _ANSWER and (node := self._context.topology.find(sender)) is not None:
-            self._on_answer(node.shard, -number, access_version)
-        return True
+            is_answer, number, access_version = decode_confirmation(data)
+        except ValueError as error:
+            self._context.log.warning("confirmation_not_understood", peer=sender, reason=str(error))
+            return
+        if not is_answer:
+            self._on_request(sender, number)
+        elif (node := self._context.topology.find(sender)) is not None:
+            self._on_answer(node.shard, number, access_version)
 
     def _on_request(self, sender: NodeId, number: int) -> None:
         context = self._context
@@ -154,7 +169,7 @@ class ChangeAuthority:
         if sender == context.node_id:
             self._on_answer(context.shard.id, number, context.users.access.version)
         else:
-            self._send_probe(sender, msgpack.packb([_ANSWER, -number, 0]))
+            self._send(sender, Confirmation(True, number, context.users.access.version).encode())
 
     def _on_answer(self, shard: ShardId, number: int, access_version: int) -> None:
         if self._answers.get(shard, (0, 0))[0] < number <= self._number:

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.commands.script_cache import ScriptCache
+from azimuth.cluster.node.features import PeerFeatures
 from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
@@ -48,6 +49,7 @@ class NodeContext(ABC):
         self.spec = topology.node(node_id)
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
+        self.features = PeerFeatures(node_id, settings.features)
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
         self.script_cache = ScriptCache()
         self.committed_log = CommittedLog(self)

@@ -1,13 +1,21 @@
 """Gossip between nodes, twice a second: each shard's leader, nodes that clients should avoid, and the
-versions of the user, settings, slot and member records."""
+versions of the user, slot and member records.
+
+Gossip also carries the side messages of the node's parts, each in an envelope. A peer gets only those whose
+feature it has. Side messages may be lost, so one with an unknown tag is logged and dropped.
+"""
 
 from collections.abc import Callable
+from dataclasses import replace
 
+from azimuth.cluster.node import legacy
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.modules import ClusterModules
-from azimuth.cluster.node.parameters import Parameters, from_old_gossip, to_old_gossip
+from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.script_replication import ScriptReplication
 from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.routing.health import SilenceTracker
 from azimuth.cluster.shard.routing.members import shard_of
@@ -26,9 +34,7 @@ class Gossiping:
         self._parameters = parameters
         self._founder_id = 0
         self._settings = settings
-        self._peers_with_settings: set[NodeId] = set()  # the others may run release 0.2.0
-        settings.send = lambda peer, update: self.send(peer, settings=update)
-        self.on_probe: Callable[[NodeId, Gossip], None] = lambda sender, gossip: None
+        settings.send = lambda peer, update: self.send_side_message(Feature.SETTINGS, peer, update)
         self._modules = modules
         modules.send_gossip = self.send
         parameters.memory.send_to_members = self._send_to_members
@@ -36,14 +42,38 @@ class Gossiping:
         self._scripts = ScriptReplication(context, self.send)
         self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
+        self._handlers: dict[str, Callable[[NodeId, bytes], None]] = {
+            Feature.SETTINGS: lambda sender, body: settings.on_update(sender, body),
+            Feature.MEMORY: parameters.memory.on_gossip,
+            Feature.MODULES: modules.on_gossip,
+            Feature.SCRIPTS: self._scripts.on_update,
+        }
 
-    def send(self, peer: NodeId, grace_us: int = 0, *, settings: bytes = b"", probe: bytes = b"") -> None:
+    def add_handler(self, feature: Feature, handler: Callable[[NodeId, bytes], None]) -> None:
+        """Call `handler` with the sender and the body of each side message of `feature`."""
+        self._handlers[feature] = handler
+
+    def send_side_message(self, feature: Feature, peer: NodeId, body: bytes) -> None:
+        """Send gossip with a side message of `feature` to `peer`. The message is left out if the peer could
+        not read it."""
+        self._send(peer, 0, self._periodic_side_messages(peer) | {feature: body})
+
+    def send(self, peer: NodeId, grace_us: int = 0) -> None:
         """Send this node's gossip to `peer`, which replies if it has newer information. A nonzero `grace_us`
-        asks the peer to tolerate missed heartbeats from this node for that long. `settings` replaces the
-        usual update about the cluster-wide settings. `probe` is a message of psync/probes.py."""
-        context, shard_map = self._context, self._context.shard_map
-        memory = self._parameters.memory.for_gossip() if shard_of(peer) == shard_of(context.node_id) else ()
-        parameters = () if peer in self._peers_with_settings else to_old_gossip(self._settings.record)
+        asks the peer to tolerate missed heartbeats from this node for that long."""
+        self._send(peer, grace_us, self._periodic_side_messages(peer))
+
+    def _periodic_side_messages(self, peer: NodeId) -> dict[Feature, bytes]:
+        is_member = shard_of(peer) == shard_of(self._context.node_id)
+        return {
+            Feature.SETTINGS: self._settings.update(),
+            Feature.MEMORY: self._parameters.memory.for_gossip() if is_member else b"",
+            Feature.MODULES: self._modules.for_gossip(),
+            Feature.SCRIPTS: self._scripts.update_for(peer),
+        }
+
+    def _send(self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes]) -> None:
+        context, shard_map, features = self._context, self._context.shard_map, self._context.features
         gossip = Gossip(
             shard_map.snapshot(),
             context.users.access.version,
@@ -51,14 +81,15 @@ class Gossiping:
             context.roster.versions(),
             self._loading,
             self._silent,
-            parameters + memory,
+            () if features.has(peer, Feature.SETTINGS) else legacy.write_parameters(self._settings.record),
             grace_us,
-            scripts=self._scripts.update_for(peer),
             founder_id=self._founder_id,
-            settings=settings or self._settings.update(),
-            modules=self._modules.for_gossip(),
-            probe=probe,
         )
+        envelopes = [Envelope(feature.value, body) for feature, body in bodies.items()]
+        if features.has(peer, Feature.ENVELOPES):
+            gossip = replace(gossip, envelopes=tuple(one for one in envelopes if features.has(peer, one.tag)))
+        else:
+            gossip = legacy.write_side_messages(gossip, envelopes)
         context.host.send(peer, gossip)
 
     def send_to_all(self) -> None:
@@ -96,6 +127,8 @@ class Gossiping:
         memberships are out of date, send it the newer versions."""
         context, shard_map = self._context, self._context.shard_map
         context.gossip_received_us[sender] = context.host.now_us()
+        if context.features.known_to_lack([sender], Feature.ENVELOPES):
+            context.features.set(sender, legacy.derive_features(gossip))
         if gossip.grace_us:
             context.raft.grant_grace(sender, gossip.grace_us, context.host.now_us())
         for shard, term, leader in gossip.leaderships:
@@ -105,16 +138,7 @@ class Gossiping:
         shard_map.health.record_loading(sender, gossip.loading)
         if context.primary_of(shard_of(sender)) == sender:
             shard_map.health.record_silent(shard_of(sender), gossip.silent)
-        if gossip.settings:
-            self._peers_with_settings.add(sender)
-            self._settings.on_update(sender, gossip.settings)
-        else:
-            self._settings.merge(from_old_gossip(gossip.parameters, self._settings.record))
-        self._parameters.memory.on_gossip(sender, gossip.parameters)
-        self._modules.on_gossip(sender, gossip.modules)
-        self._scripts.on_update(sender, gossip.scripts)
-        if gossip.probe:
-            self.on_probe(sender, gossip)
+        self._receive_side_messages(sender, gossip)
         context.moves.on_gossip(sender, gossip.slots_digest)
         if gossip.access_version < context.users.access.version:
             context.host.send(sender, AccessRecord(context.users.access.encode()))
@@ -122,6 +146,15 @@ class Gossiping:
             context.host.send(sender, record)
         if context.roster.is_behind(gossip.members):  # the sender may be the only remaining member known here
             self.send(sender)
+
+    def _receive_side_messages(self, sender: NodeId, gossip: Gossip) -> None:
+        if self._context.features.known_to_lack([sender], Feature.SETTINGS):
+            self._settings.merge(legacy.read_parameters(gossip.parameters, self._settings.record))
+        for tag, body in gossip.envelopes or legacy.read_side_messages(gossip):
+            if (handler := self._handlers.get(tag)) is not None:
+                handler(sender, body)
+            else:
+                self._context.log.warning("side_message_not_understood", peer=sender, tag=tag)
 
     def update_health(self, now_us: int) -> None:
         """Update this node's health information, and gossip any change to all peers. It covers whether this

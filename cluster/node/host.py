@@ -9,6 +9,7 @@ from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
+from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.messages import Entry, HardState
@@ -135,3 +136,4 @@ class NodeSettings:
     # False makes a bug in handling one client fatal, as tests need (front/engine/client_errors.py).
     contains_client_errors: bool = False
     node_token: bytes = field(default=b"", repr=False)  # see front/engine/node_tokens.py
+    features: frozenset[Feature] = ALL_FEATURES  # the simulator also runs nodes with fewer

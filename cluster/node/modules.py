@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection
 from typing import Final, Protocol
 
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.shard import modules
 from azimuth.cluster.shard.modules import ALL_SHARDS, Versions
@@ -175,6 +176,8 @@ class ClusterModules:
 
     def _require_common(self, now_us: int) -> None:
         if not self._settings.accepts_changes:  # the list of nodes may be outdated
+            return
+        if not self._context.features.all_have(self._context.peers, Feature.MODULES):
             return
         reports = [self._reports.get(peer, ({}, 0)) for peer in self._context.peers]
         current = [versions if now_us - at_us < REPORT_VALID_US else {} for versions, at_us in reports]

@@ -33,14 +33,16 @@ from azimuth.cluster.node.bootstrap import ShardBootstrap
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.flush_log import FlushLog
 from azimuth.cluster.node.following.manager import Following
-from azimuth.cluster.node.following.record import PREFIX as FOLLOWING_PREFIX
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
+from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.psync.replication_id import loss_setting
+from azimuth.cluster.node.records import LogRecords
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_host import ShardHost
 from azimuth.cluster.node.users import Admission
@@ -135,10 +137,13 @@ class Node(NodeContext):
         self.modules = ClusterModules(self, self.cluster_settings)
         self.modules.on_change = self._update_origin
         self._gossip = Gossiping(self, self.clients.parameters, self.cluster_settings, self.modules)
-        self._authority = ChangeAuthority(self, self.cluster_settings, self._send_probe)
+        self.records = LogRecords(self)
+        send_confirmation = partial(self._gossip.send_side_message, Feature.CONFIRMATIONS)
+        self._authority = ChangeAuthority(self, self.cluster_settings, send_confirmation)
+        self._gossip.add_handler(Feature.CONFIRMATIONS, self._authority.on_message)
         self.clients.server_state = replace(self.clients.server_state, authority=self._authority)
-        self.clients.followers.probes.send_gossip = self._send_probe
-        self._gossip.on_probe = self._on_probe
+        self.clients.followers.probes.send_gossip = partial(self._gossip.send_side_message, Feature.PROBES)
+        self._gossip.add_handler(Feature.PROBES, self.clients.followers.probes.on_message)
         self.bootstrap = ShardBootstrap(
             self, self._gossip, None if snapshot_setup is None else snapshot_setup.history_store
         )
@@ -500,12 +505,15 @@ class Node(NodeContext):
                 self.raft.step(sender, message, now_us)
         self._touch_if_needed()
 
-    def _send_probe(self, peer: NodeId, probe: bytes) -> None:
-        self._gossip.send(peer, probe=probe)
+    @property
+    def handshake(self) -> Handshake:
+        return Handshake(tuple(sorted(self.settings.features)), self.settings.node_token)
 
-    def _on_probe(self, sender: NodeId, gossip: Gossip) -> None:
-        if not self._authority.maybe_handle_probe(sender, gossip.probe, gossip.access_version):
-            self.clients.followers.probes.on_message(sender, gossip.probe)
+    def on_handshake(self, peer: NodeId, handshake: Handshake) -> None:
+        """Record the features and the token of the process that now runs `peer`. Call this before delivering
+        its messages."""
+        self.features.set(peer, handshake.features)
+        self.clients.tokens.on_hello(peer, handshake.node_token)
 
     def touch(self) -> None:
         """Schedule the processing of Raft's pending messages, writes and commits. It runs at the end of the
@@ -571,9 +579,11 @@ class Node(NodeContext):
                         self.host.send(peer, AccessRecord(entry.payload))
             elif entry.kind is EntryKind.MEMBERSHIP:
                 self._settle_members(entry)
-            elif entry.kind is EntryKind.NOOP and entry.payload.startswith(FOLLOWING_PREFIX):
+            elif entry.kind is EntryKind.RECORD:
+                self.records.on_committed(entry)
+            elif record_in_noop(entry) is NoopRecord.MIGRATION:
                 self.following.on_record_entry(entry.payload)
-            elif entry.kind is EntryKind.NOOP and entry.payload:
+            elif record_in_noop(entry) is NoopRecord.SETTINGS:
                 self.cluster_settings.on_committed(entry)
         if self.snapshots is not None and self.following.record is not following:
             self.snapshots.origin = replace(self.snapshots.origin, following=self.following.encoded)

@@ -1,17 +1,11 @@
-"""The engine parameters in effect on a node: the defaults, overridden by the cluster-wide settings.
+"""The engine parameters in effect on a node: the defaults, overridden by the cluster-wide settings."""
 
-Nodes of release 0.2.0 have no settings, and spread CONFIG SET in a gossip field of its own. `to_old_gossip`
-and `from_old_gossip` translate, so that CONFIG SET reaches all nodes during an upgrade and outlasts it.
-"""
-
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.node.shard_memory import GOSSIP_NAME, ShardMemory
-from azimuth.cluster.shard.routing.gossip import ParameterChange
-from azimuth.cluster.shard.settings import Change, SettingsRecord
+from azimuth.cluster.node.shard_memory import ShardMemory
 
 PREFIX: Final = "parameters."  # of the settings that are engine parameters
 
@@ -56,29 +50,3 @@ class Parameters:
         if values != self.values:
             self.values = values
             self.on_change(values, False)
-
-
-def to_old_gossip(record: SettingsRecord) -> tuple[ParameterChange, ...]:
-    """Convert the changes of parameters in `record` for a node of release 0.2.0. After a reset or an edit of
-    cluster.toml, that node is told to use the value in its own file."""
-    return tuple(
-        ParameterChange(
-            name.removeprefix(PREFIX),
-            change.version,
-            change.from_file or change.value in (None, "auto"),
-            change.value or "",
-        )
-        for name, change in sorted(record.changes.items())
-        if name.startswith(PREFIX) and change.version
-    )
-
-
-def from_old_gossip(changes: Iterable[ParameterChange], known: SettingsRecord) -> SettingsRecord:
-    """Return the CONFIG SET values in the gossip of a 0.2.0 node that are newer than those in `known`."""
-    return SettingsRecord(
-        {
-            PREFIX + name: Change(version, value, file_digest=known.file_digest(PREFIX + name))
-            for name, version, is_over, value in changes
-            if name != GOSSIP_NAME and not is_over and version > known.version(PREFIX + name)
-        }
-    )

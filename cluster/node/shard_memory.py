@@ -1,18 +1,13 @@
 """The automatic `maxmemory` of each member of a shard.
 
 Every member must be able to hold all data of the shard, so the smallest value counts. Members send their own
-value in gossip, as a parameter with a reserved name, which releases without this module ignore. A member
-counts from its first message until it leaves the shard.
+value in gossip. A member counts from its first message until it leaves the shard.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final
 
 from azimuth.cluster.front.protocol.resp import strict_integer
-from azimuth.cluster.shard.routing.gossip import ParameterChange
 from azimuth.cluster.types import NodeId
-
-GOSSIP_NAME: Final = "member-maxmemory"
 
 
 class ShardMemory:
@@ -29,15 +24,12 @@ class ShardMemory:
         self.own_bytes = size
         self.send_to_members()
 
-    def for_gossip(self) -> tuple[ParameterChange, ...]:
-        return (
-            () if self.own_bytes is None else (ParameterChange(GOSSIP_NAME, 0, False, str(self.own_bytes)),)
-        )
+    def for_gossip(self) -> bytes:
+        return b"" if self.own_bytes is None else b"%d" % self.own_bytes
 
-    def on_gossip(self, sender: NodeId, parameters: Iterable[ParameterChange]) -> None:
-        for parameter in parameters:
-            if parameter.name == GOSSIP_NAME and (size := strict_integer(parameter.value.encode()) or 0) > 0:
-                self._reported[sender] = size
+    def on_gossip(self, sender: NodeId, report: bytes) -> None:
+        if (size := strict_integer(report) or 0) > 0:
+            self._reported[sender] = size
 
     def smallest_reported(self, members: Iterable[NodeId]) -> tuple[int, NodeId] | None:
         """Return the smallest automatic `maxmemory` that one of `members` has reported, as (bytes, member).

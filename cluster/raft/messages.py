@@ -28,6 +28,7 @@ class EntryKind(IntEnum):
     SLOTS = 4  # a msgpack record of slots that have moved
     PIECE = 5  # a chunk of a data file
     LOAD = 6  # replaces the shard's data with the file made of the preceding chunks
+    RECORD = 7  # a tagged record of one of the node's features
 
 
 class BootstrapPhase(IntEnum):

@@ -245,7 +245,7 @@ class NodeProcess:
         self.node.roster.on_records_changed = self.layout.save
         self.transport.announced = self.spec.announce_host, self.spec.announce_port
         self.transport.on_announced = self.node.on_announced
-        self.transport.tokens = self.node.clients.tokens
+        self.transport.handshake_owner = self.node
 
     @property
     def file_keys(self) -> FileKeys | None:

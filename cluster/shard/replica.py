@@ -199,7 +199,13 @@ class ShardReplica:
                     self.stream.extend(entry.index, entry.payload)
                     if self.serving is Serving.PRIMARY:
                         self._host.on_own_effects(entry.payload)
-                case EntryKind.NOOP | EntryKind.MEMBERSHIP | EntryKind.CONTROL | EntryKind.SLOTS:
+                case (
+                    EntryKind.NOOP
+                    | EntryKind.MEMBERSHIP
+                    | EntryKind.CONTROL
+                    | EntryKind.SLOTS
+                    | EntryKind.RECORD
+                ):
                     self.stream.skip(entry.index)
                 case EntryKind.PIECE:
                     self.stream.skip(entry.index, is_piece=True)

@@ -6,6 +6,7 @@ import pytest
 
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.node_tokens import NodeTokens, legacy_token
+from azimuth.cluster.node import legacy
 from azimuth.cluster.types import NodeId
 from tests.support.node_world import Client, Member, World
 
@@ -60,26 +61,31 @@ def test_introduction_must_be_the_first_command(world: World) -> None:
 
 
 def test_legacy_token_is_accepted_only_while_a_member_needs_it() -> None:
-    members = {OLD, NEW}
-    tokens = NodeTokens(b"own", "cluster", members.__contains__)
+    legacy_members = set()
+    tokens = NodeTokens(b"own", "cluster", lambda: legacy_members)
     assert not tokens.accepts(tokens.legacy)
 
+    legacy_members.add(OLD)
     tokens.on_hello(OLD, b"")
     tokens.on_hello(NEW, b"new")
     assert tokens.accepts(tokens.legacy) and tokens.accepts(b"new") and not tokens.accepts(b"")
     assert (tokens.to_present(OLD), tokens.to_present(NEW)) == (tokens.legacy, b"own")
 
-    members.remove(OLD)
+    legacy_members.clear()
     assert not tokens.accepts(tokens.legacy)
-    members.add(OLD)
-    tokens.on_hello(OLD, b"upgraded")
-    assert not tokens.accepts(tokens.legacy)
+
+
+def test_old_node_that_is_no_member_does_not_enable_the_legacy_token(world: World) -> None:
+    node = world.primary().node
+    node.on_handshake(NodeId("0001-009"), legacy.HANDSHAKE)
+    assert not is_introduced(world.client(world.primary()), node.clients.tokens.legacy)
 
 
 def test_connection_with_the_legacy_token_is_closed_after_the_upgrade(world: World) -> None:
-    client, tokens = world.client(world.primary()), world.primary().node.clients.tokens
-    tokens.on_hello(follower_of(world).id, b"")  # until its next message
-    assert is_introduced(client, tokens.legacy)
+    client, node, follower = world.client(world.primary()), world.primary().node, follower_of(world)
+    node.on_handshake(follower.id, legacy.HANDSHAKE)
+    assert is_introduced(client, node.clients.tokens.legacy)
+    node.on_handshake(follower.id, follower.handshake)
     world.run_until(lambda: client.closed)
 
 
@@ -113,7 +119,7 @@ def test_farewell_is_recognized_however_it_is_split(seed: int) -> None:
             self.is_killed = True
 
     guest, callbacks, received = Guest(), [], []
-    farewell = NodeTokens(b"own", "cluster", bool).farewell(b"own")
+    farewell = NodeTokens(b"own", "cluster", list).farewell(b"own")
 
     def connect(node, on_data, on_closed):
         callbacks.append(on_data)

@@ -53,8 +53,8 @@ def test_scripts_stay_in_their_shard_and_are_not_sent_again() -> None:
     updates, deliver = [], world.deliver
 
     def record(sender, to, message) -> None:
-        if getattr(message, "scripts", b""):
-            updates.append(decode_update(message.scripts))
+        if body := dict(getattr(message, "envelopes", ())).get("scripts"):
+            updates.append(decode_update(body))
         deliver(sender, to, message)
 
     world.deliver = record

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.node import legacy
 from azimuth.cluster.node.settings import Proposal, SettingsConflict
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.acl import Access, User
@@ -183,6 +184,7 @@ def test_config_set_is_exchanged_with_a_node_of_the_older_release(monkeypatch: p
         deliver(sender, to, message)
 
     monkeypatch.setattr(world, "deliver", as_old_release)
+    old.features = legacy.FEATURES_OF_0_3
     restart_all(world)
     wait_for_values(world, {"parameters.hz": "50"})
     propose(leader_of(world), {"parameters.hz": "60"})

@@ -15,7 +15,8 @@ import hiredis
 from azimuth.cluster import native
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.node import Node, NodeSettings
+from azimuth.cluster.node import Node, NodeSettings, legacy
+from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.raft import MemoryStorage, RaftConfig
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.messages import PeerMessage
@@ -79,6 +80,9 @@ class Member:
     alive: bool = False
     paused: bool = False
     generation: int = 0
+    features: frozenset[Feature] = ALL_FEATURES  # from its next start on
+    handshake: Handshake = field(init=False)
+    greeted: dict[NodeId, Handshake] = field(init=False)
     held: list[Callable[[], None]] = field(default_factory=list)
     disk: list[tuple[HardState | None, Sequence[Entry], Callable[[], None]]] = field(default_factory=list)
 
@@ -295,6 +299,7 @@ class World:
                 use_lease=self.use_lease,
                 primaries_return_after_us=self.primaries_return_after_us,
                 node_token=f"token of {member.id}, run {member.generation}".encode(),
+                features=member.features,
             ),
             storage=member.storage,
             make_engine=None if member.id in self.journal_only else make_engine,
@@ -306,6 +311,8 @@ class World:
             if self.plain
             else None,
         )
+        member.handshake = member.node.handshake if Feature.ENVELOPES in member.features else legacy.HANDSHAKE
+        member.greeted = {}
         member.node.end_quiescence = host.ticks.end_quiescence
         member.node.start()
 
@@ -340,7 +347,7 @@ class World:
         target = self.members[to]
         if frozenset((sender.id, to)) in self.cut or self.rng.randrange(100) < self.drop_percent:
             return
-        generation, token = target.generation, sender.node.clients.tokens.own
+        generation, handshake = target.generation, sender.handshake
 
         def arrive() -> None:
             if not target.alive or target.generation != generation:
@@ -348,7 +355,9 @@ class World:
             if target.paused:
                 target.held.append(arrive)
             elif frozenset((sender.id, to)) not in self.cut:
-                target.node.clients.tokens.on_hello(sender.id, token)
+                if target.greeted.get(sender.id) != handshake:
+                    target.greeted[sender.id] = handshake
+                    target.node.on_handshake(sender.id, handshake)
                 target.host.ticks.before_message()
                 target.node.on_peer_messages(sender.id, [message])
 

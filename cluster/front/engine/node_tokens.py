@@ -9,7 +9,7 @@ node, and accepted only while one of them is a member.
 
 import hashlib
 import hmac
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from azimuth.cluster.types import NodeId
 
@@ -22,19 +22,20 @@ def legacy_token(cluster_id: str) -> bytes:
 class NodeTokens:
     """One node's own token, and those of its peers."""
 
-    def __init__(self, own: bytes, cluster_id: str, is_member: Callable[[NodeId], bool]) -> None:
+    def __init__(self, own: bytes, cluster_id: str, legacy_members: Callable[[], Collection[NodeId]]) -> None:
+        """Create the tokens. `legacy_members` returns the members that are known to need the public token."""
         self.own = own
         self.legacy = legacy_token(cluster_id)
-        self._is_member = is_member
+        self._legacy_members = legacy_members
         self._of_peers: dict[NodeId, bytes] = {}
 
     def on_hello(self, peer: NodeId, token: bytes) -> None:
-        """Record the token of the process that now runs `peer`. It is empty for a release before 0.4.0."""
+        """Record the token of the process that now runs `peer`."""
         self._of_peers[peer] = token
 
     def is_legacy(self, peer: NodeId | None) -> bool:
-        """Return whether `peer` is known to run a release before 0.4.0."""
-        return peer is not None and self._of_peers.get(peer) == b""
+        """Return whether `peer` is known to need the public token."""
+        return peer in self._legacy_members()
 
     def to_present(self, peer: NodeId) -> bytes:
         """Return the token that this node presents to `peer`."""
@@ -43,7 +44,7 @@ class NodeTokens:
     def accepts(self, token: bytes) -> bool:
         """Return whether a connection that presents `token` may act as a node."""
         if token == self.legacy:
-            return any(self.is_legacy(peer) and self._is_member(peer) for peer in self._of_peers)
+            return bool(self._legacy_members())
         return any(known and hmac.compare_digest(token, known) for known in self._of_peers.values())
 
     def farewell(self, token: bytes) -> bytes:

@@ -49,6 +49,7 @@ from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
+from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.psync.server import Followers
 from azimuth.cluster.node.search.service import Search
@@ -86,7 +87,9 @@ class Clients:
         slow_clients = SlowClients(lambda: self.parameters.values)
         self.lanes = Lanes(context, self.sessions, self.turns, self.lose_lanes, slow_clients)
         self.tokens = NodeTokens(
-            context.settings.node_token, context.topology.cluster_id, lambda peer: peer in context.peers
+            context.settings.node_token,
+            context.topology.cluster_id,
+            lambda: context.features.known_to_lack(context.peers, Feature.NODE_TOKEN),
         )
         self.passing = None if connect is None else Passing(context, self.sessions, connect, self.tokens)
         self.lanes.passing = self.passing

@@ -8,7 +8,7 @@ probe was sent (ReadIndex, Raft thesis 6.4). A probe has two more uses:
   have the same offset on all members.
 * It lists the sender's followers, because in a plain cluster the primary answers INFO for all nodes.
 
-Probes travel in a field of gossip, which release 0.2.0 ignores. They may be lost, so the sender repeats them.
+Probes are side messages of gossip. They may be lost, so the sender repeats them.
 """
 
 from collections.abc import Callable, Sequence

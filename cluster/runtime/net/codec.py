@@ -35,6 +35,7 @@ from azimuth.cluster.raft.messages import (
 from azimuth.cluster.runtime.net import slots_codec
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.acl import decode as decode_access
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.messages import (
     PeerMessage,
     SearchMessage,
@@ -103,6 +104,7 @@ class Hello:
     announce_host: str = ""  # as in the sender's NodeSpec
     announce_port: int = 0
     node_token: bytes = field(default=b"", repr=False)  # see front/engine/node_tokens.py
+    features: tuple[str, ...] = ()  # see node/features.py
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +190,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     probe=message.probe,
                     modules=message.modules,
                     founder_id=message.founder_id,
+                    envelopes=[pb.Envelope(tag=tag, body=body) for tag, body in message.envelopes],
                     parameters=[
                         pb.ParameterChange(name=name, version=version, is_over=is_over, value=value)
                         for name, version, is_over, value in message.parameters
@@ -392,6 +395,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
         body.settings,
         probe=body.probe,
         modules=body.modules,
+        envelopes=tuple(Envelope(_name(one.tag, "feature"), one.body) for one in body.envelopes),
     )
 
 
@@ -434,6 +438,7 @@ def _hello(hello: pb.Hello) -> Hello:
         hello.announce_host,
         hello.announce_port,
         hello.node_token,
+        tuple(_name(feature, "feature") for feature in hello.features),
     )
 
 

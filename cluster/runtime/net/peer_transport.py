@@ -1,11 +1,11 @@
 """Messages between nodes: one ordered gRPC stream per pair of nodes, with non-blocking sends.
 
 **One stream per pair.** The node with the smaller id dials, and both directions use that stream. The first
-frame each way is a hello: protocol version, cluster, sender, receiver and session. The dialer picks a random
-session for each stream, and the other side echoes it. A peer whose hello does not match is refused with one
-log line. Every later frame carries the session and a sequence number. A frame from another session or out of
-sequence is dropped and ends the stream, so data from an older connection is never accepted. A newer stream
-from the same peer replaces the older stream.
+frame each way is a hello: protocol version, cluster, sender, receiver, session and features. The dialer
+picks a random session for each stream, and the other side echoes it. A peer whose hello does not match is
+refused with one log line. Every later frame carries the session and a sequence number. A frame from another
+session or out of sequence is dropped and ends the stream, so data from an older connection is never accepted.
+A newer stream from the same peer replaces the older stream.
 
 **Unknown members.** A node that was down while a member joined does not know that member and does not dial
 it. If no other member is left to inform the node, the two would never connect. So the node with the larger id
@@ -35,11 +35,11 @@ import socket
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.engine.native_log import HandedOffLink
-from azimuth.cluster.front.engine.node_tokens import NodeTokens
+from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.codec import (
     PROTOCOL_VERSION,
@@ -84,6 +84,15 @@ CONNECTIONS_A_PEER = 2
 CONNECTIONS_BESIDE = 64  # for administration
 
 OnMessages = Callable[[NodeId, Sequence[PeerMessage]], None]
+
+
+class HandshakeOwner(Protocol):
+    """The node, which supplies the features and the token of its hellos, and receives those of its peers."""
+
+    @property
+    def handshake(self) -> Handshake: ...
+
+    def on_handshake(self, peer: NodeId, handshake: Handshake) -> None: ...
 
 
 class _Refused(Exception):
@@ -254,7 +263,7 @@ class PeerTransport:
         # Returns why a peer with this founder id is refused, or "" (storage/shard_history.py).
         self.check_founder: Callable[[NodeId, int], str] = lambda peer, founder_id: ""
         self.announced = ("", 0)  # this node's announce_host and announce_port, sent in every hello
-        self.tokens: NodeTokens | None = None  # exchanged in the hellos
+        self.handshake_owner: HandshakeOwner | None = None  # the node is created after the port is bound
         self.on_announced: Callable[[NodeId, str, int], None] = lambda peer, host, port: None
         self.on_linked: Callable[[NodeId], None] = lambda peer: None  # a new link to the peer is up
         self.on_unlinked: Callable[[NodeId], None] = lambda peer: None
@@ -523,6 +532,7 @@ class PeerTransport:
     # Both sides
 
     def _hello(self, peer: NodeId, session: int) -> bytes:
+        own = Handshake() if self.handshake_owner is None else self.handshake_owner.handshake
         hello = Hello(
             PROTOCOL_VERSION,
             self._cluster_id,
@@ -531,7 +541,8 @@ class PeerTransport:
             session,
             self.founder_id(),
             *self.announced,
-            node_token=b"" if self.tokens is None else self.tokens.own,
+            node_token=own.node_token,
+            features=own.features,
         )
         return encode_hello(hello)
 
@@ -563,8 +574,8 @@ class PeerTransport:
         """Receive messages from the peer that has sent `hello`, until the stream ends. Any older connection
         to that peer is closed first."""
         peer = hello.from_node
-        if self.tokens is not None:
-            self.tokens.on_hello(peer, hello.node_token)
+        if self.handshake_owner is not None:
+            self.handshake_owner.on_handshake(peer, Handshake(hello.features, hello.node_token))
         self.on_announced(peer, hello.announce_host, hello.announce_port)
         link = Link(peer, hello.session, wire, self._on_frame_sent)
         older = self._links.get(peer)

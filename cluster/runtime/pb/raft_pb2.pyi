@@ -163,17 +163,18 @@ class Leadership(_message.Message):
     def __init__(self, shard: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Gossip(_message.Message):
-    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "parameters", "grace_us", "scripts", "founder_id", "settings", "probe", "modules")
+    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "grace_us", "founder_id", "envelopes", "parameters", "scripts", "settings", "probe", "modules")
     LEADERSHIPS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     LOADING_FIELD_NUMBER: _ClassVar[int]
     SILENT_FIELD_NUMBER: _ClassVar[int]
-    PARAMETERS_FIELD_NUMBER: _ClassVar[int]
     GRACE_US_FIELD_NUMBER: _ClassVar[int]
-    SCRIPTS_FIELD_NUMBER: _ClassVar[int]
     FOUNDER_ID_FIELD_NUMBER: _ClassVar[int]
+    ENVELOPES_FIELD_NUMBER: _ClassVar[int]
+    PARAMETERS_FIELD_NUMBER: _ClassVar[int]
+    SCRIPTS_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     PROBE_FIELD_NUMBER: _ClassVar[int]
     MODULES_FIELD_NUMBER: _ClassVar[int]
@@ -183,14 +184,23 @@ class Gossip(_message.Message):
     slots_digest: int
     loading: bool
     silent: _containers.RepeatedScalarFieldContainer[str]
-    parameters: _containers.RepeatedCompositeFieldContainer[ParameterChange]
     grace_us: int
-    scripts: bytes
     founder_id: int
+    envelopes: _containers.RepeatedCompositeFieldContainer[Envelope]
+    parameters: _containers.RepeatedCompositeFieldContainer[ParameterChange]
+    scripts: bytes
     settings: bytes
     probe: bytes
     modules: bytes
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., grace_us: _Optional[int] = ..., scripts: _Optional[bytes] = ..., founder_id: _Optional[int] = ..., settings: _Optional[bytes] = ..., probe: _Optional[bytes] = ..., modules: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., grace_us: _Optional[int] = ..., founder_id: _Optional[int] = ..., envelopes: _Optional[_Iterable[_Union[Envelope, _Mapping]]] = ..., parameters: _Optional[_Iterable[_Union[ParameterChange, _Mapping]]] = ..., scripts: _Optional[bytes] = ..., settings: _Optional[bytes] = ..., probe: _Optional[bytes] = ..., modules: _Optional[bytes] = ...) -> None: ...
+
+class Envelope(_message.Message):
+    __slots__ = ("tag", "body")
+    TAG_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    tag: str
+    body: bytes
+    def __init__(self, tag: _Optional[str] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class ParameterChange(_message.Message):
     __slots__ = ("name", "version", "is_over", "value")
@@ -407,7 +417,7 @@ class SlotUpdate(_message.Message):
     def __init__(self, ownership: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token")
+    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -417,6 +427,7 @@ class Hello(_message.Message):
     ANNOUNCE_HOST_FIELD_NUMBER: _ClassVar[int]
     ANNOUNCE_PORT_FIELD_NUMBER: _ClassVar[int]
     NODE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    FEATURES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     from_node: str
@@ -426,7 +437,8 @@ class Hello(_message.Message):
     announce_host: str
     announce_port: int
     node_token: bytes
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ...) -> None: ...
+    features: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("hello", "session", "sequence", "messages")

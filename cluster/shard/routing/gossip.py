@@ -10,11 +10,12 @@ The other messages between shards are also defined here: PUBLISH, function chang
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.types import NodeId, ShardId, Term
 
 
 class ParameterChange(NamedTuple):
-    """A change of an engine parameter, as release 0.2.0 spreads it by gossip (node/parameters.py). That
+    """A change of an engine parameter, as release 0.2.0 spreads it by gossip (node/legacy.py). That
     release resolves conflicting changes by tuple comparison: the greater one wins."""
 
     name: str
@@ -38,15 +39,10 @@ class Gossip:
       different checksum sends back the owners that it knows.
     * `loading`: whether the sender's engine is loading data.
     * `silent`: the unresponsive nodes of the shard that the sender leads (health.py).
-    * `parameters`: the changed engine parameters, for nodes of release 0.2.0, and the sender's automatic
-      `maxmemory` (node/shard_memory.py).
     * `grace_us`: the grace period for which the sender may be unresponsive (node/grace.py).
-    * `scripts`: an encoded update of the Lua script cache, sent only within a shard
-      (node/script_replication.py).
-    * `settings`: the digest of the cluster-wide settings, or the settings themselves (node/settings.py). It
-      is empty in the gossip of release 0.2.0.
-    * `modules`: the sender's installed modules, while the cluster does not use all of them (node/modules.py).
-    * `probe`: a request of a member with followers to its primary, or the answer (node/psync/probes.py).
+    * `envelopes`: side messages (node/gossip.py).
+    * `parameters`, `scripts`, `settings`, `modules` and `probe`: side messages to and from nodes that do not
+      know envelopes (node/legacy.py).
     """
 
     leaderships: tuple[tuple[ShardId, Term, NodeId], ...]
@@ -62,6 +58,7 @@ class Gossip:
     settings: bytes = b""
     modules: bytes = b""
     probe: bytes = b""
+    envelopes: tuple[Envelope, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

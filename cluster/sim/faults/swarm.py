@@ -82,6 +82,7 @@ def _draw_mix(seed: int) -> SimConfig:
         drift_percent=rng.choice((0.0, 0.0, 0.1, 5.0)),
         sector_bytes=disk_rng.choice((512, 512, 64)),
         names_in_any_order=disk_rng.random() < 0.3,
+        old_release_percent=random.Random(f"releases {seed}").choice((0.0, 0.0, 0.0, 40.0)),
         encrypted=random.Random(f"encrypted {seed}").choice((False, False, False, True)),
         segment_bytes=rng.choice((4 << 10, 16 << 10, 64 << 10)),
         wal_cache_bytes=rng.choice((0, 2_000, 1 << 20)),

@@ -60,6 +60,7 @@ class SimConfig:
     ops_max: int | None = None  # clients stop after this number of operations
     users: bool = False  # the cluster has users, and clients log in
     plain: bool = False  # a plain cluster: one shard, and followers forward commands to the leader
+    old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # Network, disks and clocks
     split_percent: float = 0.0  # share of requests that a node reads in several pieces
@@ -136,6 +137,7 @@ class SimConfig:
             "segment_bytes": self.segment_bytes,
             "snapshot_bytes": self.snapshot_bytes,
             **({"archive": True} if self.archive else {}),
+            **({"old_release_percent": self.old_release_percent} if self.old_release_percent else {}),
             "first_start": self.first_start,
             "drift_percent": self.drift_percent,
             "plot": self.plot,

@@ -1,7 +1,9 @@
 """The product as a subject: `cluster/node/` and all other pure code, unchanged."""
 
+import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 from azimuth.cluster import native
@@ -9,10 +11,12 @@ from azimuth.cluster.errors import NotLeader, ReplyError
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.node import Node, NodeSettings
+from azimuth.cluster.node import Node, NodeSettings, legacy
+from azimuth.cluster.node.features import ALL_FEATURES
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.model.engine import ModelEngine
@@ -27,8 +31,12 @@ def _native_path(command_bytes_max: int, host: NativePathHost) -> NativePath:
     return NativePath(native.make_core(command_bytes_max), host)
 
 
-def _token_of(node: NodeId) -> bytes:
-    return f"token of {node}".encode()
+def _runs_old_release(process: SimProcess) -> bool:
+    """Return whether `process` has only the features of release 0.3.0. Each start draws again, so restarts
+    upgrade and downgrade a node."""
+    config = process.sim.config
+    rng = random.Random(f"release {config.seed} {process.id} {process.machine.incarnations}")
+    return rng.random() * 100 < config.old_release_percent
 
 
 class _Timer:
@@ -49,6 +57,9 @@ class AzimuthNode:
         self._engine: ModelEngine | None = None
         self._gather_bytes = config.gather_bytes
         self._now_us = process.now_us
+        self._machines = process.machine.peers
+        self._is_old = _runs_old_release(process)
+        self._greeted: dict[NodeId, int] = {}  # the incarnation of each peer whose handshake has arrived
         command_bytes_max = config.command_bytes_max or COMMAND_BYTES_MAX
 
         def make_engine(node: Node) -> ModelEngine:
@@ -65,7 +76,8 @@ class AzimuthNode:
                 primaries_return_after_us=config.primaries_return_after_us,
                 auto_replace_after_us=config.auto_replace_after_us,
                 command_bytes_max=command_bytes_max,
-                node_token=_token_of(process.id),
+                node_token=f"token of {process.id}".encode(),
+                features=legacy.FEATURES_OF_0_3 if self._is_old else ALL_FEATURES,
             ),
             storage=process.wal,
             make_engine=None if spec.journal_only else make_engine,
@@ -77,6 +89,7 @@ class AzimuthNode:
             connect=partial(FrontLink, process) if config.plain else None,
         )
         self.refresh()
+        self.handshake = legacy.HANDSHAKE if self._is_old else self.inner.handshake
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.uses_native_path:
@@ -137,8 +150,19 @@ class AzimuthNode:
         self.replica.batcher.gather_bytes = self._gather_bytes
 
     def on_message(self, sender: NodeId, message: object) -> None:
-        self.inner.clients.tokens.on_hello(sender, _token_of(sender))  # simulated links have no hello
+        self._receive_handshake(sender)
+        if self._is_old and isinstance(message, Gossip):
+            message = replace(message, envelopes=())  # protobuf skips unknown fields
         self._on_peer_messages(sender, (message,))  # type: ignore[arg-type]  # all peers are Azimuth nodes
+
+    def _receive_handshake(self, sender: NodeId) -> None:
+        """Pass the handshake of the sender's running process to the node, once. Simulated links have no
+        connections, so it arrives with the first message."""
+        machine = self._machines[sender]
+        peer = machine.node
+        if self._greeted.get(sender) != machine.incarnations and isinstance(peer, AzimuthNode):
+            self._greeted[sender] = machine.incarnations
+            self.inner.on_handshake(sender, peer.handshake)
 
     def open_session(self, transport: ClientTransport, address: str) -> ClientSession:
         return self.inner.clients.open_session(transport, address)

@@ -5,12 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.node.parameters import from_old_gossip
-from azimuth.cluster.node.shard_memory import GOSSIP_NAME, ShardMemory
+from azimuth.cluster.node.shard_memory import ShardMemory
 from azimuth.cluster.runtime.memory.limits import MemoryPool, exhausted_pool, memory_pools
 from azimuth.cluster.runtime.memory.node import COMMAND_BYTES, MB, NODE_PROCESS_BYTES, memory_budget
-from azimuth.cluster.shard.routing.gossip import ParameterChange
-from azimuth.cluster.shard.settings import SettingsRecord
 from tests.support.topologies import make_topology
 
 GB = 1 << 30
@@ -124,16 +121,7 @@ def test_low_memory_kills_a_process_only_if_that_frees_enough() -> None:
 def test_smallest_budget_among_current_members_is_used() -> None:
     memory = ShardMemory()
     for member, value in (("0001-002", "500"), ("0001-003", "100"), ("0001-004", "junk"), ("0001-005", "0")):
-        memory.on_gossip(
-            member, [ParameterChange(GOSSIP_NAME, 0, False, value), ParameterChange("hz", 1, False, "10")]
-        )
+        memory.on_gossip(member, value.encode())
     assert memory.smallest_reported([f"0001-00{number}" for number in range(1, 6)]) == (100, "0001-003")
     assert memory.smallest_reported(["0001-001", "0001-002"]) == (500, "0001-002")
     assert memory.smallest_reported(["0001-001"]) is None
-
-
-def test_a_members_report_is_not_taken_for_a_parameter() -> None:
-    other = ShardMemory()
-    other.report(500)
-    reported = [report._replace(version=1) for report in other.for_gossip()]
-    assert reported and from_old_gossip(reported, SettingsRecord()).changes == {}

@@ -32,6 +32,7 @@ from azimuth.cluster.runtime.net.codec import (
     encode_message,
 )
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.messages import SnapshotChunk, SnapshotFetch, SnapshotOffer
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
@@ -126,6 +127,7 @@ def test_messages_with_only_default_values_round_trip() -> None:
         SnapshotFetch(Index(0), "", 0, 0),
         SnapshotChunk(Index(0), "", 0, b"", 0),
         Gossip(()),
+        Gossip((), envelopes=(Envelope("settings", b""), Envelope("of a later release", b"\xff"))),
         Gossip((), loading=True, silent=(NodeId("0001-002"),)),
     ):
         assert decode_message(encode_message(message)) == message
@@ -151,7 +153,7 @@ def test_a_flat_message_has_the_fields_of_its_protobuf(name: str) -> None:
 
 
 def test_hello_round_trips() -> None:
-    hello = Hello(1, "c", NodeId("0001-001"), NodeId("0001-002"), 77)
+    hello = Hello(1, "c", NodeId("0001-001"), NodeId("0001-002"), 77, features=("settings", "later"))
     frame = decode_frame(encode_hello(hello))
     assert (frame.hello, frame.session, frame.sequence, frame.messages) == (hello, 77, 0, [])
 

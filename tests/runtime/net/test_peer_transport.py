@@ -15,6 +15,7 @@ from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.bench.baselines import free_ports
+from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from azimuth.cluster.runtime.net import peer_transport as module
 from azimuth.cluster.runtime.net.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
@@ -47,6 +48,8 @@ class Peer:
     def __init__(self, node_id: NodeId, ports: dict[NodeId, int], cluster_id: str = "c") -> None:
         self.got: list[tuple[NodeId, PeerMessage]] = []
         self.batches = 0
+        self.handshake = Handshake((f"feature of {node_id}",), f"token of {node_id}".encode())
+        self.handshakes: dict[NodeId, Handshake] = {}
         self.log = RecordingLog()
         self.transport = PeerTransport(
             node_id=node_id,
@@ -56,6 +59,10 @@ class Peer:
             on_messages=self.on_messages,
             log=self.log,
         )
+        self.transport.handshake_owner = self
+
+    def on_handshake(self, peer: NodeId, handshake: Handshake) -> None:
+        self.handshakes[peer] = handshake
 
     def on_messages(self, peer: NodeId, messages: Sequence[PeerMessage]) -> None:
         self.batches += 1
@@ -92,6 +99,11 @@ def word(term: int) -> TimeoutNow:
 def big(size: int) -> AppendEntries:
     entry = Entry(Index(1), Term(1), EntryKind.EFFECTS, bytes(size))
     return AppendEntries(Term(1), Index(0), Term(0), (entry,), Index(0), 1)
+
+
+async def test_both_sides_have_the_handshake_once_they_are_connected() -> None:
+    async with pair() as (a, b):
+        assert (a.handshakes, b.handshakes) == ({B: b.handshake}, {A: a.handshake})
 
 
 async def test_messages_arrive_in_order_both_ways_and_share_frames() -> None:
@@ -191,7 +203,9 @@ async def test_frames_of_another_session_or_out_of_sequence_are_ignored_and_end_
         for session, sequence, ignored in ((5, 1, 1), (7, 2, 2), (7, 0, 3)):
             channel, stream = await raw_stream(ports[B], Hello(1, "c", A, B, 7))
             answer = decode_frame(await stream.read())
-            assert answer.hello == Hello(1, "c", B, A, 7)
+            assert answer.hello == Hello(
+                1, "c", B, A, 7, node_token=b"token of 0001-002", features=("feature of 0001-002",)
+            )
             await stream.write(encode_frame(session, sequence, [encode_message(word(66))]))
             await until(lambda: b.transport.counters["frames_ignored"] == ignored)  # noqa: B023
             await until(lambda: not b.transport.connected(A))

@@ -10,9 +10,11 @@ from dataclasses import dataclass, field
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.node.following import record
 from azimuth.cluster.node.following.completeness import incomplete_reason_of
+from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import modules, settings
 from azimuth.cluster.shard.archive.marks import MarkFormat, MarkKind
+from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.bulk_load import decode_load
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
@@ -90,9 +92,11 @@ class History:
         elif entry.kind is EntryKind.LOAD:
             first, manifest = decode_load(payload)
             self.start_from(manifest, lambda: (it.payload for it in self._entries(first, entry.index - 1)))
-        elif entry.kind is EntryKind.NOOP and payload.startswith(record.PREFIX):
+        elif entry.kind is EntryKind.RECORD:
+            raise ValueError(f"it needs the feature {decode_envelope(payload).tag!r} of a newer version")
+        elif record_in_noop(entry) is NoopRecord.MIGRATION:
             self.following = self.following.after_entry(payload)
-        elif entry.kind is EntryKind.NOOP and modules.PREFIX.encode() in payload:
+        elif record_in_noop(entry) is NoopRecord.SETTINGS and modules.PREFIX.encode() in payload:
             self._note_modules(payload, shard)
         self.index, self.term = entry.index, entry.term
 

@@ -1,0 +1,67 @@
+"""The features that nodes announce in their handshake, and what one node knows about its peers' features.
+
+Rules:
+1. A feature is usable with a peer if this node has it, and the peer's last handshake listed it.
+2. A peer has no features until its first handshake with this process. So an unreachable or newly added member
+   makes `all_have` false, and every user of a feature needs a way to work without it.
+3. A lost connection changes nothing, so a failover switches no feature off. The next handshake replaces the
+   list, also with a shorter one.
+
+Releases before 0.4.0 send no list. Their features are derived in legacy.py.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+from azimuth.cluster.types import NodeId
+
+
+class Feature(StrEnum):
+    """A capability of a node. The values are sent to peers and tag envelopes, so they never change."""
+
+    SETTINGS = "settings"  # settings.py
+    MEMORY = "memory"  # shard_memory.py
+    MODULES = "modules"  # modules.py
+    SCRIPTS = "scripts"  # script_replication.py
+    PROBES = "probes"  # psync/probes.py
+    CONFIRMATIONS = "confirmations"  # authority.py
+    NODE_TOKEN = "node-token"  # front/engine/node_tokens.py
+    ENVELOPES = "envelopes"  # shard/envelope.py
+
+
+ALL_FEATURES: Final = frozenset(Feature)
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """The part of the peer handshake that describes the sender's process."""
+
+    features: tuple[str, ...] = ()
+    node_token: bytes = field(default=b"", repr=False)
+
+
+class PeerFeatures:
+    """The features that one node can use with each other node."""
+
+    def __init__(self, node_id: NodeId, own: frozenset[Feature]) -> None:
+        self._own = own
+        self._usable = {node_id: own}
+
+    def set(self, peer: NodeId, names: Iterable[str]) -> None:
+        """Replace the features of `peer`. Names that this node does not know are ignored."""
+        announced = frozenset(names)
+        self._usable[peer] = frozenset(feature for feature in self._own if feature in announced)
+
+    def has(self, node: NodeId, feature: str) -> bool:
+        """Return whether `feature` is known to be usable with `node`."""
+        return feature in self._usable.get(node, ())
+
+    def all_have(self, nodes: Iterable[NodeId], feature: str) -> bool:
+        """Return whether `feature` is known to be usable with all of `nodes`, which may include this node."""
+        return all(self.has(node, feature) for node in nodes)
+
+    def known_to_lack(self, nodes: Iterable[NodeId], feature: str) -> list[NodeId]:
+        """Return those of `nodes` that have sent a handshake, and with which `feature` is not usable."""
+        return [node for node in nodes if node in self._usable and not self.has(node, feature)]
