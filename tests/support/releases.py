@@ -25,5 +25,6 @@ def install_release(version: str, directory: Path) -> tuple[str, ...]:
     subprocess.run([sys.executable, "-m", "compileall", "-q", "cluster", "cli"], cwd=source, check=True)
     venv.create(environment, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", "venv", {"base": environment}))
-    (packages / "release.pth").write_text(f"{source / 'src'}\n{sysconfig.get_path('purelib')}\n")
+    libraries = [path for path in sys.path if Path(path).name == "site-packages"]
+    (packages / "release.pth").write_text("\n".join([str(source / "src"), *libraries]))
     return (str(environment / "bin" / "python"), "-P", "-m", "azimuth.cli.main")
