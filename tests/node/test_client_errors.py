@@ -227,3 +227,15 @@ def test_client_ids_differ_between_nodes_and_between_runs() -> None:
 def test_client_ids_skip_those_in_use() -> None:
     ids = ClientIds(None, lambda: 0, {2, 3})
     assert [ids.take(), ids.take()] == [1, 4]
+
+
+def test_bug_while_closing_a_session_does_not_keep_its_other_state(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member = world.primary()
+    client, other = world.client(member), world.client(member)
+    client.call("SUBSCRIBE", "news")
+    monkeypatch.setattr(client.session, "close_relays", raise_bug)
+    member.node.clients.close_session(client.session)
+    assert errors_of(member).count == 1 and client.session.id not in member.node.clients.sessions
+    assert other.call("PUBLISH", "news", "a") == 0

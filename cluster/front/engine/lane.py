@@ -23,6 +23,7 @@ from typing import Final, Protocol
 from azimuth.cluster.engine.protocol import OpensLanes, PausableLane
 from azimuth.cluster.front.engine.client_errors import ErrorOwner
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, LargeReplies
+from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
 from azimuth.cluster.types import Offset
@@ -208,6 +209,7 @@ class ClientLane:
     * With `learns_id`, the connection fetches its `client_id`, which CLIENT UNBLOCK needs.
     * `turns` limits the work done for all clients in one iteration of the event loop.
     * `on_slow` receives the commands of a batch that took `slow_us` or longer.
+    * `frames` delimits the replies that the engine may send as invalid RESP.
     """
 
     def __init__(
@@ -227,7 +229,10 @@ class ClientLane:
         on_slow: Callable[[list[tuple[Receiver, bytes]]], None] = lambda commands: None,
         now_us: Callable[[], int] = lambda: 0,
         slow_us: Callable[[], int] = lambda: SLOW_US,
+        frames: ReplyFrames | None = None,
     ) -> None:
+        self._frames = frames
+        self._frames_gathered = 0  # how many of them are not sent yet
         self._turns = turns or Turns(call_soon)
         self._on_role_refused = on_role_refused
         self._gate = gate
@@ -319,10 +324,13 @@ class ClientLane:
         elif self._ends_apart:
             self._add_role()
 
-    def _submit(self, receiver: Receiver, raw: bytes) -> None:
+    def _submit(self, receiver: Receiver, raw: bytes, replies: int = 1) -> None:
         self._pending.append(receiver)
         self._gathered += 1
         self._submitted.append((receiver, raw))
+        if self._frames is not None and (enclosed := self._frames.enclose(raw, replies)) is not raw:
+            raw = enclosed
+            self._frames_gathered += 1
         self._out.append(raw)
         self._out_bytes += len(raw)
         self._out_commands += 1
@@ -343,7 +351,7 @@ class ClientLane:
             self._has_transaction = True
         self._pending.extend([queued or _SKIP] * skipped)
         self._gathered += skipped
-        self._submit(receiver, raw)
+        self._submit(receiver, raw, skipped + 1)
 
     def submit_and_discard(self, raw: bytes) -> None:
         """Queue one command and discard its reply."""
@@ -358,6 +366,14 @@ class ClientLane:
         self._pending.append(_Local(receiver, data))
         self._gathered += 1
         self._wake()
+
+    def log_in(self, user: bytes, password: bytes) -> None:
+        """Switch the connection's user, ahead of the commands that are not sent yet. Those are held back
+        until the login has succeeded; if it fails, the lane is lost. The caller must ensure that the lane has
+        already answered a command, so that its greeting is complete."""
+        self._pending.insert(len(self._pending) - self._gathered, _AUTH)
+        self._roles_pending += 1
+        self._lane.write(encode_command([b"AUTH", user, password]))
 
     def ask_role(self) -> None:
         """Schedule a ROLE command to fetch the engine's replication offset.
@@ -385,7 +401,7 @@ class ClientLane:
         self._scheduled = False
         out = self._out
         self._add_role()
-        self._gathered = 0
+        self._gathered = self._frames_gathered = 0
         self._roles_pending, self._roles_out = self._roles_out, 0
         if out and not self._sent:  # without a gate, several batches can be in flight
             self._sent_us = self._now_us()
@@ -414,7 +430,9 @@ class ClientLane:
         gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
         self._out.clear()
         self._submitted.clear()
-        self._gathered = self._out_bytes = self._out_commands = self._roles_out = 0
+        if self._frames is not None:
+            self._frames.cancel_newest(self._frames_gathered)
+        self._gathered = self._frames_gathered = self._out_bytes = self._out_commands = self._roles_out = 0
         self._has_script = self._has_transaction = self._ends_apart = False
         early = [] if self._early is None else self._early[0]
         receivers = [*self._pending, *(reply[0] for reply in (*early, *self._replies))]
@@ -479,7 +497,7 @@ class ClientLane:
         self._take_local()
         large = self._large_replies
         try:
-            complete = self._splitter.feed(data)
+            complete = self._splitter.feed(data if self._frames is None else self._frames.feed(data))
         except ValueError:  # for example the rest of an error that has a line break
             self._on_unexpected_data()
             return

@@ -13,7 +13,7 @@ from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
-from azimuth.cluster.front.protocol.resp import OK, Command
+from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.tracking import Tracking
@@ -148,7 +148,7 @@ class LaneSelector:
             return self._host.shared_lane(route, client.protocol, client.user, client.database)
         if self.dedicated is None or self.dedicated.closed or self._route is not route:
             self.close_dedicated()
-            self.dedicated = self._host.open_own_lane(client, route, self.on_dedicated_lost, self._pushes_to)
+            self.dedicated = self._host.open_own_lane(client, route, self.on_dedicated_lost, client)
             self._route, self._opened_us = route, self._host.now_us()
             for raw in filter(None, [*self._tracking.commands, self.no_touch]):
                 self.dedicated.submit(ReplyTo(self._on_setting_restored, client), raw)
@@ -160,13 +160,8 @@ class LaneSelector:
         `open_lane(on_lost, pushes_to)` wraps the connection, like `SessionHost.open_own_lane`.
         """
         self.close_dedicated()
-        self.dedicated = open_lane(self.on_dedicated_lost, self._pushes_to)
+        self.dedicated = open_lane(self.on_dedicated_lost, self._client)
         self._route, self._opened_us = Route.PRIMARY, self._host.now_us()
-
-    @property
-    def _pushes_to(self) -> Blocking | None:
-        """The receiver of push messages on a new dedicated lane, or None if there can be none."""
-        return self._client if self._client.protocol == 3 or self._tracking.relay is not None else None
 
     def maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
         """Hold a blocking command if no lane may be opened for it yet, for example because too many are being
@@ -194,6 +189,31 @@ class LaneSelector:
         return self._pipeline.maybe_hold_until_drained(command)
 
     # -- settings ----------------------------------------------------------------------------------------
+
+    def set_protocol(self, protocol: int) -> None:
+        """Switch the dedicated lane to another RESP version if the engine has watched or redirected keys on
+        it. Otherwise close it."""
+        if self.dedicated is not None and (self._has_watched_keys or self._tracking.relay is not None):
+            self.dedicated.submit_and_discard(encode_command([b"HELLO", b"%d" % protocol]))
+        else:
+            self.close_dedicated()
+
+    def on_user_changed(self) -> None:
+        """Log the client's new user in on the dedicated lane if the engine has watched keys on it. Otherwise
+        close it."""
+        client, login = self._client, None
+        if self.is_at_leader:
+            login = client.credentials
+        elif client.user and (name := self._host.engine_user(client.user)) is not None:
+            login = name.encode(), b""
+        if self.dedicated is not None and self._has_watched_keys and login is not None:
+            self.dedicated.log_in(*login)
+        else:
+            self.close_dedicated()
+
+    @property
+    def _has_watched_keys(self) -> bool:
+        return self._watch.is_active and not self._watch.is_lost
 
     def record_setting(self, command: Command, spec: CommandSpec, reply: bytes) -> bytes:
         """Record the effect of SELECT, CLIENT TRACKING, CLIENT NO-TOUCH or CLIENT CACHING, so that it can be

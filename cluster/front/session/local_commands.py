@@ -167,10 +167,8 @@ def _log_in(session: Session, name: str, password: bytes, view: NodeView) -> Non
         view.note_refused(session, name)
         _raise_if_users_unknown(view)
         raise WrongPass("invalid username-password pair or user is disabled.")
-    session.log_in(name)
+    session.log_in(name, None if view.cluster_enabled else (name.encode(), password))
     session.login_ends_us = view.now_us() + LOGIN_US if view.by_token(name) else 0
-    if not view.cluster_enabled:
-        session.credentials = name.encode(), password
 
 
 def introduction(session: Session, args: list[bytes], view: NodeView) -> bytes:

@@ -185,8 +185,6 @@ class Sender:
             return True
 
         def open_relay(on_done: OnReply) -> None:
-            if tracking.relay is None and self._client.protocol == 2:
-                self._lanes.close_dedicated()  # the new lane will accept push messages
             tracking.open_relay(listener, route, self._lanes.close_dedicated, on_done)
 
         def on_opened(error: bytes) -> bytes:

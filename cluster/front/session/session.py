@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.front.commands.tracking_redirect import Relay
-from azimuth.cluster.front.engine.client_errors import contained
+from azimuth.cluster.front.engine.client_errors import call_for, contained
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.memory_meter import MemoryMeter
@@ -20,7 +20,7 @@ from azimuth.cluster.front.engine.native_core import ClientProfile
 from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, greeting
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 from azimuth.cluster.front.protocol.command_table import CommandSpec
-from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, Command, encode_command
+from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX, Command
 from azimuth.cluster.front.session.command_queue import CommandQueue
 from azimuth.cluster.front.session.dispatcher import Dispatcher
 from azimuth.cluster.front.session.host import SessionHost, Transport
@@ -275,20 +275,17 @@ class Session:
         """Release the session after the client has disconnected. Commands in flight still run, but their
         replies are dropped."""
         self.closed = True
-        self.close_relays()
-        self.replies.clear()
-        self.lanes.close_dedicated()
-        if self.subscriptions is not None:
-            self.subscriptions.close()
-        self.native.close()
+        steps = [self.close_relays, self.replies.clear, self.lanes.close_dedicated, self.subscriber.close]
+        for step in (*steps, self.native.close):
+            call_for(self, step)  # an error in one step must not leave the other connections open
 
+    @contained
     def release_memory(self) -> None:
         """Discard the input and the state of a closed session. The session's parts refer to each other, so
         they are freed only by the garbage collector, which may not run for hours."""
         self.input.clear()
         self.replies.release_memory()
         self.transactions.forget()
-        self.subscriber.close()
         self._dispatcher.release_answered()
         self.name, self.library, self.tracking.commands = b"", {}, []
 
@@ -420,7 +417,8 @@ class Session:
         if self.closed or self.pipeline.is_finished:
             return  # closed or killed: the commands in flight have been answered
         if not count:
-            self.output.write(self.tracking.with_target_id(data))  # CLIENT REPLY does not suppress pushes
+            if self.protocol == 3:  # HELLO 2 may have overtaken the message
+                self.output.write(self.tracking.with_target_id(data))  # CLIENT REPLY does not suppress pushes
             self.pipeline.on_replies(b"", 0)
         elif not self._maybe_requeue_interrupted(data):
             self._read_retries = 0
@@ -550,30 +548,28 @@ class Session:
         """Switch the client's RESP version. Later commands use an engine connection with that version."""
         if protocol == self.protocol:
             return
-        if self.tracking.relay is not None and self.lanes.dedicated is not None:
-            # Keep the lane, or the engine would forget the tracked keys.
-            self.lanes.dedicated.submit_and_discard(encode_command([b"HELLO", b"%d" % protocol]))
-        else:
-            self.lanes.close_dedicated()
+        self.lanes.set_protocol(protocol)
         self.protocol = protocol
         self.subscriber.reconnect()
 
-    def log_in(self, user: str) -> None:
-        """Switch the user. Later commands run with that user's permissions."""
+    def log_in(self, user: str, credentials: tuple[bytes, bytes] | None = None) -> None:
+        """Switch the user. Later commands run with that user's permissions. `credentials` are needed to log
+        in at the leader of a plain cluster."""
+        if credentials is not None or user != self.user:
+            self.credentials = credentials
         if user != self.user:
             self.user = user
-            self.credentials = None
             self.input.set_logged_in(bool(user))
             self.subscriber.reconnect()  # the new user may have other channel permissions
-            self.lanes.close_dedicated()
+            self.lanes.on_user_changed()
 
     def reset(self) -> None:
         """Restore the state of a new connection."""
         self.tracking.end_redirection()
         self.subscriber.close()
         self._host.monitors.remove(self)
-        self.log_in(self._host.first_user())
         self.transactions.forget()
+        self.log_in(self._host.first_user())
         self.tracking.reset()
         self.lanes.no_touch = b""
         self.lanes.close_dedicated()
@@ -605,7 +601,7 @@ class Session:
 
     def on_internal_error(self, error: Exception) -> None:
         """Close the connection without further replies, because the session's state can no longer be trusted
-        after `error`. Raises `error` again if it is fatal. An error while closing is fatal too."""
+        after `error`. Raises `error` again if it is fatal."""
         self._host.server_state.client_errors.record(error, self.id, self.address)
         if self.closed:
             return

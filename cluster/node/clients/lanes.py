@@ -9,6 +9,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
 from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.upstreams import UpstreamKind
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -170,6 +171,7 @@ class Lanes:
             on_slow=self.slow_clients.note,
             slow_us=self.slow_clients.slow_us,
             now_us=self._context.host.now_us,
+            frames=ReplyFrames(self._context.settings.node_token) if route is Route.PRIMARY else None,
         )
         if isinstance(lane, PushingLane) and pushes_to is not None:
             lane.push_to(pushes_to)
