@@ -2,13 +2,16 @@
 shards' slots."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain, islice
+from typing import Final
 
 from azimuth.cluster.errors import NoPermission
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Receiver, ScriptReply
 from azimuth.cluster.front.engine.users import DEFAULT
+from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
@@ -21,6 +24,8 @@ from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Offset, Slot
+
+PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop
 
 
 class CrossShardEffects:
@@ -64,8 +69,7 @@ class CrossShardEffects:
     ) -> None:
         """Handle PUBLISH on a replica by sending it to every shard's primary, including this shard's.
 
-        As in Redis Cluster, the reply counts only this node's subscribers. Unlike Redis, it omits pattern
-        subscribers.
+        As in Redis Cluster, the reply counts only this node's subscriptions.
         """
         context = self._context
         channel, message = words[1:]
@@ -78,8 +82,17 @@ class CrossShardEffects:
                 leader = context.primary_of(shard.id)
                 if leader is not None:
                     context.host.send(leader, Publication(channel, message))
-            known = (one.subscriptions for one in self._sessions.values())
-            on_done(encode_integer(sum(each is not None and each.has_channel(channel) for each in known)))
+            known = [each for one in self._sessions.values() if (each := one.subscriptions) is not None]
+            patterns = chain.from_iterable(each.patterns for each in known)
+            add_patterns(sum(each.has_channel(channel) for each in known), patterns)
+
+        def add_patterns(count: int, patterns: Iterator[bytes]) -> None:
+            some = list(islice(patterns, PATTERNS_PER_TURN_MAX))
+            count += sum(matches(pattern, channel) for pattern in some)
+            if len(some) < PATTERNS_PER_TURN_MAX:
+                on_done(encode_integer(count))
+            else:
+                context.host.call_soon(partial(add_patterns, count, patterns))
 
         if context.users.is_open:  # deferred, or a pipeline of these would recurse
             context.host.call_soon(partial(answered, b"+OK\r\n"))

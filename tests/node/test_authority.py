@@ -69,6 +69,15 @@ def test_cut_off_replica_refuses_changes_of_the_cluster(command: str, in_transac
     assert_unchanged(world)
 
 
+def test_replica_publishes_only_for_a_current_user() -> None:
+    world = started()
+    replica = replica_of(world)
+    assert outcomes(logged_in(world, replica, "former"), "PUBLISH news a") == [0]
+    world.isolate(replica.id)
+    set_users(world, app=ALL)
+    assert outcomes(logged_in(world, replica, "former"), "PUBLISH news b") == ["CLUSTERDOWN"]
+
+
 @pytest.mark.parametrize("in_transaction", [False, True])
 def test_change_that_waits_for_a_primary_is_checked_with_the_newest_users(in_transaction: bool) -> None:
     world = started()

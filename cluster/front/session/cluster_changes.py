@@ -20,7 +20,7 @@ from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 
 CHANGES_SETTINGS: Final = "config|set"
-_CHANGES_SCRIPTS: Final = frozenset({"script|flush", "script|load"})
+_SPREAD_FROM_REPLICAS: Final = frozenset({"publish", "script|flush", "script|load"})
 
 
 class Reach(IntEnum):
@@ -39,8 +39,8 @@ def reach_of(spec: CommandSpec, host: SessionHost) -> Reach:
     if name in ("flushall", "flushdb"):  # with a search module, they drop the indexes of all shards
         search = host.server_state.search
         return Reach.ALL_SHARDS if search is not None and search.spans_shards else Reach.NONE
-    # On a primary, the script cache changes only after the reply has passed the reply gate.
-    return Reach.SHARD if name in _CHANGES_SCRIPTS and not host.is_primary else Reach.NONE
+    # On a primary, these spread only after their reply has passed the reply gate.
+    return Reach.SHARD if name in _SPREAD_FROM_REPLICAS and not host.is_primary else Reach.NONE
 
 
 def after_commit(host: SessionHost, on_done: OnReply) -> Callable[[bytes], None]:

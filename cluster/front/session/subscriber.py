@@ -1,16 +1,15 @@
 """A client's subscribe and unsubscribe commands. They run on a separate connection to the engine
 (front/engine/pubsub.py), one at a time, so that their confirmations keep their place among other replies."""
 
-import re
 from collections.abc import Callable
-from fnmatch import fnmatchcase
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from azimuth.cluster.errors import ReplyError, TryAgain
 from azimuth.cluster.front.commands.tracking_redirect import CHANNEL, as_message
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 from azimuth.cluster.front.engine.users import OnReply
+from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.host import Route, SessionHost
@@ -19,8 +18,6 @@ from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot
-
-PATTERN_BYTES_MAX: Final = 256  # longer patterns get no message from the node: compiling them is slow
 
 
 class _Confirmations(NamedTuple):
@@ -106,7 +103,7 @@ class Subscriber:
             return
         frames = [[b"message", channel, message]] if self.subscriptions.has_channel(channel) else []
         for pattern in self.subscriptions.patterns:
-            if _matches(pattern, channel):
+            if matches(pattern, channel):
                 frames.append([b"pmessage", pattern, channel, message])
         for frame in frames:
             encoded = encode_command(frame)
@@ -176,11 +173,3 @@ class Subscriber:
             self.subscriptions = None  # nothing was subscribed; the next command opens a connection
         elif not self._client.closed:
             self._host.renew_subscriptions(self._client)
-
-
-def _matches(pattern: bytes, channel: bytes) -> bool:
-    """Return whether a PSUBSCRIBE pattern matches `channel`. `fnmatch` has another syntax for negated sets
-    and for escaped characters."""
-    if len(pattern) > PATTERN_BYTES_MAX:
-        return False
-    return fnmatchcase(channel, re.sub(rb"\\(.)", rb"[\1]", pattern.replace(b"[^", b"[!")))

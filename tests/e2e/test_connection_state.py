@@ -1,0 +1,85 @@
+"""A connection's state and replies on real nodes, in cases that the differential test has found."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from tests.compat.conversations import PASSWORD
+from tests.compat.servers import Connection, Pair, a_pair
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture(scope="module", params=["cluster", "plain"])
+def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
+    with (
+        TemporaryClusters() as clusters,
+        a_pair(
+            clusters.directory / "c", is_plain=request.param == "plain", is_native=native.core is not None
+        ) as made,
+    ):
+        yield made
+
+
+def call(connection: Connection, *lines: str) -> list[bytes]:
+    return connection.call([tuple(line.encode().split()) for line in lines])
+
+
+def connect(pair: Pair, role: str) -> closing[Connection]:
+    connection = Connection(pair.addresses(role)[1])
+    assert call(connection, f"AUTH app {PASSWORD}") == [b"+OK\r\n"]
+    return closing(connection)
+
+
+@pytest.mark.parametrize(
+    "change", ["HELLO 3", f"AUTH limited {PASSWORD}", f"HELLO 3 AUTH limited {PASSWORD}"]
+)
+@pytest.mark.parametrize("is_modified", [False, True])
+def test_watch_survives_a_change_of_protocol_or_user(pair: Pair, change: str, is_modified: bool) -> None:
+    null = b"_\r\n" if "HELLO" in change else b"$-1\r\n"
+    for role in ("primary", "replica") if pair.is_plain else ("primary",):
+        with connect(pair, role) as client, connect(pair, "primary") as other:
+            call(client, "WATCH {k}s", change)
+            if is_modified:
+                call(other, "SET {k}s 1")
+            reply = call(client, "MULTI", "GET {k}missing", "EXEC")[-1]
+            assert reply in (b"_\r\n", b"*-1\r\n") if is_modified else reply == b"*1\r\n" + null
+
+
+def test_transaction_after_watch_has_the_permissions_of_the_new_user(pair: Pair) -> None:
+    for role in ("primary", "replica") if pair.is_plain else ("primary",):
+        with connect(pair, role) as client:
+            reply = call(
+                client,
+                "WATCH {k}s",
+                f"AUTH reader {PASSWORD}",
+                f"AUTH limited {PASSWORD}",
+                "MULTI",
+                "SET {k}new 1",
+                "EXEC",
+            )[-1]
+            assert reply.startswith(b"-EXECABORT ")
+
+
+def test_publish_on_a_replica_counts_pattern_subscriptions(pair: Pair) -> None:
+    with connect(pair, "replica") as subscriber, connect(pair, "replica") as publisher:
+        call(
+            subscriber, "SUBSCRIBE news", *(f"PSUBSCRIBE other{n}*" for n in range(40)), "PSUBSCRIBE n[a-f]*"
+        )
+        assert call(publisher, "PUBLISH news a", "PUBLISH next a", "PUBLISH no a") == [
+            b":2\r\n",
+            b":1\r\n",
+            b":0\r\n",
+        ]
+
+
+def test_library_error_with_line_breaks_is_one_reply(pair: Pair) -> None:
+    load = (b"FUNCTION", b"LOAD", b"#!lua name=broken\nlocal 'a\\r\\n+FORGED\\r\\n+FORGED'")
+    for role in ("primary", "replica") if pair.is_plain else ("primary",):
+        with connect(pair, role) as client:
+            replies = client.call([load, (b"MULTI",), load, (b"EXEC",), (b"GET", b"{k}missing")])
+        assert b"a  +FORGED  +FORGED" in replies[0] and replies[3].startswith(b"-INDOUBT ")
+        assert replies[4] == b"$-1\r\n"
