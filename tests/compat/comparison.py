@@ -25,6 +25,11 @@ class Allowed(NamedTuple):
     node: bytes = b""
     diverges: bool = False  # the two sides are in different states afterwards
     is_queued: bool = False  # applies only to an element of the reply to EXEC
+    condition: str = ""  # one of the two below
+
+
+KILLS_LINK: Final = "the dialogue has closed the stock replica's connection to its primary"
+_STEP_CLOSES: Final = "the node answers a later command of the pipeline with a protocol error"
 
 
 def _names(text: str) -> bytes:
@@ -109,13 +114,23 @@ ALLOWED: Final = (
     Allowed("runs PING last in a transaction", b"PING", rb"[+$]", rb"\*2\r\n\$4\r\npong", is_queued=True),
     Allowed("runs PING last in a transaction", b"PING", rb"\*2\r\n\$4\r\npong", rb"[+$]", is_queued=True),
     *(  # Valkey's connection between primary and replica is a client
-        Allowed("has no client for a replica", b"CLIENT KILL", b":%d\r" % (count + 1), b":%d\r" % count)
-        for count in range(1, CONNECTIONS + 1)
+        Allowed(
+            "has no client for a replica",
+            b"CLIENT KILL",
+            b":%d\r" % (n + 1),
+            b":%d\r" % n,
+            condition=KILLS_LINK,
+        )
+        for n in range(CONNECTIONS + 1)
+    ),
+    Allowed(  # Valkey discards these replies when a client without a login sends too much
+        "answers before it closes", stock=rb"\(closed\)", node=rb"[^(]", diverges=True, condition=_STEP_CLOSES
     ),
     Allowed("names the way out", stock=rb"-ERR ", node=rb"-ERR DB index is out of range: "),
 )
 # Intended differences in streams, where a reply's command is not known: the reason and the node's reply.
 _CLOSES: Final = "more arguments than a node takes"  # the node then closes the connection
+_NO_CLUSTER: Final = b"-ERR This instance has cluster support disabled"
 _ALLOWED_IN_STREAMS: Final = {
     "names the way out": rb"-ERR DB index is out of range: ",
     "is refused": rb"-ERR '[^']*' is refused: ",
@@ -149,8 +164,14 @@ class DialogueComparison:
     allowed reason. `difference` is the first other one."""
 
     def __init__(
-        self, steps: Sequence[Step], stock: Sequence[Sequence[bytes]], node: Sequence[Sequence[bytes]]
+        self,
+        steps: Sequence[Step],
+        stock: Sequence[Sequence[bytes]],
+        node: Sequence[Sequence[bytes]],
+        *,
+        kills_link: bool = False,
     ) -> None:
+        """Compare the replies of each step. `kills_link` is whether the condition `KILLS_LINK` holds."""
         self.outcomes = Counter[str]()
         self.difference: Difference | None = None
         self._has_diverged = False
@@ -158,6 +179,8 @@ class DialogueComparison:
         self._redirected = set[int]()  # the connections that have got MOVED since their last MULTI
         self._subscribed = set[int]()
         for step, *replies in zip(steps, stock, node, strict=True):
+            closes = any(reply.startswith(b"-ERR Protocol error") for reply in replies[1])
+            self._conditions = {"": True, KILLS_LINK: kills_link, _STEP_CLOSES: closes}
             for command, theirs, ours in zip(step.commands, *replies, strict=True):
                 self._compare_on(step.connection, command, theirs, ours)
                 if self.difference is not None:
@@ -202,7 +225,7 @@ class DialogueComparison:
             self.outcomes[EQUAL] += 1
             return
         for allowed in ALLOWED:
-            if allowed.is_queued and not is_queued:
+            if (allowed.is_queued and not is_queued) or not self._conditions[allowed.condition]:
                 continue
             matches_replies = re.match(allowed.stock, stock) and re.match(allowed.node, node)
             if matches_replies and re.match(allowed.command, text, re.I | re.S):
@@ -234,6 +257,8 @@ def compare_streams(stock: bytes, node: bytes) -> str:
         if place >= len(ours):
             return found if found == _CLOSES else ""
         if place >= len(theirs) or ours[place] != theirs[place]:
+            if theirs[place : place + 1] == [b"+QUEUED\r\n"] and ours[place].startswith(_NO_CLUSTER):
+                return "is refused"  # so the node aborts the transaction, and the data diverges
             reasons = (why for why, pattern in _ALLOWED_IN_STREAMS.items() if re.match(pattern, ours[place]))
             if not (found := next(reasons, "")):
                 break

@@ -116,7 +116,11 @@ class Run:
         self._has_set_parameters = any(words[0] == b"CONFIG" for step in steps for words in step.commands)
         for_stock = [Step(step.connection, list(map(self._for_stock, step.commands))) for step in steps]
         stock, node = self._pair.addresses(role)
-        comparison = DialogueComparison(steps, run_dialogue(stock, for_stock), run_dialogue(node, steps))
+        kills = any(words[:2] == (b"CLIENT", b"KILL") for step in steps for words in step.commands)
+        link = self._pair.stock_link(role) if kills else None
+        replies = run_dialogue(stock, for_stock), run_dialogue(node, steps)
+        kills_link = link is not None and link != self._pair.stock_link(role)
+        comparison = DialogueComparison(steps, *replies, kills_link=kills_link)
         outcomes.update(comparison.outcomes)
         return comparison.difference
 

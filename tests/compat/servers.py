@@ -172,6 +172,19 @@ class Pair:
         """Return the addresses of the stock server and of the node with `role`."""
         return self._stocks[role][1], self.cluster.address(self._nodes[role])
 
+    def stock_link(self, role: str) -> bytes | None:
+        """Return the client id of the replication connection in the stock server with `role`, once that
+        connection exists. Returns None for a plain cluster, whose stock server has no replica."""
+        if self.is_plain:
+            return None
+        command = f"CLIENT LIST TYPE {'replica' if role == 'primary' else 'master'}"
+
+        def find() -> list[bytes]:
+            return re.findall(rb"\bid=\d+", self._prepare(self._stocks[role][1], [command], is_stock=True))
+
+        wait_until(lambda: bool(find()), "the stock replica is connected")
+        return b" ".join(find())
+
     def reset(self, role: str, *, parameters: bool) -> None:
         """Restore the initial data on both sides, and wait until the servers with `role` have it. With
         `parameters`, also undo CONFIG SET. Raises NotReadyError if a server refuses."""

@@ -40,3 +40,18 @@ def test_wrong_reply_inside_exec_is_attributed_to_its_command() -> None:
 def test_missing_or_additional_reply_in_a_stream_is_a_difference() -> None:
     assert compare_streams(OK * 2, OK * 2) == EQUAL
     assert compare_streams(OK * 2, OK) == compare_streams(OK, OK * 2) == ""
+
+
+@pytest.mark.parametrize("kills_link", [False, True])
+def test_client_kill_may_count_one_less_only_if_valkey_has_killed_its_replication_link(
+    kills_link: bool,
+) -> None:
+    step = Step(0, [(b"CLIENT", b"KILL", b"NOT-TYPE", b"NORMAL")])
+    comparison = DialogueComparison([step], [[b":2\r\n"]], [[b":1\r\n"]], kills_link=kills_link)
+    assert (comparison.difference is None) == kills_link
+
+
+def test_node_may_outlive_valkeys_connection_only_until_a_protocol_error() -> None:
+    refused, error = b"-NOAUTH Authentication required.\r\n", b"-ERR Protocol error: too big\r\n"
+    assert differing_command("GET a|GET b", [CLOSED, CLOSED], [refused, error]) is None
+    assert differing_command("GET a|GET b", [CLOSED, CLOSED], [refused, refused]) == "GET a"
