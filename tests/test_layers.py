@@ -17,6 +17,7 @@ PURE = (
     "cluster.raft",
     "cluster.az",
     "cluster.engine",
+    "cluster.value_types",
     "cluster.rdb",
     "cluster.wal",
     "cluster.shard",
@@ -38,7 +39,8 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.wal": ("cluster.raft",),
     "cluster.az": (),
     "cluster.engine": (),
-    "cluster.rdb": (),
+    "cluster.value_types": (),
+    "cluster.rdb": ("cluster.value_types",),
     "cluster.shard": ("cluster.raft", "cluster.wal", "cluster.az", "cluster.engine", "cluster.rdb"),
     "cluster.front": (
         "cluster.shard.routing.slots",

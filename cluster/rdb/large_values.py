@@ -1,5 +1,7 @@
 """Converts a value that is too large for one RESTORE to ordinary commands, section by section.
 
+Live migration feeds it from an RDB file, and a restore from a DUMP payload.
+
 Commands cannot set everything in a stream. Consumers lose their idle time, and a group loses those pending
 entries that were deleted from the stream, as it would when a consumer claims them.
 """
@@ -29,6 +31,7 @@ from azimuth.cluster.rdb.values import (
     Section,
     Type,
 )
+from azimuth.cluster.value_types.table import HASH, LIST, SET, SORTED_SET, STREAM, STRING, ValueType
 
 Command = list[bytes]
 
@@ -51,14 +54,24 @@ def restore_command(key: bytes, expire_ms: int, value_type: Type, value: bytes) 
 
 
 class LargeValue:
-    """The conversion of one value. Its methods yield batches of commands of about BATCH_BYTES, unless a
-    single element is larger. They raise TooLarge, or RdbError if the value is damaged."""
+    """The conversion of one value. Its methods yield batches of commands of about `batch_bytes`, unless
+    a single element is larger. They raise TooLarge, or RdbError if the value is damaged."""
 
-    def __init__(self, key: bytes, value_type: Type, expire_ms: int) -> None:
+    def __init__(
+        self,
+        key: bytes,
+        value_type: Type,
+        expire_ms: int,
+        *,
+        batch_bytes: int = BATCH_BYTES,
+        replaces: bool = True,
+    ) -> None:
+        """`replaces` is whether the commands begin by deleting `key`."""
         self.expire_ms = expire_ms
         self._key = key
         self._type = value_type
-        self._batch: list[Command] = [[b"DEL", key]]
+        self._batch: list[Command] = [[b"DEL", key]] if replaces else []
+        self._batch_bytes_max = batch_bytes
         self._batch_bytes = 0
         self._whole = bytearray()  # a value that can only be decoded as a whole
         self._stream = _Stream(key, value_type)
@@ -81,9 +94,9 @@ class LargeValue:
             yield [restore_command(self._key, self.expire_ms, self._type, whole)]
             return
         if self._type is Type.STRING:
-            text = read_string(whole, 0)[0]
-            parts = (text[at : at + BATCH_BYTES] for at in range(0, len(text) or 1, BATCH_BYTES))
-            yield from self._batches([b"APPEND", self._key, part] for part in parts)
+            yield from self._batches(
+                string_commands(self._key, read_string(whole, 0)[0], self._batch_bytes_max)
+            )
         elif whole:
             yield from self._batches(self._element_commands(whole))
         if self.expire_ms != NO_EXPIRY:
@@ -94,14 +107,15 @@ class LargeValue:
         for command in commands:
             size = sum(map(len, command))
             _check_size(size)
-            if self._batch_bytes + size > BATCH_BYTES:
+            if self._batch_bytes + size > self._batch_bytes_max:
                 yield self._batch
                 self._batch, self._batch_bytes = [], 0
             self._batch.append(command)
             self._batch_bytes += size + 8 * len(command)
 
     def _element_commands(self, data: bytes) -> Iterator[Command]:
-        name, words_per_element, decode = _COLLECTIONS[self._type]
+        kind, decode = _COLLECTIONS[self._type]
+        words_per_element = kind.words_per_element
         words, expiring, at = list[bytes](), list[Command](), 0
         while at < len(data):
             more, at = decode(data, at)
@@ -112,15 +126,24 @@ class LargeValue:
                     expiring.append([b"HPEXPIREAT", self._key, b"%d" % expire_ms, b"FIELDS", b"1", more[0]])
         if len(words) % words_per_element:
             raise RdbError("damaged: an element is incomplete")
-        if name == b"ZADD":  # the file has the member first
+        if kind is SORTED_SET:  # the file has the member first
             words[::2], words[1::2] = words[1::2], words[::2]
         begin = size = 0
-        for end in range(words_per_element, len(words) + 1, words_per_element):
-            size += sum(map(len, words[end - words_per_element : end]))
-            if size >= BATCH_BYTES or end - begin >= _ELEMENTS_MAX or end == len(words):
-                yield [name, self._key, *words[begin:end]]
-                begin, size = end, 0
+        for at in range(0, len(words), words_per_element):
+            element_bytes = sum(map(len, words[at : at + words_per_element]))
+            if at > begin and (size + element_bytes > self._batch_bytes_max or at - begin >= _ELEMENTS_MAX):
+                yield [kind.add_command, self._key, *words[begin:at]]
+                begin, size = at, 0
+            size += element_bytes
+        if words:
+            yield [kind.add_command, self._key, *words[begin:]]
         yield from expiring
+
+
+def string_commands(key: bytes, text: bytes, part_bytes: int) -> Iterator[Command]:
+    """Yield the commands that build the string `text` in parts of `part_bytes`."""
+    for at in range(0, len(text) or 1, part_bytes):
+        yield [STRING.add_command, key, text[at : at + part_bytes]]
 
 
 def _check_size(size: int) -> None:
@@ -143,7 +166,7 @@ class _Stream:
         if kind is Kind.ELEMENTS:
             while at < len(data):
                 (first_id, node), at = _two_strings(data, at)
-                yield from ([b"XADD", key, *entry] for entry in _stream_entries(first_id, node))
+                yield from ([STREAM.add_command, key, *entry] for entry in _stream_entries(first_id, node))
         elif kind is Kind.STREAM_STATE:
             state, _ = read_lengths(data, 0, 3 if self._is_first_version else 8)
             if not state[0]:  # only XADD creates a stream without a group
@@ -253,22 +276,22 @@ def _list_node(data: bytes, at: int) -> tuple[list[bytes], int]:
     return node if container == PLAIN_NODE else packed.listpack(node[0]), at
 
 
-# The command that adds elements, its words for each element, and the decoder.
-_COLLECTIONS: Final[dict[Type, tuple[bytes, int, _Decode]]] = {
-    Type.LIST: (b"RPUSH", 1, _one_string),
-    Type.LIST_ZIPLIST: (b"RPUSH", 1, _unpacked(packed.ziplist)),
-    Type.LIST_QUICKLIST_1: (b"RPUSH", 1, _unpacked(packed.ziplist)),
-    Type.LIST_QUICKLIST_2: (b"RPUSH", 1, _list_node),
-    Type.SET: (b"SADD", 1, _one_string),
-    Type.SET_INTSET: (b"SADD", 1, _unpacked(packed.intset)),
-    Type.SET_LISTPACK: (b"SADD", 1, _unpacked(packed.listpack)),
-    Type.ZSET: (b"ZADD", 2, _member_and_score),
-    Type.ZSET_TEXT: (b"ZADD", 2, _member_and_text_score),
-    Type.ZSET_ZIPLIST: (b"ZADD", 2, _unpacked(packed.ziplist)),
-    Type.ZSET_LISTPACK: (b"ZADD", 2, _unpacked(packed.listpack)),
-    Type.HASH: (b"HSET", 2, _two_strings),
-    Type.HASH_EXPIRING: (b"HSET", 2, _two_strings),
-    Type.HASH_ZIPMAP: (b"HSET", 2, _unpacked(packed.zipmap)),
-    Type.HASH_ZIPLIST: (b"HSET", 2, _unpacked(packed.ziplist)),
-    Type.HASH_LISTPACK: (b"HSET", 2, _unpacked(packed.listpack)),
+# The type of each encoding, and its decoder.
+_COLLECTIONS: Final[dict[Type, tuple[ValueType, _Decode]]] = {
+    Type.LIST: (LIST, _one_string),
+    Type.LIST_ZIPLIST: (LIST, _unpacked(packed.ziplist)),
+    Type.LIST_QUICKLIST_1: (LIST, _unpacked(packed.ziplist)),
+    Type.LIST_QUICKLIST_2: (LIST, _list_node),
+    Type.SET: (SET, _one_string),
+    Type.SET_INTSET: (SET, _unpacked(packed.intset)),
+    Type.SET_LISTPACK: (SET, _unpacked(packed.listpack)),
+    Type.ZSET: (SORTED_SET, _member_and_score),
+    Type.ZSET_TEXT: (SORTED_SET, _member_and_text_score),
+    Type.ZSET_ZIPLIST: (SORTED_SET, _unpacked(packed.ziplist)),
+    Type.ZSET_LISTPACK: (SORTED_SET, _unpacked(packed.listpack)),
+    Type.HASH: (HASH, _two_strings),
+    Type.HASH_EXPIRING: (HASH, _two_strings),
+    Type.HASH_ZIPMAP: (HASH, _unpacked(packed.zipmap)),
+    Type.HASH_ZIPLIST: (HASH, _unpacked(packed.ziplist)),
+    Type.HASH_LISTPACK: (HASH, _unpacked(packed.listpack)),
 }

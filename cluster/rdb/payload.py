@@ -1,6 +1,6 @@
 """The payloads of DUMP and RESTORE: a type, a value, the RDB version in 2 bytes, and a checksum."""
 
-from collections.abc import Container, Generator
+from collections.abc import Container, Generator, Iterator
 from typing import Final
 
 from azimuth.cluster.rdb import bloom
@@ -19,6 +19,7 @@ from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadat
 from azimuth.cluster.rdb.values import (
     NO_EXPIRY,
     Kind,
+    Section,
     Sections,
     Type,
     ValueReader,
@@ -96,6 +97,28 @@ def convert_payload(payload: bytes, module_types: Container[str] | None = None) 
     except StopIteration as done:
         converted: bytes = done.value
         return converted
+
+
+def payload_sections(payload: bytes) -> tuple[Type, Iterator[Section]]:
+    """Return the type and the sections of the value in a payload that an engine has just dumped. The value
+    must not be a module's. Raises RdbError, also while iterating, if it cannot be converted."""
+    buffer = Buffer()
+    buffer.feed(payload)
+    values = ValueReader(buffer, is_valkey=not COMMON_VERSION < payload_version(payload) < VALKEY_VERSION)
+    if buffer.data[0] == KEY_METADATA:
+        buffer.at = 1
+        for _ in skip_key_metadata(buffer, values):
+            pass
+    number, buffer.at = read_byte(buffer.data, buffer.at)
+    value_type, sections = values.read(number)
+
+    def checked() -> Iterator[Section]:
+        for section in sections:
+            if section is None or values.refusal:
+                raise RdbError(values.refusal or _INCOMPLETE)
+            yield section
+
+    return value_type, checked()
 
 
 def conversion(

@@ -5,11 +5,12 @@ import random
 
 import pytest
 
-from azimuth.cluster.runtime.consistency import compare, json_numbers
-from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands, value_digest_commands
+from azimuth.cluster.runtime.consistency import compare
+from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
+from azimuth.cluster.value_types import json_numbers
 from tests.engine.module_writes import LOAD_MODULES, random_command, random_float
 from tests.engine.test_determinism import Front
-from tests.runtime.consistency.test_compare import TwoEngines
+from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -84,13 +85,6 @@ def test_digest_tells_which_key_and_database_has_which_value(engines):
 def test_digest_without_values_of_modules_is_the_engines(engines):
     engines.fill("SET a 1; HSET b c d", "")
     assert digest(engines.ours) == engines.ours.call(b"DEBUG", b"DIGEST").decode()
-
-
-def test_restored_value_is_compared_without_its_floats(engines):
-    engines.fill('JSON.SET 0 $ [0.1,"a"]; JSON.SET 1 $ [1e-7,"a"]; JSON.SET 2 $ [0.1,"b"]; BF.ADD 3 a', "")
-    engines.fill("BF.ADD 4 b; SET 5 text", "")
-    found = run(engines.ours, value_digest_commands([b"%d" % name for name in range(6)]))
-    assert found[0] == found[1] and len(set(found)) == 5 and found[5] == b""
 
 
 @pytest.mark.parametrize("seed", seeds(1, 10))

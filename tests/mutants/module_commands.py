@@ -14,7 +14,7 @@ DETERMINISM_TESTS = "tests/engine/test_module_determinism.py"
 MUTANTS = (
     Mutant(
         why="a snapshot's digest covers only the header of a filter",
-        file="cluster/runtime/valkey/module_hashes.lua",
+        file="cluster/runtime/valkey/module_digest.lua",
         old="until cursor == 0\n",
         new="until true\n",
         test=SEES_DIFFERENCE,
@@ -28,7 +28,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a float that changes when it is loaded stops all snapshots",
-        file="cluster/runtime/valkey/module_hashes.lua",
+        file="cluster/runtime/valkey/module_digest.lua",
         old="local hash = dumped(copy)",
         new="local hash = dumped(key)",
         test=f"{DIGEST_TESTS}::test_whatever_clients_store_loads_with_the_digest_that_was_saved",
@@ -36,13 +36,13 @@ MUTANTS = (
     Mutant(
         why="the check compares small values of modules by the engine's digest only",
         file=COMPARE,
-        old="if self._members.has_modules else []",
-        new="if False else []",
+        old="if self._members.has_modules else {}",
+        new="if False else {}",
         test=SEES_DIFFERENCE,
     ),
     Mutant(
         why="the check ignores the floats of a document",
-        file="cluster/runtime/consistency/json_numbers.py",
+        file="cluster/value_types/json_numbers.py",
         old="abs(one - other) >",
         new="0 >",
         test=SEES_DIFFERENCE,

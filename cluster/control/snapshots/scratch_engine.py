@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ from redis.retry import Retry
 
 from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
-from azimuth.cluster.control.snapshots.restore.shard_link import Words, ask_raw, for_each, has_errors
+from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw, for_each, has_errors
 from azimuth.cluster.control.snapshots.store import write_all
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter
 from azimuth.cluster.engine.protocol import DATABASES
@@ -30,10 +31,11 @@ from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
-from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands, value_digest_commands
+from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.modules import ModuleFile
-from azimuth.cluster.runtime.valkey.negative_zero import normalize_database
 from azimuth.cluster.shard.routing.slots import key_slots
+from azimuth.cluster.value_types.comparison import without_compression
+from azimuth.cluster.value_types.table import value_type
 
 POLL_S = 0.01
 BATCH_KEYS: Final = 4096  # large, because each batch waits for one commit on its shard
@@ -64,6 +66,7 @@ class Scratch:
         self.client: Any = _make_client(unix_socket_path=self._socket_path)
         self._raw: Any = None
         self._database = 0
+        self._free_database_lock = threading.Lock()
 
     def batch_keys(self) -> int:
         """Return how many keys a restore should read per batch, based on the average size of the loaded
@@ -205,23 +208,38 @@ class Scratch:
             found[pairs[b"library_name"].decode()] = as_written(bytes(pairs[b"library_code"]))
         return found
 
-    def meanings(self, payloads: Sequence[bytes]) -> list[bytes]:
-        """Return a digest of the value in each DUMP payload. This method is thread-safe.
+    def compare_payloads(self, pairs: Sequence[tuple[bytes, bytes]]) -> list[bool]:
+        """Return for each pair of DUMP payloads whether they hold equal values, by the rules of their type.
+        This method is thread-safe."""
+        payloads = {b"%d" % number: payload for number, payload in enumerate(chain.from_iterable(pairs))}
+        names = list(payloads)
+        with (
+            self._free_database_lock,
+            _make_client(
+                unix_socket_path=self._socket_path, db=FREE_DATABASE, single_connection_client=True
+            ) as free,
+        ):
+            _checked(ask_raw(free, [("RESTORE", name, 0, payloads[name], "REPLACE") for name in names]))
+            kinds = dict(zip(names, map(value_type, _each(free, b"TYPE", names)), strict=True))
+            reads = {name: kind.whole_read for name, kind in kinds.items() if kind.whole_read}
+            commands = [
+                reads[it].command(it) if it in reads else (b"DEBUG", b"DIGEST-VALUE", it) for it in names
+            ]
+            sent = [*map(tuple, without_compression(commands)), (b"DEL", *names)]
+            replies = dict(zip(sent, _checked(ask_raw(free, sent)), strict=True))
+        found = {name: replies[tuple(words)] for name, words in zip(names, commands, strict=True)}
 
-        The digest ignores the order within sets and hashes, and treats a score of -0 as 0. It also ignores
-        the floats in a JSON document, because each RESTORE may change their last digits.
-        """
-        names = [b"%d" % number for number in range(len(payloads))]
-        commands: list[Words] = [("MULTI",)]
-        commands += [("RESTORE", name, 0, payload) for name, payload in zip(names, payloads, strict=True)]
-        commands += [normalize_database(FREE_DATABASE)]
-        commands += [("DEBUG", "DIGEST-VALUE", *names), *value_digest_commands(names)]
-        commands += [("DEL", *names), ("EXEC",)]
-        with _make_client(
-            unix_socket_path=self._socket_path, db=FREE_DATABASE, single_connection_client=True
-        ) as free:
-            *_, digests, _, of_modules, _, _ = _checked(_checked(ask_raw(free, commands))[-1])
-        return [digest + of_module for digest, of_module in zip(digests, of_modules, strict=True)]
+        def are_equal(ours: bytes, theirs: bytes) -> bool:
+            if kinds[ours] != kinds[theirs]:
+                return False
+            if found[ours] == found[theirs]:
+                return True
+            read = reads.get(ours)
+            return read is not None and not read.differs(
+                [read.summary(found[ours])], [read.summary(found[theirs])], 0
+            )
+
+        return list(map(are_equal, names[::2], names[1::2]))
 
 
 def _hashes_with_expiry(stats: dict[str, int]) -> int:

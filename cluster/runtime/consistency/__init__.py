@@ -2,7 +2,7 @@
 
 | module | job |
 |---|---|
-| `compare` | decides which commands to run for a key, and whether the replies differ |
+| `compare` | compares all keys, by digest or by the rules of value_types/ |
 | `members` | runs the same commands on the primary and on its replicas at one offset |
 | `engine_reads` | runs such commands on the node's own engine |
 | `checker` | repeats the check in the background, runs it on demand, and remembers the mismatches |

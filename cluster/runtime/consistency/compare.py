@@ -1,6 +1,8 @@
 """Decides which commands the consistency check runs for a key, and whether the members' replies differ.
 
-No I/O happens here: `Members` runs the commands. Small keys are first compared in batches by the engine's
+No I/O happens here: `Members` runs the commands, and value_types/ has the rules for each type.
+
+Small keys are first compared in batches by the engine's
 digest. A digest also depends on a value's encoding and on the member's clock, so a different digest proves
 nothing. Such keys, large keys and streams (whose digest omits consumer groups) are compared by content, one
 window at a time. Only a window that differs twice in a row is a mismatch.
@@ -15,32 +17,31 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import zip_longest
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import clipped
 from azimuth.cluster.front.commands.monitor import quoted
-from azimuth.cluster.runtime.consistency.json_numbers import summaries_differ
-from azimuth.cluster.runtime.valkey import module_digest
 from azimuth.cluster.types import NodeId
-
-Command = Sequence[bytes]
-Replies = list[Any]
-Differs = Callable[[Replies, Replies, int], bool]  # the primary's replies, a replica's, the later clock in ms
+from azimuth.cluster.value_types.comparison import (
+    Command,
+    Read,
+    Replies,
+    Scope,
+    WholeRead,
+    Window,
+    is_expiring,
+    next_step,
+    without_compression,
+)
+from azimuth.cluster.value_types.table import HASH, STREAM, compare_value, value_type
 
 VERBATIM_BYTES_MAX: Final = 64  # longer strings in `Readings` are replaced by their hash
 BATCH_KEYS: Final = 200
 ON_DEMAND_BATCH_KEYS: Final = 1_000
 BATCH_BYTES: Final = 256 << 10  # of the engine's memory, for one batch of digests or one window
-WINDOW_ELEMENTS_MAX: Final = 1_000
-EXPIRY_MARGIN_MS: Final = 1_000  # a member reads its clock a moment before or after the key
 SHOWN_KEY_CHARS: Final = 200
 # The values of `Mismatch.what` that are about a definition instead of a key.
 INDEX, ALIAS, DICTIONARY, LIBRARY = "index", "alias", "dictionary", "function library"
-HYPERLOGLOG_MAGIC: Final = b"HYLL"
-LENGTH_COMMANDS: Final = {
-    b"string": b"STRLEN", b"list": b"LLEN", b"set": b"SCARD", b"zset": b"ZCARD", b"hash": b"HLEN",
-    b"stream": b"XLEN",
-}  # fmt: skip
 
 
 class Place(NamedTuple):
@@ -127,16 +128,6 @@ class Members(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class _Window:
-    """One chunk of a key's value in the consistency check. It holds the commands that read the chunk and the
-    function that compares their replies."""
-
-    what: str
-    commands: Sequence[Command]
-    differs: Differs = lambda ours, theirs, now_ms: ours != theirs
-
-
 class Comparison:
     """One comparison of all keys of a shard between its primary and its replicas. `on_key(database, key,
     mismatch)` is called for each key; `mismatch` is None if the key is equal everywhere."""
@@ -170,7 +161,7 @@ class Comparison:
             while cursor != b"0":
                 scan = (b"SCAN", cursor or b"0", b"COUNT", b"%d" % self._batch_keys)
                 (cursor, keys), (_, streams) = await self._members.read_primary(
-                    database, [scan, (*scan, b"TYPE", b"stream")]
+                    database, [scan, (*scan, b"TYPE", STREAM.name)]
                 )
                 suspects |= await self._compare_batch(database, keys, set(streams))
             sizes = await self._members.read_all(database, [(b"DBSIZE",)])
@@ -224,7 +215,8 @@ class Comparison:
         """Return the keys whose digest differs between the primary and any replica. Pass the remaining keys
         to the `on_key` callback as equal."""
         more = await self._expiry_commands(database, keys) if self._with_expiry_times else []
-        more += await self._module_commands(database, keys) if self._members.has_modules else []
+        reads = await self._module_reads(database, keys) if self._members.has_modules else {}
+        more += without_compression(list(reads))
         found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *more])
 
         digests, *ours = found.primary
@@ -233,7 +225,7 @@ class Comparison:
             pairs = zip_longest(keys, digests or (), their_digests or ())
             suspects.update(key for key, digest, their_digest in pairs if digest != their_digest)
             for words, one, other in zip(more, ours, theirs, strict=True):
-                if _documents_differ([one], [other], 0) if words[0] == b"JSON.GET" else one != other:
+                if reads[words].differs([one], [other], 0) if words in reads else one != other:
                     suspects.add(words[1])
         for key in keys:
             if key not in suspects:
@@ -247,18 +239,21 @@ class Comparison:
         if self._members.has_field_expiry:
             read = partial(self._members.read_primary, database)
             kinds = await read([(b"TYPE", key) for key in keys])
-            hashes = [key for key, kind in zip(keys, kinds, strict=True) if kind == b"hash"]
+            hashes = [key for key, kind in zip(keys, kinds, strict=True) if kind == HASH.name]
             for key, names in zip(hashes, await read([(b"HKEYS", key) for key in hashes]), strict=True):
                 if isinstance(names, list) and names:
                     commands.append((b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names))
         return commands
 
-    async def _module_commands(self, database: int, keys: list[bytes]) -> list[Command]:
-        """Return the commands that read those of `keys` whose values the engine's digest does not see."""
-        kinds = await self._members.read_primary(database, [(b"TYPE", key) for key in keys])
-        unseen = {key: kind for key, kind in zip(keys, kinds, strict=True) if kind in module_digest.TYPES}
-        documents: list[Command] = [(b"JSON.GET", key) for key in unseen if unseen[key] == module_digest.JSON]
-        return documents + _dumps([key for key in unseen if unseen[key] != module_digest.JSON])
+    async def _module_reads(self, database: int, keys: list[bytes]) -> dict[Command, WholeRead]:
+        """Return the commands that read those of `keys` whose values the engine's digest does not see, each
+        with the comparison of its replies."""
+        names = await self._members.read_primary(database, [(b"TYPE", key) for key in keys])
+        return {
+            kind.whole_read.command(key): kind.whole_read
+            for key, kind in zip(keys, map(value_type, names), strict=True)
+            if kind.content_hash and kind.whole_read
+        }
 
     async def compare_key(self, database: int, key: bytes) -> Mismatch | None:
         """Compare the whole value of `key` between primary and replicas. Return the first difference, or None
@@ -272,7 +267,7 @@ class Comparison:
                     return Mismatch(database, key, self._members.primary, tuple(sorted(confirmed)), what)
         return None
 
-    async def _compare_window(self, database: int, key: bytes, window: _Window) -> tuple[str, set[NodeId]]:
+    async def _compare_window(self, database: int, key: bytes, window: Window) -> tuple[str, set[NodeId]]:
         """Compare one chunk (`window`) of a key's value between primary and replicas.
 
         The key's type and expiry time are compared too. Returns a label for the difference, such as "type",
@@ -284,7 +279,7 @@ class Comparison:
         what, replicas = window.what, set()
         for replica, (their_clock, their_kind, their_expiry_ms, *theirs) in found.replicas.items():
             now_ms = max(_ms(clock), _ms(their_clock))
-            if _is_expiring(now_ms, expiry_ms, their_expiry_ms):
+            if is_expiring(now_ms, expiry_ms, their_expiry_ms):
                 continue
             if kind != their_kind:
                 what = "value" if b"none" in (kind, their_kind) else "type"
@@ -295,204 +290,18 @@ class Comparison:
             replicas.add(replica)
         return what, replicas
 
-    # -- the windows of each type --------------------------------------------------------------------------
-
-    async def _windows(self, database: int, key: bytes) -> AsyncIterator[_Window]:
-        """Yield the commands that read the value of `key` in chunks of limited size, for the consistency
-        check. The primary's copy determines the chunks."""
-        read = partial(self._members.read_primary, database)
-        kind, size = await read([(b"TYPE", key), (b"MEMORY", b"USAGE", key)])
-        if kind not in LENGTH_COMMANDS:
-            async for window in self._module_windows(database, key, kind):
-                yield window
-            return
-        length_command = (LENGTH_COMMANDS[kind], key)
-        (length,) = await read([length_command])
-        length = length if isinstance(length, int) else 0
-        count = max(1, min(WINDOW_ELEMENTS_MAX, BATCH_BYTES * length // (size or 1)))
-        if kind == b"string":
-            windows = self._string_windows(database, key, length)
-        elif kind == b"stream":
-            windows = self._stream_windows(database, key, count)
-        elif kind in (b"set", b"hash"):
-            windows = self._scanned_windows(database, key, kind, count)
-        else:
-            windows = _indexed_windows(key, kind, length, count)
-        async for window in windows:
-            yield window
-        if kind != b"string":
-            yield _Window("length", [length_command])
-
-    async def _module_windows(self, database: int, key: bytes, kind: bytes) -> AsyncIterator[_Window]:
-        """Yield the commands that read a module's value. For other types, only the engine's digest is
-        compared."""
-        if kind == module_digest.JSON:
-            yield _Window("value", [(b"JSON.GET", key)], _documents_differ)
-        elif kind == module_digest.SKETCH:
-            yield _Window("value", _dumps([key]))
-        elif kind in (module_digest.BLOOM, module_digest.CUCKOO):
-            is_bloom, cursor = kind == module_digest.BLOOM, 0
-            counters: list[Command] = [] if is_bloom else [(b"CF.DEBUG", key)]  # SCANDUMP omits an empty one
-            while True:
-                scan = (b"BF.SCANDUMP" if is_bloom else b"CF.SCANDUMP", key, b"%d" % cursor)
-                yield _Window("value", [scan, *counters])
-                (chunk,) = await self._members.read_primary(database, [scan])
-                if not isinstance(chunk, list) or not (cursor := chunk[0]):
-                    return
-        else:
-            yield _Window("value", [] if kind == b"none" else [(b"DEBUG", b"DIGEST-VALUE", key)])
-
-    async def _string_windows(self, database: int, key: bytes, length: int) -> AsyncIterator[_Window]:
-        header = [(b"GETRANGE", key, b"0", b"15"), (b"STRLEN", key)]
-        for start in range(0, max(1, length), BATCH_BYTES):
-            body = (b"GETRANGE", key, b"%d" % max(16, start), b"%d" % (start + BATCH_BYTES - 1))
-            yield _Window("value", [*header, body], _strings_differ)
-
-    async def _scanned_windows(
-        self, database: int, key: bytes, kind: bytes, count: int
-    ) -> AsyncIterator[_Window]:
-        """Yield the commands that read a set or hash in batches, for the consistency check.
-
-        Only the primary is scanned, because the scan order differs between engines. Each command then looks
-        up one batch of the primary's elements by name. These commands miss elements that exist only on a
-        replica, so the caller must also compare lengths.
-        """
-        cursor = None
-        while cursor != b"0":
-            scan = (b"SSCAN" if kind == b"set" else b"HSCAN", key, cursor or b"0", b"COUNT", b"%d" % count)
-            (page,) = await self._members.read_primary(database, [scan])
-            if not isinstance(page, list):
-                return  # a client has replaced the key
-            cursor, names = page[0], page[1] if kind == b"set" else page[1][::2]
-            if not names:
-                continue
-            if kind == b"set":
-                yield _Window("value", [(b"SMISMEMBER", key, *names)])
-            elif self._members.has_field_expiry:
-                expiry = (b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names)
-                yield _Window("value", [(b"HMGET", key, *names), expiry], _fields_differ)
+    async def _windows(self, database: int, key: bytes) -> AsyncIterator[Window]:
+        """Yield the windows that compare the value of `key`. The primary's copy determines them."""
+        steps = compare_value(key, Scope(BATCH_BYTES, self._members.has_field_expiry, is_replica=True))
+        replies = None
+        while (step := next_step(steps, replies)) is not None:
+            replies = None
+            if isinstance(step, Read):
+                replies = await self._members.read_primary(database, step.commands)
             else:
-                yield _Window("value", [(b"HMGET", key, *names)])
-
-    async def _stream_windows(self, database: int, key: bytes, count: int) -> AsyncIterator[_Window]:
-        """Yield the commands that read a stream in parts: its current entries, its consumer groups, and each
-        group's pending entries."""
-        state = [(b"XINFO", b"STREAM", key), (b"XINFO", b"GROUPS", key)]
-        info, groups = await self._members.read_primary(database, state)
-        if not isinstance(info, list) or not isinstance(groups, list):
-            return  # a client has replaced the key
-        last_id = _as_dict(info)[b"last-generated-id"]
-        async for words in self._pages(database, (b"XRANGE", key), last_id, (b"COUNT",), count):
-            yield _Window("value", [words])
-        yield _Window("last id or consumer group", state, _stream_states_differ)
-        for group in map(_as_dict, groups):
-            if group[b"pending"]:
-                start = (b"XPENDING", key, group[b"name"])
-                async for words in self._pages(database, start, last_id, (), WINDOW_ELEMENTS_MAX):
-                    yield _Window("list of pending entries", [words], _pending_entries_differ)
-
-    async def _pages(
-        self, database: int, before: Command, last_id: bytes, after: Command, count: int
-    ) -> AsyncIterator[Command]:
-        """Yield XRANGE or XPENDING commands that read a stream up to `last_id`, `count` entries at a time.
-
-        `before` is the part of the command before the id range, such as XRANGE and the key. `after` is the
-        part between the id range and the count.
-        """
-        first = b"-"
-        while True:
-            words = (*before, first, last_id, *after, b"%d" % count)
-            yield words
-            (page,) = await self._members.read_primary(database, [words])
-            if not isinstance(page, list) or len(page) < count or page[-1][0] == last_id:
-                return
-            first = b"(" + page[-1][0]
-
-
-async def _indexed_windows(key: bytes, kind: bytes, length: int, count: int) -> AsyncIterator[_Window]:
-    """Yield the commands that read a list or sorted set of `length` elements, `count` elements at a time."""
-    for start in range(0, length, count):
-        span = (key, b"%d" % start, b"%d" % (start + count - 1))
-        if kind == b"list":
-            yield _Window("value", [(b"LRANGE", *span)])
-        else:
-            yield _Window("value", [(b"ZRANGE", *span, b"WITHSCORES")], _scores_differ)
-
-
-def _dumps(keys: Sequence[bytes]) -> list[Command]:
-    """Return commands that read the uncompressed DUMP of each key."""
-    dumps = [(b"DUMP", key) for key in keys]
-    return [module_digest.COMPRESSION_OFF, *dumps, module_digest.COMPRESSION_ON] if keys else []
-
-
-def _documents_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether two replies to JSON.GET differ. Each is a summary, or None if the key is no document."""
-    return summaries_differ(ours[0], theirs[0]) if ours[0] and theirs[0] else ours != theirs
+                yield step
 
 
 def _ms(clock: Sequence[bytes]) -> int:
     """Convert a reply of TIME to milliseconds."""
     return int(clock[0]) * 1000 + int(clock[1]) // 1000
-
-
-def _is_expiring(now_ms: int, *expiry_times_ms: int) -> bool:
-    """Return whether any given expiry time is in the past or at most EXPIRY_MARGIN_MS after `now_ms`. The
-    consistency check skips such data, because the nodes' clocks may disagree on whether it has expired."""
-    return any(0 <= at_ms <= now_ms + EXPIRY_MARGIN_MS for at_ms in expiry_times_ms)
-
-
-def _as_dict(pairs: Sequence[Any]) -> dict[bytes, Any]:
-    return dict(zip(pairs[::2], pairs[1::2], strict=True))
-
-
-def _strings_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether a chunk of a string value differs between primary (`ours`) and replica (`theirs`).
-
-    Both arguments hold three replies: the string's first 16 bytes, its length, and the chunk.
-
-    Two harmless differences between HyperLogLogs are ignored. One is the cached cardinality, which a PFCOUNT
-    on a replica can change locally. The other is sparse versus dense encoding, which depends on each engine's
-    configuration.
-    """
-    if all(replies[0] is not None and replies[0].startswith(HYPERLOGLOG_MAGIC) for replies in (ours, theirs)):
-        return bool(ours[0][:8] == theirs[0][:8] and ours[1:] != theirs[1:])
-    return ours != theirs
-
-
-def _scores_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether two replies to ZRANGE WITHSCORES differ. Scores are compared as numbers, because only
-    one encoding of sorted sets keeps the sign of -0."""
-
-    def scored(items: Sequence[bytes] | None) -> list[tuple[bytes, float]]:
-        return [(member, float(score)) for member, score in _as_dict(items or ()).items()]
-
-    return scored(ours[0]) != scored(theirs[0])
-
-
-def _fields_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether the values or expiry times of hash fields differ between primary (`ours`) and replica
-    (`theirs`). Fields that have expired or are about to expire are ignored."""
-    if None in (*ours, *theirs):
-        return ours != theirs
-    return any(
-        (value, at_ms) != (their_value, their_at_ms) and not _is_expiring(now_ms, at_ms, their_at_ms)
-        for value, at_ms, their_value, their_at_ms in zip(*ours, *theirs, strict=True)
-    )
-
-
-def _stream_states_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether a stream's last id or consumer groups differ between primary (`ours`) and replica
-    (`theirs`). Both arguments hold the replies to XINFO STREAM and XINFO GROUPS."""
-
-    def state(info: Any, groups: Any) -> object:
-        names = (b"name", b"pending", b"last-delivered-id")
-        positions = [[_as_dict(group)[name] for name in names] for group in groups or ()]
-        return info and _as_dict(info)[b"last-generated-id"], positions
-
-    return state(*ours) != state(*theirs)
-
-
-def _pending_entries_differ(ours: Replies, theirs: Replies, now_ms: int) -> bool:
-    """Return whether two replies to XPENDING differ in their ids or consumers. Idle times are ignored,
-    because they depend on each node's clock."""
-    return [entry[:2] for entry in ours[0] or ()] != [entry[:2] for entry in theirs[0] or ()]

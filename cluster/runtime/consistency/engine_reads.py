@@ -10,12 +10,12 @@ import hiredis
 
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.session.slow_log import CHECK_CLIENT_NAME
-from azimuth.cluster.runtime.consistency import index_definitions, json_numbers, libraries
-from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX, Command
+from azimuth.cluster.runtime.consistency import index_definitions, libraries
+from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX
 from azimuth.cluster.runtime.valkey.connections import command
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.module_digest import COMPRESSION_OFF, COMPRESSION_ON, DUMP_TRAILER_BYTES
 from azimuth.cluster.types import Offset
+from azimuth.cluster.value_types.comparison import COMPRESSION_OFF, COMPRESSION_ON, DOCUMENT, DUMP, Command
 
 OFFSET_POLL_S: Final = 0.002
 READ_BYTES: Final = 256 << 10
@@ -42,7 +42,7 @@ def is_allowed(words: Command) -> bool:
 
 async def comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
     """Return the `replies` to `commands` in a short form that does not depend on the member."""
-    if any(words[0] == b"JSON.GET" for words in commands):  # a summary may take seconds
+    if any(words[0] == DOCUMENT.name for words in commands):  # a summary may take seconds
         return await asyncio.to_thread(_comparable, commands, replies)
     return _comparable(commands, replies)
 
@@ -50,14 +50,14 @@ async def comparable(commands: Sequence[Command], replies: Sequence[object]) -> 
 def _comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
     found = []
     for words, reply in zip(commands, replies, strict=True):
-        if words[0] == b"JSON.GET" and isinstance(reply, bytes):
-            found.append(json_numbers.summary(reply))
+        if words[0] == DOCUMENT.name and isinstance(reply, bytes):
+            found.append(DOCUMENT.summary(reply))
         elif words[0].startswith(b"FT."):
             found.append(index_definitions.defining_part(words[0], reply))
         elif words[0] == b"FUNCTION":
             found.append(libraries.code_hashes(reply))
-        elif words[0] == b"DUMP" and isinstance(reply, bytes):
-            found.append(condensed(reply[:-DUMP_TRAILER_BYTES]))
+        elif words[0] == DUMP.name and isinstance(reply, bytes):
+            found.append(condensed(DUMP.summary(reply)))
         else:
             found.append(condensed(reply))
     return found

@@ -13,11 +13,11 @@ from azimuth.cluster.runtime.consistency.compare import (
     ALIAS,
     DICTIONARY,
     INDEX,
-    Command,
     Members,
     Mismatch,
 )
 from azimuth.cluster.types import NodeId
+from azimuth.cluster.value_types.comparison import Command
 
 _LIST: Final = (b"FT._LIST",)
 _DEFINING: Final = (

@@ -21,7 +21,7 @@ import msgpack
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node import Node
-from azimuth.cluster.runtime.consistency.compare import BATCH_KEYS, Command, Readings, Replies
+from azimuth.cluster.runtime.consistency.compare import BATCH_KEYS, Readings
 from azimuth.cluster.runtime.consistency.engine_reads import (
     EngineReader,
     ReadFailed,
@@ -35,6 +35,7 @@ from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId, Offset
+from azimuth.cluster.value_types.comparison import Command, Replies
 
 PAUSE_S_MAX: Final = 1.0  # how long a replica waits for the offset with its feed paused
 CATCH_UP_S_MAX: Final = 5.0  # how long it may then take to reach the offset

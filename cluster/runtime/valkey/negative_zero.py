@@ -2,7 +2,7 @@
 
 A sorted set is a skiplist, which keeps the sign of zero, or a listpack, which drops it. A set that has shrunk
 stays a skiplist until an engine loads it, so saving and loading can turn -0 into 0 and change the digest.
-The commands here make that change first, so that digests can be compared exactly. They are for engines
+The command here makes that change first, so that digests can be compared exactly. It is for engines
 without clients: the change is not replicated.
 """
 
@@ -12,7 +12,6 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS
 
-_NO_LIMIT: Final = 1 << 53
 _SCRIPT: Final = load_lua(__file__, "negative_zero.lua").decode()
 
 
@@ -21,8 +20,3 @@ def normalize_as_on_load() -> tuple[str | int, ...]:
     does. A set is small if it fits the listpack encoding under default parameters."""
     limits = (PARAMETERS[f"zset-max-listpack-{name}"].default for name in ("entries", "value"))
     return ("EVAL", _SCRIPT, 0, 0, DATABASES - 1, *limits)
-
-
-def normalize_database(database: int) -> tuple[str | int, ...]:
-    """Return an EVAL command that changes scores of -0 to 0 in every sorted set of `database`."""
-    return ("EVAL", _SCRIPT, 0, database, database, _NO_LIMIT, _NO_LIMIT)

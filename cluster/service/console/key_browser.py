@@ -18,6 +18,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.service.console.connection import Bulk, Connection, ErrorReply, Limits, Reply
 from azimuth.cluster.service.console.database import Database, LoginRequired, as_array, as_bulk, checked
 from azimuth.cluster.service.console.text import glob_of, shown, whole_characters
+from azimuth.cluster.value_types.table import VALUE_TYPES
 
 Row = dict[str, Any]
 PAGE_KEYS: Final = 100
@@ -31,8 +32,8 @@ STRING_PAGE_BYTES: Final = 16 << 10
 _NAMES: Final = Limits(string_bytes=LONG_NAMES_BYTES, total_bytes=LONG_NAMES_BYTES)
 _ITEMS: Final = Limits(string_bytes=4 << 10)
 LENGTH_COMMANDS: Final = {
-    "string": "STRLEN", "list": "LLEN", "set": "SCARD", "zset": "ZCARD", "hash": "HLEN", "stream": "XLEN",
-}  # fmt: skip
+    name.decode(): kind.length_command.decode() for name, kind in VALUE_TYPES.items() if kind.length_command
+}
 # The names that are shown for the types of modules, by what TYPE reports
 MODULE_TYPES: Final = {
     "ReJSON-RL": "JSON", "MBbloom--": "Bloom filter", "bloomfltr": "Bloom filter",

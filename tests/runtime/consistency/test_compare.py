@@ -1,13 +1,14 @@
 """Test which mismatches the consistency check reports, on two real engines that are filled separately."""
 
-import asyncio
 import time
 
 import pytest
 
 from azimuth.cluster.runtime.consistency import compare
-from azimuth.cluster.runtime.consistency.compare import Comparison, Mismatch, Readings
-from azimuth.cluster.runtime.consistency.engine_reads import comparable, is_allowed
+from azimuth.cluster.runtime.consistency.compare import Mismatch
+from azimuth.cluster.runtime.consistency.engine_reads import is_allowed
+from azimuth.cluster.value_types.table import WINDOW_ELEMENTS_MAX
+from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 MANY = [f"element{number}" for number in range(300)]
@@ -15,54 +16,6 @@ PAIRS = " ".join(f"{number} {name}" for number, name in enumerate(MANY))
 FAR = 4_102_444_800_000  # the year 2100, in ms
 GROUP = "XADD k 1-1 f v; XADD k 2-1 f v; XGROUP CREATE k g 0"
 BACKLOG = "; ".join(f"XADD k {number}-1 f v" for number in range(1, 300))
-
-
-class TwoEngines:
-    """`Members` over two idle engines, which are therefore at the same offset."""
-
-    primary = "primary"
-    has_field_expiry = True
-    has_modules = False
-
-    def __init__(self, ours, theirs):
-        self.ours, self.theirs = ours, theirs
-        self.commands = []
-        self.before_recheck = lambda: None
-
-    def fill(self, ours, theirs):
-        for connection, script in ((self.ours, ours), (self.theirs, theirs)):
-            for line in filter(str.strip, f"SELECT 0; {script}".split(";")):
-                reply = connection.call(*line.encode().split())
-                assert not isinstance(reply, Exception), (line, reply)
-
-    def run(self, connection, database, commands):
-        self.commands += commands
-        connection.call(b"SELECT", b"%d" % database)
-        return [connection.call(*words) for words in commands]
-
-    async def read_primary(self, database, commands):
-        return self.run(self.ours, database, commands)
-
-    async def read_all(self, database, commands):
-        assert all(map(is_allowed, commands))
-        ours, theirs = (self.run(each, database, commands) for each in (self.ours, self.theirs))
-        return Readings(await comparable(commands, ours), {"replica": await comparable(commands, theirs)})
-
-    async def scan_replica(self, replica, database, cursor):
-        return self.run(self.theirs, database, [(b"SCAN", cursor)])[0]
-
-    async def wait_before_recheck(self):
-        self.before_recheck()
-
-    def mismatches(self, on_demand=True):
-        found = {}
-
-        def on_key(database, key, mismatch):
-            if mismatch is not None:
-                found[database, key.decode()] = mismatch.what
-
-        asyncio.run(Comparison(self, on_key, on_demand=on_demand).compare_databases([0, 1]))
-        return found
 
 
 @pytest.fixture(scope="module")
@@ -176,7 +129,7 @@ def test_a_large_value_is_never_digested_or_read_in_one_command(engines):
     assert engines.mismatches() == {}
     assert not [words for words in engines.commands if words[0] == b"DEBUG"]
     spans = [int(words[3]) - int(words[2]) + 1 for words in engines.commands if words[0] == b"LRANGE"]
-    assert max(spans) <= compare.WINDOW_ELEMENTS_MAX and sum(spans) >= 2 * 50_000
+    assert max(spans) <= WINDOW_ELEMENTS_MAX and sum(spans) >= 2 * 50_000
 
 
 def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):

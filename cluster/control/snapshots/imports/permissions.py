@@ -22,7 +22,11 @@ from azimuth.cluster.control.snapshots.restore.key_writer import (
     printable,
     publish_command,
 )
-from azimuth.cluster.control.snapshots.restore.large_values import parts
+from azimuth.cluster.control.snapshots.restore.large_values import (
+    is_written_as_payload,
+    read_windows,
+    write_commands,
+)
 from azimuth.cluster.control.snapshots.restore.shard_link import Command, Login, ask_raw
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch
 from azimuth.cluster.errors import ConfigError, NoPermission
@@ -133,6 +137,9 @@ class PermissionCheck:
 def _commands_of_large(source: Scratch, key: bytes, expire_ms: int) -> Iterator[Sequence[Command]]:
     """Yield the commands that write a large value in parts, and then those that read it back."""
     name = name_beside(key)
-    yield from (part.writes for part in parts(source.client, key, name))
+    yield from write_commands(source.client, key, name)
     yield [publish_command(name, key, expire_ms)]
-    yield from (part.reads for part in parts(source.client, key, name))
+    if is_written_as_payload(source.client, key):
+        yield [("DUMP", key)]
+    else:
+        yield from ([tuple(words) for words in it.commands] for it in read_windows(source.client, key))

@@ -24,7 +24,12 @@ from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.restore import undo
 from azimuth.cluster.control.snapshots.restore.batches import Batch
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
-from azimuth.cluster.control.snapshots.restore.large_values import is_module_value, parts
+from azimuth.cluster.control.snapshots.restore.large_values import (
+    is_written_as_payload,
+    read_original,
+    read_windows,
+    write_commands,
+)
 from azimuth.cluster.control.snapshots.restore.shard_link import (
     IN_DOUBT,
     PAUSE_S,
@@ -41,6 +46,7 @@ from azimuth.cluster.runtime.valkey.modules import locate_modules
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
+from azimuth.cluster.value_types.comparison import Window
 
 STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches per shard
@@ -305,10 +311,8 @@ class Target:
         places = {at for at, value in enumerate(batch.values) if found[at] != value}
         dumps = [at for at in places if batch.is_dumped and isinstance(found[at], bytes)]
         if dumps and self.scratch is not None:
-            digests = self.scratch.meanings([it for at in dumps for it in (batch.values[at], found[at])])
-            places -= {
-                at for at, ours, its in zip(dumps, digests[::2], digests[1::2], strict=True) if ours == its
-            }
+            are_equal = self.scratch.compare_payloads([(batch.values[at], found[at]) for at in dumps])
+            places -= set(itertools.compress(dumps, are_equal))
         return sorted(places)
 
     def write_large(self, client: Any, key: bytes, expire_ms: int) -> int:
@@ -324,10 +328,10 @@ class Target:
         self._unfinished[shard] = name
         if self.undoes:
             self.disk_space.note_written([key])
-        for part in parts(client, key, name):
-            written = sum(len(word) for words in part.writes for word in words if isinstance(word, bytes))
+        for writes in write_commands(client, key, name):
+            written = sum(len(word) for words in writes for word in words if isinstance(word, bytes))
             self.disk_space.check(written)
-            self._threads[shard].submit(self._write_part, shard, part.writes).result()
+            self._threads[shard].submit(self._write_part, shard, writes).result()
             size += written
         self._threads[shard].submit(self._publish, shard, name, key, expire_ms).result()
         return size
@@ -365,20 +369,22 @@ class Target:
         """Return whether the large value of `key` was restored correctly. The original value is read through
         `client`."""
         link, thread = self._links[self.owner(key)], self._threads[self.owner(key)]
-        if is_module_value(client, key):
+        if is_written_as_payload(client, key):
             batch = Batch(self.owner(key), [key], [client.dump(key)], [], is_dumped=True)
             return not thread.submit(self._lacking, batch).result()
 
-        def is_same(reads: Sequence[Words]) -> bool:
+        def is_same(window: Window) -> bool:
             # Repeat while the original changes, which it does when hash fields expire.
-            previous = None
-            while (original := [client.execute_command(*words) for words in reads]) != previous:
-                if original == list(thread.submit(link.run, reads).result()):
+            commands, previous = [tuple(words) for words in window.commands], None
+            while (original := read_original(client, commands)) != previous:
+                replies = thread.submit(link.run, commands, raw=True).result()
+                restored = [None if isinstance(reply, Exception) else reply for reply in replies]
+                if not window.differs(original, restored, round(time.time() * 1000)):
                     return True
                 previous = original
             return False
 
-        return all(is_same(part.reads) for part in parts(client, key, b""))
+        return all(map(is_same, read_windows(client, key)))
 
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
         """Record that `shard` was restored from a whole data file.

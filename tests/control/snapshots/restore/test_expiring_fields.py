@@ -7,7 +7,7 @@ import time
 import pytest
 
 from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.restore import large_values, run, shard_link
+from azimuth.cluster.control.snapshots.restore import run, shard_link
 from azimuth.cluster.rdb.payload import last_field_expiry
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.control.snapshots.conftest import fake_launcher, use_as_cluster
@@ -104,20 +104,20 @@ def test_missing_hash_is_an_error_if_a_field_has_not_expired(
 def test_field_that_expires_while_its_hash_is_read_in_parts_is_not_restored(
     source, cluster, tmp_path, monkeypatch
 ):
-    expiries = large_values._expiries
+    write_large = run.Target.write_large
 
-    def expire_first(client, key, fields):
+    def expire_first(target, client, key, expire_ms):
         expire_now(client, key, b"field-7")
-        return expiries(client, key, fields)
+        return write_large(target, client, key, expire_ms)
 
-    monkeypatch.setattr(large_values, "_expiries", expire_first)
+    monkeypatch.setattr(run.Target, "write_large", expire_first)
     restore(source, tmp_path, 300)
     assert cluster.client.hgetall("hash") == {name: FIELDS[name] for name in FIELDS.keys() - {b"field-7"}}
 
 
 def test_fields_may_keep_expiring_while_a_large_hash_is_verified(source, cluster, tmp_path, monkeypatch):
     cluster.client.hset("hash", mapping=FIELDS)
-    expiring, ask = list(FIELDS)[:5], shard_link._ask
+    expiring, ask = list(FIELDS)[:5], shard_link.ask_raw
 
     def expire_and_ask(client, commands):
         if expiring:
@@ -126,7 +126,7 @@ def test_fields_may_keep_expiring_while_a_large_hash_is_verified(source, cluster
                 expire_now(server.client, "hash", field)
         return ask(client, commands)
 
-    monkeypatch.setattr(shard_link, "_ask", expire_and_ask)
+    monkeypatch.setattr(shard_link, "ask_raw", expire_and_ask)
     with run.Target(fake_launcher(tmp_path, tmp_path)) as target:
         assert target.holds_large(source.client, b"hash")
         assert not expiring
