@@ -1,6 +1,7 @@
-"""The project's basic types. They have no behaviour."""
+"""The project's basic types, which every layer may use."""
 
-from typing import NewType, Protocol
+from collections.abc import Callable
+from typing import Generic, NewType, ParamSpec, Protocol
 
 NodeId = NewType("NodeId", str)  # "0001-002"
 ShardId = NewType("ShardId", str)  # "0001"
@@ -37,3 +38,24 @@ class NullLog:
     def info(self, event: str, **fields: object) -> None: ...
     def warning(self, event: str, **fields: object) -> None: ...
     def error(self, event: str, **fields: object) -> None: ...
+
+
+P = ParamSpec("P")
+
+
+class Subscribers(Generic[P]):
+    """The callbacks for an event that any number of objects, or none, may want to receive. An object that
+    cannot work without a callback takes it in its constructor instead."""
+
+    __slots__ = ("_callbacks",)
+
+    def __init__(self) -> None:
+        self._callbacks: list[Callable[P, object]] = []
+
+    def add(self, callback: Callable[P, object]) -> None:
+        self._callbacks.append(callback)
+
+    def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call the callbacks in the order in which they were added."""
+        for callback in self._callbacks:
+            callback(*args, **kwargs)

@@ -97,7 +97,7 @@ class RaftNode(RaftState):
         self.reclaim: Callable[[], None] | None = (
             None  # set during a handoff (native_handoff.py): reclaims the log from the native path
         )
-        self.native_lease_until_us: Callable[[], int] = lambda: 0  # the lease expiry during a handoff
+        self.native_lease_until_us: Callable[[], int] | None = None  # the lease expiry during a handoff
         self.leader_commit_index = Index(0)  # highest received from any leader since this process started
         self._elections = Elections(self, self._become_leader, self._become_follower)
         self._leadership: Leadership | None = None  # set while this member is the leader
@@ -213,7 +213,10 @@ class RaftNode(RaftState):
         starting a transfer ends the lease earlier."""
         if self._leadership is None:
             return 0
-        return self._leadership.lease_until_us() if self.reclaim is None else self.native_lease_until_us()
+        if self.reclaim is None:
+            return self._leadership.lease_until_us()
+        assert self.native_lease_until_us is not None, "a handoff sets both callbacks"
+        return self.native_lease_until_us()
 
     def read_round(self) -> int:
         """Start a ReadIndex check, in which a quorum confirms that this member is still the leader (Raft

@@ -1,6 +1,6 @@
 """A client's output: writes to its socket, and disconnects a subscriber that does not read."""
 
-from collections.abc import Callable
+from abc import ABC, abstractmethod
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.engine.memory_meter import MemoryMeter
@@ -16,6 +16,18 @@ class SendProgress(NamedTuple):
     unsent: int
 
 
+class SocketTransport(ABC):
+    """The additional operations of a `Transport` that writes to a real socket."""
+
+    @abstractmethod
+    def send_progress(self, written: int) -> SendProgress:
+        """Return how much output has been sent. `written` is the number of bytes that the session wrote."""
+
+    @abstractmethod
+    def cork(self, corked: bool) -> None:
+        """Begin or stop delaying output, so that the last reply is sent together with the close."""
+
+
 class Output:
     """The sending side of a client's connection. It counts the bytes that the client has not read."""
 
@@ -25,12 +37,7 @@ class Output:
         self.unread_bytes = 0  # written since the backpressure began
         self.is_backpressured = False
         self.overflowed = False  # the client was disconnected for not reading push messages
-        # Replaced by an I/O layer that knows how much of the output has been sent.
-        self.send_progress: Callable[[], SendProgress] = lambda: SendProgress(
-            self.bytes_out - self.unread_bytes, self.unread_bytes
-        )
-        # Replaced by an I/O layer that can delay output, so that the last reply is sent with the close.
-        self.cork: Callable[[bool], None] = lambda corked: None
+        self._socket = transport if isinstance(transport, SocketTransport) else None
         self._transport = transport
         self._unread_push_bytes = 0
 
@@ -40,6 +47,16 @@ class Output:
         if self.is_backpressured:
             self.unread_bytes += len(data)
         self.memory.add(len(data))
+
+    def send_progress(self) -> SendProgress:
+        """Return how much output has been sent. Without a socket, only backpressure shows unsent bytes."""
+        if self._socket is not None:
+            return self._socket.send_progress(self.bytes_out)
+        return SendProgress(self.bytes_out - self.unread_bytes, self.unread_bytes)
+
+    def cork(self, corked: bool) -> None:
+        if self._socket is not None:
+            self._socket.cork(corked)
 
     def admit_push(self, size: int) -> bool:
         """Count a push message of `size` bytes against the limit for a client that does not read. Returns

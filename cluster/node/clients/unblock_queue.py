@@ -25,7 +25,7 @@ class UnblockQueue:
         self._lane = lane
         self._on_progress = on_progress
         self._queue: deque[Session] = deque()
-        self._is_wanted: Callable[[Session], bool] = lambda session: False
+        self._is_wanted: Callable[[Session], bool] | None = None  # of the current run
 
     @property
     def is_busy(self) -> bool:
@@ -49,6 +49,7 @@ class UnblockQueue:
         self._queue.clear()
 
     def _send_batch(self) -> None:
+        assert self._is_wanted is not None, "a run has started"
         sent = 0
         while self._queue and sent < BATCH_CLIENTS_MAX:
             session = self._queue.popleft()

@@ -6,7 +6,7 @@ from typing import cast
 from azimuth.cluster.errors import (
     ReplyError,
 )
-from azimuth.cluster.front.session.output import SendProgress
+from azimuth.cluster.front.session.output import SendProgress, SocketTransport
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.runtime.net.listener import cork
@@ -14,7 +14,7 @@ from azimuth.cluster.runtime.net.listener import cork
 WRITE_HIGH_WATER = 1 << 20
 
 
-class ClientConnection(asyncio.Protocol):
+class ClientConnection(asyncio.Protocol, SocketTransport):
     """A client's TCP connection on asyncio. It passes input to the client's session and sends the session's
     replies."""
 
@@ -34,18 +34,15 @@ class ClientConnection(asyncio.Protocol):
         except ReplyError as error:
             transport.write(error.resp())
             transport.close()
-            return
-        self._session.output.cork = self._cork
-        self._session.output.send_progress = self._send_progress
 
-    def _cork(self, corked: bool) -> None:
+    def cork(self, corked: bool) -> None:
         if self._transport is not None and not self._transport.is_closing():
             cork(self._transport.get_extra_info("socket").fileno(), corked)
 
-    def _send_progress(self) -> SendProgress:
-        assert self._transport is not None and self._session is not None
+    def send_progress(self, written: int) -> SendProgress:
+        assert self._transport is not None
         unsent = self._transport.get_write_buffer_size()
-        return SendProgress(self._session.output.bytes_out - unsent, unsent)
+        return SendProgress(written - unsent, unsent)
 
     def data_received(self, data: bytes) -> None:
         if self._session is not None:

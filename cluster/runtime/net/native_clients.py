@@ -24,7 +24,7 @@ from azimuth.cluster.front.engine.native_path import (
     lost_replies,
 )
 from azimuth.cluster.front.session.host import Transport
-from azimuth.cluster.front.session.output import SendProgress
+from azimuth.cluster.front.session.output import SendProgress, SocketTransport
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.runtime.net.listener import ACCEPTED_A_ROUND, cork
 from azimuth.cluster.runtime.net.multiplexing import ThreadedUpstreams
@@ -175,7 +175,7 @@ class ThreadedNativePath(NativePath):
         self.core.close(number)
 
 
-class ThreadClient:
+class ThreadClient(SocketTransport):
     """The Python transport for a client connection whose socket is managed by the C extension's thread."""
 
     def __init__(
@@ -191,6 +191,7 @@ class ThreadClient:
         self._native_path = native_path
         self._core = native_path.core
         self._number = number
+        self._descriptor = -1  # until `begin`
         self._close_session = close_session
         self.session: Session | None = None
         self._is_handed_off = False  # the Python session already has the client
@@ -202,14 +203,19 @@ class ThreadClient:
         self._drain_interval_s = DRAIN_INTERVAL_S
         self._next_drain_s = 0.0
 
+    def send_progress(self, written: int) -> SendProgress:
+        return SendProgress(*self._core.send_progress(self._number))
+
+    def cork(self, corked: bool) -> None:
+        cork(self._descriptor, corked)
+
     def begin(self, open_session: Callable[[Transport], Session], first: bytes, descriptor: int) -> None:
         """Create the client's session with `open_session`, and pass it the bytes already received (`first`).
         `descriptor` is the client's socket, which the C extension keeps open until the session ends."""
+        self._descriptor = descriptor
         try:
             self.session = open_session(self)
             self.session.native.client_id = self._number
-            self.session.output.cork = partial(cork, descriptor)
-            self.session.output.send_progress = lambda: SendProgress(*self._core.send_progress(self._number))
         except ReplyError as error:
             self.write(error.resp())
             self.close()

@@ -122,7 +122,7 @@ class Export:
         self._proposed = False
         self._number = 0
         self._request: MoveRequest | None = None  # the unanswered request
-        self._on_answer: Callable[[], None] = lambda: None
+        self._on_answer: Callable[[], None] | None = None
         self._resend_us = 0
         self._until_us = self._host.now_us() + OFFER_US
         self._ask(MoveOffer(slots), self._find)
@@ -158,6 +158,7 @@ class Export:
         if answer.error and self.phase in (Phase.OFFER, Phase.COPY):
             self.give_up(f"shard {self.to}: {answer.error}")
         else:
+            assert self._on_answer is not None, "a request was sent"
             self._on_answer()
 
     def on_tick(self) -> None:

@@ -122,7 +122,7 @@ class SimArchive:
         setup = ArchiveSetup(partial(self._open_worker, process), self.retention_ms, self.policy)
         node.inner.archiver.configure(setup)
         if (engine := node.engine) is not None:
-            engine.on_executed = partial(self._on_executed, process, node)
+            engine.on_executed.add(partial(self._on_executed, process, node))
         return node
 
     def _open_worker(self, process: SimProcess) -> SimWorker:

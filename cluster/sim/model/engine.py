@@ -50,7 +50,7 @@ from azimuth.cluster.sim.model.lane import ModelLane
 from azimuth.cluster.sim.model.parser import CommandReader, cut_whole, pack
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, encode
 from azimuth.cluster.sim.model.snapshot import SnapshotFiles
-from azimuth.cluster.types import Clock, Offset
+from azimuth.cluster.types import Clock, Offset, Subscribers
 
 MODEL_VERSION, NEWER_VERSION = "model 9.1", "model 9.2"
 FEED_BYTES_MAX = 4 * 1024 * 1024
@@ -100,7 +100,7 @@ class ModelEngine:
         self.parameters: dict[bytes, bytes] = {}
         self.import_mode = False
         # Gets the effects of each command or transaction and the offset after them, for checkers
-        self.on_executed: Callable[[Offset, bytes], None] = lambda end, effects: None
+        self.on_executed = Subscribers[[Offset, bytes]]()
         self._version = version
         self._is_newer = version == NEWER_VERSION
         self._clock = clock
@@ -129,7 +129,7 @@ class ModelEngine:
     def _reset(self) -> None:
         """Discard all data and the replication offset."""
         self._db = Keyspace(self._choose)
-        self._db.on_touched = self._on_touched
+        self._db.on_touched.add(self._on_touched)
         self._db.newer = self._is_newer
         self._offset = EMPTY_STREAM
         self._fed = False  # has a position in the stream
@@ -422,7 +422,7 @@ class ModelEngine:
             return
         stream, self._stream_database = as_stream(effects, self._stream_database, newer=self._is_newer)
         self._offset = Offset(self._offset + len(stream))
-        self.on_executed(self._offset, stream)
+        self.on_executed.notify(self._offset, stream)
         self._write_tap(stream)
 
     def replicate(self, argv: Sequence[bytes]) -> None:

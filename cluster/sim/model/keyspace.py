@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from azimuth.cluster.sim.model.replies import Refused, Reply
+from azimuth.cluster.types import Subscribers
 
 
 class SetValue(dict[bytes, None]):
@@ -69,7 +70,7 @@ class Keyspace:
         self.changes = 0
         self.rewrite: Sequence[bytes] | None = None
         self.choose = choose  # (members, count) -> the members that SPOP removes
-        self.on_touched: Callable[[bytes], None] = lambda key: None  # for WATCH
+        self.on_touched = Subscribers[[bytes]]()  # for WATCH
 
     def select(self, database: int) -> None:
         if database != self.database:
@@ -144,12 +145,12 @@ class Keyspace:
         """Record that `key` has changed, so that the running command is replicated and clients that WATCH the
         key are notified."""
         self.changes += 1
-        self.on_touched(key)
+        self.on_touched.notify(key)
 
     def _remove(self, key: bytes) -> None:
         del self.data[key]
         self.expires.pop(key, None)
-        self.on_touched(key)
+        self.on_touched.notify(key)
 
     def already_past(self, when_ms: int) -> bool:
         return when_ms <= self.now_ms and self.primary and not self.import_mode
@@ -159,7 +160,7 @@ class Keyspace:
         self.data.clear()
         self.expires.clear()
         for key in keys:
-            self.on_touched(key)
+            self.on_touched.notify(key)
 
 
 # ---------------------------------------------------------------- numbers
