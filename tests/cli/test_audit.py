@@ -21,7 +21,7 @@ from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.types import Az
-from tests.cli.test_cli import azimuth
+from tests.cli.in_process import azimuth
 from tests.support.topologies import make_topology
 
 

@@ -1,46 +1,26 @@
 """The command line as a user sees it: help with examples, one-line errors, exit codes, and no tracebacks."""
 
-import io
 import json
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import chdir, nullcontext, redirect_stderr, redirect_stdout, suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import click
 import pytest
 from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
-from azimuth.cli.main import Ending, run_command
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.status import judge
 from azimuth.cluster.control.local.up import UpOptions, plan, up
+from tests.cli.in_process import azimuth
 from tests.support.launcher_fixtures import FAKE_NODE, MakeLauncher
 from tests.support.programs import AZIMUTH
 from tests.support.waiting import DEADLINE_S
-
-
-def azimuth(*arguments: str, cwd: Path | None = None) -> "subprocess.CompletedProcess[str]":
-    """Run a command as `main` does, but in this process, because starting a new one would take longer than
-    the command."""
-    environment = {"COLUMNS": "200", "TERM": "dumb", "AZIMUTH_DIR": ""}
-    stdout, stderr = io.StringIO(), io.StringIO()
-    with (
-        open(os.devnull, encoding="utf-8") as nobody,
-        patch.object(sys, "argv", ["azimuth", *arguments]),
-        patch.object(sys, "stdin", nobody),
-        patch.dict(os.environ, environment),
-        chdir(cwd or Path.cwd()),
-        redirect_stdout(stdout),
-        redirect_stderr(stderr),
-    ):
-        code = run_command(Ending())
-    return subprocess.CompletedProcess(arguments, code, stdout.getvalue(), stderr.getvalue())
 
 
 def commands(group: click.Group, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:

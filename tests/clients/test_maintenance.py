@@ -19,8 +19,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import kill_families
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from tests.clients.watching import Writer, check, ioredis_writer, key_in, print_summary, python_writer
-from tests.e2e.working import azimuth, said
-from tests.support.programs import AZIMUTH
+from tests.support.programs import AZIMUTH, azimuth_json, run_azimuth
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -97,7 +96,7 @@ def test_planned_operations_cause_no_client_errors(
     cluster: AzimuthCluster, writers: dict[str, Writer]
 ) -> None:
     for words in PLANNED:
-        said(azimuth(cluster, *words))
+        azimuth_json(cluster, *words)
         go_on(writers, f"after `{' '.join(words)}`")
     assert judge(cluster, writers) == {name: {} for name in writers}
 
@@ -114,7 +113,7 @@ def test_zone_loss_during_planned_operations_loses_no_acknowledged_write(
 def lose_a_zone_during(cluster: AzimuthCluster, words: Words) -> None:
     """Start the command `words`, kill a primary's zone while it runs, restart the zone, and repeat the
     command until it succeeds."""
-    primary = said(azimuth(cluster, "status"))["shards"][0]["primary"]
+    primary = azimuth_json(cluster, "status")["shards"][0]["primary"]
     before = happened(cluster)
     argv = [*AZIMUTH, *words, "--dir", str(cluster.directory)]
     with subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as begun:
@@ -122,9 +121,11 @@ def lose_a_zone_during(cluster: AzimuthCluster, words: Words) -> None:
         launcher = Launcher(cluster.directory)
         zone = launcher.nodes_of_az(launcher.node(primary).az)
         kill_families([ref for node, ref in launcher.running().items() if node in zone])
-    wait_until(lambda: azimuth(cluster, "up").returncode == 0, "the zone is back")
+    wait_until(lambda: run_azimuth(cluster, "up", "--json").returncode == 0, "the zone is back")
     if begun.returncode:
-        wait_until(lambda: azimuth(cluster, *words).returncode == 0, f"`{' '.join(words)}` is done")
+        wait_until(
+            lambda: run_azimuth(cluster, *words, "--json").returncode == 0, f"`{' '.join(words)}` is done"
+        )
 
 
 def happened(cluster: AzimuthCluster) -> int:

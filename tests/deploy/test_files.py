@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -11,18 +10,7 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.operations import placement
 from tests.deploy.kubernetes.tools import needs, program
-from tests.support.selection import needs_tool
-
-DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
-TOOLS = Path(sys.executable).parent
-
-
-def check(*argv: str | Path) -> str:
-    if shutil.which(argv[0]) is None:
-        pytest.skip(needs_tool(Path(argv[0]).name))
-    done = subprocess.run(argv, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+from tests.deploy.tools import DEPLOY, TOOLS, check
 
 
 def test_containerfile_passes_hadolint() -> None:

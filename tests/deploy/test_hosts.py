@@ -4,10 +4,7 @@ import base64
 import json
 import os
 import subprocess
-import tempfile
-from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,103 +12,18 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from azimuth.cluster.control.local.processes import identify, kill_families
-from azimuth.cluster.live.faults.netns import NetnsNetwork
-from azimuth.cluster.live.fixture_cluster import connect
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import Az
-from tests.deploy.remote import command_of_unit, install_tools, make_host
-from tests.deploy.test_files import DEPLOY, TOOLS, check
-from tests.e2e.working import Worker
-from tests.live.faults.test_netns import AZS, needs_root
+from tests.deploy.remote import command_of_unit
+from tests.deploy.simulated_hosts import AZIMUTH, Hosts
+from tests.deploy.tools import DEPLOY, check
+from tests.live.faults.namespaces import AZS, needs_root
+from tests.support.checked_load import CheckedLoad
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, needs_root]
-
-AZIMUTH = TOOLS / "azimuth"
-PASSWORD = "a password of sixteen"
-
-
-class Hosts:
-    """Three simulated hosts and the operator's shell, whose `ssh` and `scp` come from remote.py."""
-
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.network = NetnsNetwork(AZS)
-        self.environment = {**os.environ, "PATH": f"{directory / 'bin'}:{os.environ['PATH']}"}
-
-    def install(self, *options: str) -> None:
-        """Install a cluster as the operations manual describes. Restored data is deliberately not copied to
-        the first host."""
-        self.network.create()
-        places = [f"{az}={self.network.address(az)}" for az in AZS]
-        words = [AZIMUTH, "node", "plan", *places, "--out", self.directory, *options, "--json"]
-        plan = json.loads(subprocess.check_output(words))
-        install_tools(self.directory)
-        for az in AZS:
-            host = self.network.address(az)
-            make_host(self.directory / host, self.network.argv(az, []))
-            self.type(f"scp -r {self.directory}/hosts/{host} root@{host}:/etc/azimuth")
-            if plan["data"] and az != AZS[0]:
-                self.type(f"scp -r {plan['data'][host]} root@{host}:/var/lib/azimuth")
-            self.type(f"ssh root@{host} '{plan['then']}'")
-        self.azimuth("status", "--wait")
-        (self.directory / "password").write_text(PASSWORD)
-        self.azimuth("user", "create", "admin", "--password-file", str(self.directory / "password"))
-
-    def type(self, line: str) -> None:
-        subprocess.run(line, shell=True, env=self.environment, check=True)
-
-    def azimuth(self, *words: str) -> Any:
-        """Run an `azimuth` command, execute each shell command that it prints for the operator, and return
-        its JSON output."""
-        argv, stderr_text = [str(AZIMUTH), *words, "--dir", str(self.directory), "--json"], ""
-        pipe = subprocess.PIPE
-        with subprocess.Popen(argv, env=self.environment, stdout=pipe, stderr=pipe, text=True) as command:
-            assert command.stdout is not None and command.stderr is not None
-            try:
-                for line in command.stderr:
-                    stderr_text += line
-                    if line.startswith(("    ssh ", "    scp ")):
-                        self.type(line)
-                assert command.wait() == 0, stderr_text
-            finally:
-                command.kill()
-            done = json.load(command.stdout)
-        for line in done.get("then", ()):
-            self.type(line)
-        return done
-
-    def is_ready(self, az: Az) -> bool:
-        probe = ["azimuth", "node", "ready", "--config", "/etc/azimuth/cluster.toml"]
-        assert f"[CMD, {', '.join(probe)}]" in (DEPLOY / "compose" / "compose.yaml").read_text()
-        argv = ["ssh", f"root@{self.network.address(az)}", str(AZIMUTH), *probe[1:]]
-        return subprocess.run(argv, env=self.environment, capture_output=True).returncode == 0
-
-    def pids(self) -> dict[str, int]:
-        """Return the pid of each running systemd unit, keyed by node id."""
-        return {
-            it.stem.removeprefix("azimuth-"): int(it.read_text()) for it in self.directory.glob("*/*.pid")
-        }
-
-    def login(self) -> dict[str, Any]:
-        authority = str(self.directory / "tls" / "ca.crt")
-        return {"username": "admin", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
-
-    def client(self) -> Any:
-        return connect([(self.network.address(az), 7001) for az in AZS], **self.login())
-
-    def close(self) -> None:
-        kill_families([ref for ref in map(identify, self.pids().values()) if ref is not None])
-        self.network.close()
-
-
-@pytest.fixture
-def bare_hosts() -> Iterator[Hosts]:
-    with tempfile.TemporaryDirectory(prefix="azhosts-") as name, closing(Hosts(Path(name, "c"))) as made:
-        yield made
 
 
 @pytest.fixture
@@ -156,16 +68,16 @@ def test_container_and_systemd_unit_run_the_same_command() -> None:
 @pytest.mark.feature("operate/hosts")
 def test_three_hosts_serve_and_restart_one_by_one_without_an_error(hosts: Hosts) -> None:
     with hosts.client() as client:
-        with Worker(client) as worker:
+        with CheckedLoad.through(client) as writes:
             for node in load(hosts.directory / "cluster.toml").topology.nodes:
-                worker.go_on()
+                writes.wait_for_progress()
                 hosts.type(f"ssh root@{node.host} systemctl stop azimuth-{node.id}")
                 assert not hosts.is_ready(node.az)
-                worker.go_on()
+                writes.wait_for_progress()
                 hosts.type(f"ssh root@{node.host} systemctl start azimuth-{node.id}")
                 # Called within this iteration
                 wait_until(lambda: hosts.is_ready(node.az), "it is ready again")  # noqa: B023
-        worker.check(client)
+        writes.verify(client)
     check_networks(hosts, AZS[0], **hosts.login())
 
 
@@ -174,7 +86,7 @@ def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts:
         """Run an `azimuth` command, check that all hosts have the new configuration, and return the number of
         nodes."""
         hosts.azimuth(*words)
-        worker.go_on()
+        writes.wait_for_progress()
         described = load(hosts.directory / "cluster.toml")
         assert hosts.pids().keys() == {node.id for node in described.topology.nodes}
         for node in described.topology.nodes:
@@ -184,7 +96,7 @@ def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts:
 
     restart = "ssh root@{host} systemctl restart azimuth-{node}"
     with hosts.client() as client:
-        with Worker(client) as worker:
+        with CheckedLoad.through(client) as writes:
             assert change("replica", "add", "0001") == 5
             before, primary = hosts.pids(), hosts.azimuth("status")["shards"][0]["primary"]
             with pytest.raises(AssertionError, match="failed: exit code 1"):
@@ -194,7 +106,7 @@ def test_hosts_get_replicas_an_upgrade_and_a_replacement_without_an_error(hosts:
             assert [change("replica", what, "0001") for what in ("remove", "remove", "add")] == [3, 3, 3]
             old = load(hosts.directory / "cluster.toml").topology.nodes[0]
             assert change("node", "replace", old.id, "--host", old.host) == 3
-        worker.check(client)
+        writes.verify(client)
 
 
 def check_networks(hosts: Hosts, az: Az, **login: Any) -> None:

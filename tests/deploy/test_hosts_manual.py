@@ -26,7 +26,7 @@ from azimuth.cluster.live.faults.netns import CLIENTS
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import SLOT_COUNT, Az
 from tests.deploy.remote import write_script
-from tests.live.faults.test_netns import needs_root
+from tests.live.faults.namespaces import needs_root
 from tests.support import port_mapping
 from tests.support.checked_load import CheckedLoad
 from tests.support.hosts_operator import Operator, sections
@@ -228,7 +228,7 @@ def test_life_of_a_cluster_loses_no_write_and_reports_no_false_success(stack: Ex
             anonymous.ping()
 
     addresses = [node.client_address for node in cluster.nodes.values()]
-    with CheckedLoad(addresses, ca=cluster.ca, **cluster.login) as writes:
+    with CheckedLoad.to(addresses, ca=cluster.ca, **cluster.login) as writes:
         for title, check in CHECKS.items():
             writes.wait_for_progress()
             if title == "Lose a host":
@@ -259,7 +259,7 @@ def test_cluster_behind_port_mappings_gives_clients_only_announced_addresses(sta
     gateways = {operator.addresses[gateway] for gateway in GATEWAYS}
     assert {node.client_address for node in cluster.nodes.values()} == {(it, 6379) for it in gateways}
 
-    with CheckedLoad([(min(gateways), 6379)], ca=cluster.ca, **cluster.login) as writes:
+    with CheckedLoad.to([(min(gateways), 6379)], ca=cluster.ca, **cluster.login) as writes:
         writes.wait_for_progress()
         # The first shard's nodes learn the new announced addresses from the new nodes themselves.
         operator.follow("Add a shard")
@@ -268,7 +268,9 @@ def test_cluster_behind_port_mappings_gives_clients_only_announced_addresses(sta
         writes.wait_for_progress()
         writes.verify()
     announced = {(gateway, port) for gateway in gateways for port in (6379, 6380)}
-    assert {6379, 6380} == {port for _, port in writes.redirected_to} and writes.redirected_to <= announced
+    assert {6379, 6380} == {
+        port for _, port in writes.client.redirected_to
+    } and writes.client.redirected_to <= announced
     cluster.check_layout(["0001-001", "0001-002", "0001-003", "0002-001", "0002-002", "0002-003"])
     for command in ("CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "INFO replication", "ROLE"):
         for reply in map(str, cluster.ask_each(*command.split())):

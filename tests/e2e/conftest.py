@@ -1,32 +1,26 @@
 """Fixtures that start real clusters and always shut them down."""
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from tests.deploy.simulated_hosts import bare_hosts
+from tests.e2e.migration_fixtures import sharded, standing_sharded
+from tests.support.cluster_fixtures import make_cluster
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
-__all__ = ["DEADLINE_S", "NO_RETRY", "RunningCluster", "wait_until"]
-
-
-@pytest.fixture
-def make_cluster() -> Iterator[Callable[..., RunningCluster]]:
-    """Yield a function that starts a cluster over three AZs, as in `make_cluster(shards=1)`. Several may run
-    at once."""
-    made: list[RunningCluster] = []
-    with TemporaryClusters() as temporary, ExitStack() as undo:
-
-        def make(**options: Any) -> RunningCluster:
-            made.append(RunningCluster(temporary.launcher(str(len(made)))))
-            undo.callback(made[-1].close)
-            made[-1].up(**options)
-            return made[-1]
-
-        yield make
+__all__ = [
+    "DEADLINE_S",
+    "NO_RETRY",
+    "RunningCluster",
+    "bare_hosts",
+    "make_cluster",
+    "sharded",
+    "standing_sharded",
+    "wait_until",
+]
 
 
 @pytest.fixture(scope="package")

@@ -27,11 +27,12 @@ from azimuth.cluster.control import certificates
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.e2e.sabotage import crash_engine, write_on_replica_only
-from tests.support.programs import AZIMUTH, free_port, run_azimuth
+from tests.support.programs import AZIMUTH, azimuth, free_port
+from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
+from tests.support.waiting import wait_until
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PROGRAMS = ("prometheus", "promtool", "prometheus-alertmanager")
@@ -194,10 +195,6 @@ def end_certificates(cluster: RunningCluster) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "LEAF_DAYS", 7)
         certificates.ensure_certificates(launcher.directory / "tls", launcher.topology, renew=True)
-
-
-def azimuth(cluster: RunningCluster, *words: str) -> None:
-    run_azimuth(cluster.launcher.directory, *words).check_returncode()
 
 
 def a_replica(cluster: RunningCluster) -> NodeId:

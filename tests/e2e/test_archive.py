@@ -2,8 +2,7 @@
 
 import json
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -12,51 +11,18 @@ import redis
 
 from azimuth.cluster.control.archive.times import parse_time, time_text
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.monitoring.events import read_history
-from tests.e2e.conftest import RunningCluster, wait_until
+from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support import modules
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth, run_azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 MakeCluster = Callable[..., RunningCluster]
 LIBRARY = (
     "#!lua name=lib\nredis.register_function('run', function(keys, args) return redis.call(args[1]) end)"
 )
-
-
-def azimuth(directory: Path, *words: str) -> str:
-    done = run_azimuth(directory, *words)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-def pass_a_second() -> str:
-    """Wait until a whole second lies safely between the writes before and after this call, and return it."""
-    second = int(time.time() + 1.5)
-    wait_until(lambda: time.time() > second + 0.05, "the second has passed")
-    return time_text(second * 1000)
-
-
-@contextmanager
-def restored(directory: Path, store: object, to_time: str, *options: str) -> Iterator[RunningCluster]:
-    cluster, port = RunningCluster(Launcher(directory)), free_base_port(3, 2, DEFAULT_AZS)
-    try:
-        azimuth(
-            directory,
-            "snapshot",
-            "restore",
-            "--to-time",
-            to_time,
-            "--store",
-            str(store),
-            "--port",
-            str(port),
-            *options,
-        )
-        yield cluster
-    finally:
-        cluster.close()
 
 
 def flushes(cluster: RunningCluster, count: int) -> list:

@@ -20,18 +20,12 @@ from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.shard.archive.catalog import Catalog
 from tests.support import modules
 from tests.support.object_store import object_store  # noqa: F401
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
-
-
-def azimuth(directory: Path, *words: object) -> str:
-    done = run_azimuth(directory, *map(str, words))
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 @contextmanager

@@ -15,8 +15,9 @@ from azimuth.cluster.control.local.processes import identify, kill_families
 from azimuth.cluster.control.local.status import collect
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
-from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
 from tests.support.programs import AZIMUTH, run_azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -10,9 +10,9 @@ from azimuth.cluster import native
 from azimuth.cluster.front.engine.node_tokens import legacy_token
 from azimuth.cluster.runtime.logs.events import CLIENT_ERRORS_VARIABLE
 from azimuth.cluster.runtime.net.multiplexing import preface
-from tests.e2e.conftest import DEADLINE_S, wait_until
 from tests.e2e.raw import Connection, InDoubtError
 from tests.support.client_errors import take_contained_errors
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

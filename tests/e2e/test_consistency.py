@@ -9,9 +9,9 @@ import pytest
 import redis
 
 from azimuth.cluster.control.monitoring.events import read_history
-from tests.e2e.conftest import wait_until
 from tests.e2e.sabotage import write_on_replica_only
 from tests.support.programs import run_azimuth
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.e2e.raw import Connection
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth
 
 pytestmark = pytest.mark.e2e
 
@@ -12,11 +12,6 @@ LIBRARY = (
     "#!lua name=lib\nredis.register_function('f', function(_, args) return redis.call(unpack(args)) end)"
 )
 WAYS = ("direct", "transaction", "script", "function")
-
-
-def azimuth(cluster, *words, stdin=""):
-    done = run_azimuth(cluster.launcher.directory, *words, stdin=stdin)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def connect(cluster, node, user=None):

@@ -12,9 +12,9 @@ import redis
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.e2e.test_archive import pass_a_second, restored
+from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support import modules
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth_json, run_azimuth
 from tests.support.running_cluster import NO_RETRY, REDIS_ERRORS, RunningCluster
 from tests.support.source_servers import form_cluster, source_server
 from tests.support.stock_engine import valkey_binary
@@ -63,18 +63,14 @@ READS = (
 )
 
 
-def azimuth(cluster, *words, stdin=""):
-    done = run_azimuth(cluster.launcher.directory, *words, "--json", stdin=stdin)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return json.loads(done.stdout)
-
-
 def replication_status(cluster):
     return json.loads(run_azimuth(cluster.launcher.directory, "replication", "status", "--json").stdout)
 
 
 def follow(cluster, source, *options):
-    azimuth(cluster, "replication", "start", source.url, "--password-file", "-", *options, stdin=PASSWORD)
+    azimuth_json(
+        cluster, "replication", "start", source.url, "--password-file", "-", *options, stdin=PASSWORD
+    )
 
 
 @contextmanager
@@ -155,7 +151,7 @@ def cluster(shared):
         with shared.client() as client:
             client.flushall()
     else:
-        azimuth(shared, "replication", "cancel", "--discard")
+        azimuth_json(shared, "replication", "cancel", "--discard")
     return shared
 
 
@@ -184,7 +180,7 @@ def test_indexes_and_module_data_follow_a_stock_server_through_failovers_and_flu
             assert "follows another server" in call(refused)
         assert "not copied" not in run_azimuth(cluster.launcher.directory, "replication", "status").stderr
 
-        azimuth(cluster, "failover", "0001")
+        azimuth_json(cluster, "failover", "0001")
         assert key_slot(b"person:1") // 8192 != key_slot(b"person:2") // 8192
         write(call_source, *CHANGES, "JSON.MSET person:1 $.age 51 person:2 $.age 52")
         wait_until_equal(cluster, call_source)
@@ -201,7 +197,7 @@ def test_indexes_and_module_data_follow_a_stock_server_through_failovers_and_flu
             transaction.client_kill_filter(_type="replica").execute_command("DEBUG", "CHANGE-REPL-ID")
             transaction.execute_command("FT.DROPINDEX", "notes").execute()
         wait_until_equal(cluster, call_source)
-        assert azimuth(cluster, "replication", "promote")["verified"]
+        assert azimuth_json(cluster, "replication", "promote")["verified"]
         assert {
             it["copies"] for shard in replication_status(cluster)["shards"] for it in shard["sources"]
         } == {2}
@@ -209,7 +205,7 @@ def test_indexes_and_module_data_follow_a_stock_server_through_failovers_and_flu
         for each in (call, call_source):
             write(each, "FT.ALTER people SCHEMA ADD $.city AS city TAG", "JSON.SET person:5 $.age 150")
         assert read_all(call) == read_all(call_source)
-    azimuth(cluster, "check")
+    azimuth_json(cluster, "check")
 
 
 @pytest.mark.parametrize(
@@ -237,7 +233,7 @@ def test_migration_stops_at_what_would_make_replicas_differ(cluster, source, com
         )
     wait_until(lambda: replication_status(cluster)["state"] == "stopped", "the migration stops")
     assert reason in replication_status(cluster)["reason"]
-    azimuth(cluster, "replication", "cancel", "--discard")
+    azimuth_json(cluster, "replication", "cancel", "--discard")
     with caller(cluster.addresses) as call:
         assert call("FT._LIST") == []
 
@@ -247,7 +243,7 @@ def test_flush_of_one_source_shard_drops_the_indexes_of_a_shard_that_has_several
     with source_server(valkey_binary(), *loads) as first, source_server(valkey_binary(), *loads) as second:
         form_cluster([first, second])
         target = make_cluster(replicas=1, modules=(modules.SEARCH,))
-        azimuth(target, "replication", "start", first.url, "--wait")
+        azimuth_json(target, "replication", "start", first.url, "--wait")
         second.call("HSET", "{a}", "text", "hello")
         with caller([("127.0.0.1", first.port)]) as call_source, caller(target.addresses) as call:
             for name in ("old", "new"):
@@ -264,7 +260,7 @@ def test_warning_about_indexes_that_were_not_copied_survives_a_failover(make_clu
     source.call(*DEFINITIONS[1].split())
     target = make_cluster(replicas=1, modules=(modules.JSON,))
     follow(target, source, "--wait")
-    azimuth(target, "failover", "0001")
+    azimuth_json(target, "failover", "0001")
     done = run_azimuth(target.launcher.directory, "replication", "promote")
     assert done.returncode == 0
     assert "not copied: the search indexes" in done.stderr
@@ -287,10 +283,10 @@ def test_following_cluster_is_restored_to_a_time_and_leaks_no_password(cluster, 
         while b"the-last-write" not in stream:
             stream += (data := link.recv(1 << 20))
             assert data
-    azimuth(cluster, "snapshot", "create", "while-following")
+    azimuth_json(cluster, "snapshot", "create", "while-following")
     assert run_azimuth(directory, "down").returncode == 0
     try:
-        azimuth(cluster, "snapshot", "salvage", "rescued")
+        azimuth_json(cluster, "snapshot", "salvage", "rescued")
         files = [path for root in (cluster.store, directory / "snapshots") for path in root.rglob("*")]
         assert all(
             any(name in str(path) for path in files) for name in ("archive.", "while-following", "rescued")
@@ -325,7 +321,7 @@ def test_standby_of_an_archiving_cluster_gets_its_indexes_and_sees_it_as_quiet(c
     with caller(cluster.addresses) as call_source, caller(standby.addresses) as call:
         fill(call_source)
         write(call_source, "FT.CREATE sounds PREFIX 1 note: SCHEMA text TEXT PHONETIC dm:en")
-        azimuth(standby, "replication", "start", "redis://{}:{}".format(*cluster.addresses[0]), "--wait")
+        azimuth_json(standby, "replication", "start", "redis://{}:{}".format(*cluster.addresses[0]), "--wait")
         wait_until_equal(standby, call_source)
         assert call("FT.SEARCH sounds hallo LIMIT 0 0") == [DOCUMENTS]  # FT.INFO does not show PHONETIC
         write(call_source, *CHANGES)
@@ -333,23 +329,23 @@ def test_standby_of_an_archiving_cluster_gets_its_indexes_and_sees_it_as_quiet(c
         with cluster.client() as client:
             client.flushall()
         fill(call_source)
-        assert azimuth(standby, "replication", "promote")["verified"]
+        assert azimuth_json(standby, "replication", "promote")["verified"]
         assert read_all(call) == read_all(call_source)
 
 
 def test_time_marks_continue_with_full_memory_and_disturb_no_maintenance(cluster):
     def restorable_until():
-        (archive,) = azimuth(cluster, "snapshot", "list")["archives"]
+        (archive,) = azimuth_json(cluster, "snapshot", "list")["archives"]
         return archive["to"]
 
-    azimuth(cluster, "check")
-    azimuth(cluster, "snapshot", "create", "idle")
-    azimuth(cluster, "upgrade", "--all")
+    azimuth_json(cluster, "check")
+    azimuth_json(cluster, "snapshot", "create", "idle")
+    azimuth_json(cluster, "upgrade", "--all")
     with caller(cluster.addresses) as call:
-        azimuth(cluster, "parameters", "set", "maxmemory", "1")
+        azimuth_json(cluster, "parameters", "set", "maxmemory", "1")
         try:
             wait_until(lambda: "maxmemory" in str(call("SET key value")), "writes are refused")
             then = pass_a_second()
             wait_until(lambda: restorable_until() >= then, "the archive has a later mark")
         finally:
-            azimuth(cluster, "parameters", "set", "maxmemory", "auto")
+            azimuth_json(cluster, "parameters", "set", "maxmemory", "auto")

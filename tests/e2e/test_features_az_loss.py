@@ -15,9 +15,9 @@ import pytest
 import redis
 
 from azimuth.cluster.live.clients.redis_py import connect as connect_to
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.support.programs import AZIMUTH
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

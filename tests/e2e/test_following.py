@@ -4,13 +4,12 @@ memory."""
 import pytest
 import redis
 
-from tests.e2e.conftest import wait_until
-from tests.e2e.test_replication import binary_of, sharded, standing_sharded
+from tests.e2e.migration_fixtures import binary_of
 from tests.support.programs import run_azimuth
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
+from tests.support.waiting import wait_until
 
-__all__ = ["sharded", "standing_sharded"]  # fixtures
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 LIBRARY = """#!lua name=counters
 redis.register_function('add', function(keys) return redis.call('incr', keys[1]) end)

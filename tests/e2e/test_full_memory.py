@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Client, InDoubtError, code
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(sys.platform != "linux", reason="needs rlimits that work")]
 MakeCluster = Callable[..., RunningCluster]
@@ -47,12 +48,6 @@ def write_megabyte(client: Client, key: str) -> str:
     with suppress(InDoubtError):
         return code(client.call(key, "SETRANGE", key, 1_000_000, "x"))
     return "INDOUBT"
-
-
-def azimuth(cluster: RunningCluster, *words: str) -> str:
-    done = run_azimuth(cluster.launcher.directory, *words)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
 
 
 @pytest.mark.parametrize(("option", "small_node"), [("-d", ""), ("-v", ""), ("-d", "0001-003")])

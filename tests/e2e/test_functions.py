@@ -6,8 +6,8 @@ import pytest
 import redis
 from redis.exceptions import ResponseError
 
-from tests.e2e.conftest import RunningCluster, wait_until
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -10,9 +10,9 @@ import pytest
 import redis
 from redis.exceptions import RedisClusterException
 
-from tests.e2e.conftest import RunningCluster
-from tests.e2e.test_users import azimuth, done
-from tests.runtime.security.test_iam import token
+from tests.runtime.security.iam_tokens import token
+from tests.support.programs import azimuth
+from tests.support.running_cluster import RunningCluster
 
 pytestmark = pytest.mark.e2e
 
@@ -34,8 +34,8 @@ class Signing(redis.CredentialProvider):
 @pytest.mark.feature("operate/access")
 def test_redis_py_and_glide_log_in_with_tokens(make_cluster: Callable[..., RunningCluster]) -> None:
     cluster = make_cluster(shards=1, tls=True)
-    done(azimuth(cluster, "user", "create", "app", "--iam"))
-    key = json.loads(done(azimuth(cluster, "iam", "key", "create", "--region", REGION, "--json")))
+    azimuth(cluster, "user", "create", "app", "--iam")
+    key = json.loads(azimuth(cluster, "iam", "key", "create", "--region", REGION, "--json"))
     name, authority = cluster.launcher.topology.name, cluster.launcher.directory / "tls" / "ca.crt"
     host, port = cluster.address(cluster.primary())
 
@@ -50,7 +50,7 @@ def test_redis_py_and_glide_log_in_with_tokens(make_cluster: Callable[..., Runni
         assert client.acl_whoami() == "app"
     assert asyncio.run(read_by_glide(host, port, name, key, authority.read_bytes())) == b"redis-py"
 
-    done(azimuth(cluster, "iam", "key", "delete", key["access_key_id"]))
+    azimuth(cluster, "iam", "key", "delete", key["access_key_id"])
     with pytest.raises(RedisClusterException, match="invalid username-password pair"):
         connect()
 

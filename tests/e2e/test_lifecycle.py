@@ -18,9 +18,9 @@ import redis
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import is_alive
 from azimuth.cluster.control.local.up import UpOptions, down, up
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.support.programs import AZIMUTH
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

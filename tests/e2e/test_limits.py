@@ -7,8 +7,9 @@ import hiredis
 import pytest
 
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
-from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
 from tests.e2e.raw import Connection, code
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 MB = 1 << 20

@@ -16,8 +16,9 @@ import redis
 
 from azimuth.cluster.runtime.logs.rotating_file import old_of
 from azimuth.cluster.runtime.valkey.process import LOG_BYTES_MAX
-from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
-from tests.support.programs import AZIMUTH, run_azimuth
+from tests.support.programs import AZIMUTH, azimuth
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -25,11 +26,10 @@ FORGED = 'bob\n{"event": "administered", "by": "nobody"}'
 SECRET = "correct horse battery"
 
 
-def azimuth(cluster: RunningCluster, *words: str, given: str = "") -> list[dict[str, Any]]:
-    """Run a command and return the JSON lines of its output."""
-    done = run_azimuth(cluster.launcher.directory, *words, stdin=given)
-    assert done.returncode == 0, done.stderr
-    return [json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")]
+def log_lines(cluster: RunningCluster, *words: str) -> list[dict[str, Any]]:
+    """Run `azimuth logs` and return the JSON lines of its output."""
+    output = azimuth(cluster, "logs", *words)
+    return [json.loads(line) for line in output.splitlines() if line.startswith("{")]
 
 
 def service(name: str, url: str) -> Any:
@@ -55,11 +55,11 @@ def test_audit_and_slow_logs_record_users_and_commands_and_can_be_exported(
         client.eval("for i = 1, 30000000 do end", 1, "key")  # well above the slow log's 10 ms
         with pytest.raises(redis.AuthenticationError):
             client.execute_command("AUTH", FORGED, SECRET)
-        azimuth(cluster, "user", "create", "default", "--password-file", "-", given=SECRET)
+        azimuth(cluster, "user", "create", "default", "--password-file", "-", stdin=SECRET)
         azimuth(cluster, "network", "allow", "10.0.0.0/8")
 
     # The audit log
-    lines = azimuth(cluster, "logs", "--audit")
+    lines = log_lines(cluster, "--audit")
     acts = [(line["what"], line["with"]) for line in lines if "what" in line and "node" not in line]
     assert acts == [
         ("user create", {"name": "default", "password_file": "<stdin>"}),
@@ -68,28 +68,26 @@ def test_audit_and_slow_logs_record_users_and_commands_and_can_be_exported(
     (refused,) = [line for line in lines if line["event"] == "login_refused"]
     assert refused["user"] == FORGED
     assert refused["address"].startswith("127.0.0.1:")
-    asked = [
-        line for node in cluster.launcher.node_ids() for line in azimuth(cluster, "logs", node, "--audit")
-    ]
+    asked = [line for node in cluster.launcher.node_ids() for line in log_lines(cluster, node, "--audit")]
     assert "Access" in {line.get("what") for line in asked}, "nodes say it, too"
 
     # The slow log
-    (slow,) = [line for line in azimuth(cluster, "logs", "--slow") if "EVAL" in line["command"]]
+    (slow,) = [line for line in log_lines(cluster, "--slow") if "EVAL" in line["command"]]
     assert (slow["command"], slow["client_name"]) == ("EVAL ... (3 more arguments)", "reports")
-    assert azimuth(cluster, "logs", "--engine", "-n", "5")[-1]["log"] == "engine"
+    assert log_lines(cluster, "--engine", "-n", "5")[-1]["log"] == "engine"
 
     # Export, with each line exactly once
     for _ in range(2):
-        azimuth(cluster, "logs", "--audit", "--slow", "--to", str(tmp_path / "out.jsonl"))
+        log_lines(cluster, "--audit", "--slow", "--to", str(tmp_path / "out.jsonl"))
     text = (tmp_path / "out.jsonl").read_text(encoding="utf-8")
     assert text.count("login_refused") == 1
     assert SECRET not in text
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as syslog:
         syslog.bind(("127.0.0.1", 0))
         syslog.settimeout(20)
-        azimuth(cluster, "logs", "--audit", "--to", f"syslog://127.0.0.1:{syslog.getsockname()[1]}")
+        log_lines(cluster, "--audit", "--to", f"syslog://127.0.0.1:{syslog.getsockname()[1]}")
         assert syslog.recv(65536).startswith(b"<30>azimuth: {")
-    azimuth(cluster, "logs", "--audit", "--slow", "--to", "cloudwatch:azimuth", "--endpoint-url", amazon)
+    log_lines(cluster, "--audit", "--slow", "--to", "cloudwatch:azimuth", "--endpoint-url", amazon)
     found = service("logs", amazon).filter_log_events(logGroupName="azimuth")["events"]
     assert sum("login_refused" in event["message"] for event in found) == 1
     secrets = [
@@ -193,6 +191,6 @@ def test_config_set_is_recorded_in_the_audit_log(make_cluster: Callable[..., Run
     cluster = make_cluster(shards=1)
     with redis.Redis(*cluster.address(cluster.primary()), retry=NO_RETRY) as client:
         client.config_set("maxmemory-policy", "allkeys-lru")
-    (line,) = [each for each in azimuth(cluster, "logs", "--audit") if each.get("what") == "CONFIG SET"]
+    (line,) = [each for each in log_lines(cluster, "--audit") if each.get("what") == "CONFIG SET"]
     assert (line["by"], line["with"]) == ("default", ["maxmemory-policy", "allkeys-lru"])
     assert line["address"].startswith("127.0.0.1:")

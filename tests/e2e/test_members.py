@@ -14,8 +14,8 @@ from azimuth.cluster.control.monitoring.events import read_history
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import wait_until
 from tests.support.programs import AZIMUTH
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -17,15 +17,15 @@ from azimuth.cluster.control.snapshots.catalog import load_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
+from tests.engine.module_inputs import COMMON, CRASHING, DEEP_PATHS, DOCUMENT, HUGE_INDEXES, OVERSIZED
 from tests.engine.module_writes import random_float
-from tests.engine.test_module_guards import COMMON, CRASHING, DEEP_PATHS, DOCUMENT, HUGE_INDEXES, OVERSIZED
 from tests.support.modules import ALL, BLOOM, JSON, needs_modules
-from tests.support.programs import run_azimuth
-from tests.support.running_cluster import REDIS_ERRORS
+from tests.support.programs import azimuth, run_azimuth
+from tests.support.running_cluster import REDIS_ERRORS, RunningCluster
 from tests.support.stock_engine import redis8_binary
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 PASSWORD = "a-password-of-some-length"
@@ -37,12 +37,6 @@ USERS = {
     "app": "~*app:* +@all -@dangerous +restore",  # CF.LOADCHUNK needs RESTORE
     "reader": "%R~*app:* +@json -@write +@connection +@scripting +cluster|slots",
 }
-
-
-def azimuth(cluster, *words, stdin=""):
-    done = run_azimuth(cluster.launcher.directory, *words, stdin=stdin)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
 
 
 def mismatches(cluster):

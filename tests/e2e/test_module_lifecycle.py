@@ -13,11 +13,12 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import save
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, BLOOM, JSON, SEARCH, needs_modules
 from tests.support.programs import run_azimuth
 from tests.support.releases import install_release
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 SCRIPT = "return redis.call('JSON.SET', KEYS[1], '$', '1')"
@@ -52,7 +53,7 @@ def module_options(*modules: str) -> list[str]:
 def test_module_is_added_under_load_and_works_only_once_every_node_has_it(make_cluster) -> None:
     cluster = make_cluster(shards=2)
     directory, last = cluster.launcher.directory, "0002-003"
-    with CheckedLoad(cluster.addresses) as load:
+    with CheckedLoad.to(cluster.addresses) as load:
         configure(cluster, JSON)
         for node in cluster.launcher.node_ids()[:-1]:
             restart(cluster, node)
@@ -149,7 +150,7 @@ def test_node_of_the_last_release_stops_instead_of_ignoring_commands_of_modules(
         undo.callback(cluster.close)
         directory, port = cluster.launcher.directory, str(free_base_port(1, 2, DEFAULT_AZS))
         subprocess.run([*old, "up", "--shards", "1", "--port", port, "--dir", directory], check=True)
-        with CheckedLoad(cluster.addresses) as load:
+        with CheckedLoad.to(cluster.addresses) as load:
             succeed(directory, "upgrade", "--module", JSON)
             load.wait_for_progress()
             load.verify()

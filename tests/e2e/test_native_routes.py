@@ -16,7 +16,8 @@ from azimuth.cluster import native
 from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.runtime.net.multiplexing import preface
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.e2e.conftest import DEADLINE_S, NO_RETRY, RunningCluster, wait_until
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(native.core is None, reason="the native path is not built")]
 

@@ -9,9 +9,10 @@ from contextlib import suppress
 import pytest
 import redis
 
-from tests.deploy.test_hosts import AZIMUTH, Hosts, bare_hosts  # noqa: F401  # a fixture
-from tests.e2e.conftest import DEADLINE_S, NO_RETRY, wait_until
-from tests.live.faults.test_netns import AZS, needs_root
+from tests.deploy.simulated_hosts import AZIMUTH, Hosts
+from tests.live.faults.namespaces import AZS, needs_root
+from tests.support.running_cluster import NO_RETRY
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, needs_root]
 
@@ -27,7 +28,7 @@ def is_admitted(host: str, context: ssl.SSLContext) -> bool:
 
 
 @pytest.mark.feature("operate/access")
-def test_rule_applies_to_the_first_client_of_a_node_that_missed_it(bare_hosts: Hosts) -> None:  # noqa: F811
+def test_rule_applies_to_the_first_client_of_a_node_that_missed_it(bare_hosts: Hosts) -> None:
     hosts = bare_hosts
     hosts.install("--plain")
     addresses = [hosts.network.address(az) for az in AZS]

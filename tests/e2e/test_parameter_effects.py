@@ -8,8 +8,8 @@ import pytest
 import redis
 
 from azimuth.cluster.service.operations import Task, set_parameters
-from tests.e2e.conftest import RunningCluster
 from tests.support.programs import run_azimuth
+from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 

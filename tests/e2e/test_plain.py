@@ -6,13 +6,11 @@ from collections.abc import Callable
 import pytest
 import redis
 
-from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
+from tests.e2e.plain_clients import plain_client
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
-
-
-def plain_client(cluster: RunningCluster, address: tuple[str, int], **options: object) -> "redis.Redis":
-    return redis.Redis(host=address[0], port=address[1], retry=NO_RETRY, **options)  # type: ignore[arg-type]
 
 
 @pytest.mark.feature("use/plain")

@@ -12,8 +12,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.front.engine.node_tokens import legacy_token
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.e2e.raw import Connection
-from tests.e2e.working import said
-from tests.support.programs import AZIMUTH
+from tests.support.programs import AZIMUTH, json_output
 from tests.support.releases import install_release
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -57,7 +56,7 @@ def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(
 
         def run(program, *words):
             command = [*program, *words, "--dir", str(launcher.directory), "--json"]
-            return said(subprocess.run(command, capture_output=True, text=True))
+            return json_output(subprocess.run(command, capture_output=True, text=True))
 
         run(old, "up", "--plain", "--port", str(free_base_port(1, 2, DEFAULT_AZS)))
         cluster = RunningCluster(launcher)

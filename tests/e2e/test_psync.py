@@ -16,11 +16,11 @@ from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
 from azimuth.cluster.runtime.security.master_keys import FileProvider
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.support.importing import import_file
 from tests.support.programs import run_azimuth
+from tests.support.running_cluster import RunningCluster
 from tests.support.stock_engine import Connection, redis8_binary, redis_binary, stock_engine, valkey_binary
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -8,8 +8,8 @@ import redis
 
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

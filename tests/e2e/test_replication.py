@@ -11,10 +11,9 @@ import redis
 from azimuth.cluster.control.replication.start import plan_start
 from azimuth.cluster.control.replication.target import Target
 from azimuth.cluster.control.replication.url import parse_url
-from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.e2e.conftest import DEADLINE_S, RunningCluster, wait_until
+from tests.e2e.migration_fixtures import binary_of
 from tests.support.migration import Migration
 from tests.support.programs import free_port, run_azimuth
 from tests.support.source_servers import (
@@ -27,37 +26,11 @@ from tests.support.source_servers import (
     source_server,
     wait_for_replica,
 )
-from tests.support.stock_engine import redis8_binary, redis_binary, valkey_binary
+from tests.support.stock_engine import valkey_binary
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
-BINARIES = {"redis-7": redis_binary, "redis-8": redis8_binary, "valkey": valkey_binary}
 SYNC_RIGHTS = ("+psync", "+replconf", "+info", "+cluster|nodes")  # as documented
-
-
-@pytest.fixture(scope="module")
-def standing_sharded():
-    with TemporaryClusters() as temporary:
-        cluster = RunningCluster(temporary.launcher())
-        try:
-            cluster.up(shards=2)
-            yield cluster
-        finally:
-            cluster.close()
-
-
-@pytest.fixture
-def sharded(standing_sharded):
-    """Return a healthy and empty cluster of two shards that follows nothing."""
-    migration = Migration(standing_sharded)
-    standing_sharded.launcher.start(standing_sharded.launcher.node_ids())
-    if migration.report()["state"] not in ("none", "promoted", "cancelled"):
-        migration.succeed("cancel")
-    standing_sharded.renew()
-    return migration
-
-
-def binary_of(name):
-    return BINARIES[name]() or pytest.skip(f"{name} is not installed")
 
 
 @contextmanager

@@ -5,11 +5,12 @@ from collections.abc import Callable
 import pytest
 from redis.exceptions import ResponseError
 
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import slot_of
-from tests.front.commands.test_scripts import LIBRARY as ASKS_INFO
+from tests.front.commands.sample_library import LIBRARY as ASKS_INFO
 from tests.support.programs import run_azimuth
+from tests.support.running_cluster import RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

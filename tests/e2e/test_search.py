@@ -15,11 +15,12 @@ from redis.exceptions import NoPermissionError, ResponseError
 
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.e2e.conftest import DEADLINE_S, NO_RETRY, RunningCluster
 from tests.search.engines import as_words, search_engine
 from tests.search.random_queries import check_aggregate, check_search, commands_to_fill
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.programs import run_azimuth
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 PASSWORD = "a-password-of-some-length"

@@ -12,14 +12,14 @@ from azimuth.cluster.front.search.definition_store import command_to_read, read_
 from azimuth.cluster.front.search.document_deletion import DELETED_AT_ONCE
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, free_base_port
-from tests.e2e.conftest import wait_until
 from tests.e2e.raw import Connection, InDoubtError, NotSentError, code
 from tests.e2e.sabotage import engine_client
 from tests.search.engines import as_words, search_engine
 from tests.search.random_queries import pack
 from tests.support.modules import JSON, SEARCH, needs_modules
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth, run_azimuth
 from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 MODULES = (JSON, SEARCH)
@@ -32,11 +32,6 @@ DEFINITIONS = (
     "FT.ALIASADD alias idx",
     "FT.DICTADD words humans",
 )
-
-
-def azimuth(cluster, *words):
-    done = run_azimuth(cluster.launcher.directory, *words)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def ask(cluster, *args, node=None):

@@ -8,9 +8,10 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection, code
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -21,11 +22,6 @@ PASSWORD = "a-password-of-some-length"
 
 def digest(text: str) -> str:
     return hashlib.sha1(text.encode()).hexdigest()
-
-
-def azimuth(cluster: RunningCluster, *words: str) -> None:
-    done = run_azimuth(cluster.launcher.directory, *words, stdin=PASSWORD)
-    assert done.returncode == 0, done.stderr
 
 
 def transaction(connection: Connection, *commands: tuple[str | int, ...]) -> object:
@@ -44,7 +40,17 @@ def restart_engine(cluster: RunningCluster, node: str) -> None:
 def test_scripts_and_tracking_survive_in_a_plain_cluster(make_cluster: Callable[..., RunningCluster]) -> None:
     cluster = make_cluster(plain=True)
     for name, rights in (("app", "+@all -script"), ("admin", "+@all"), ("reader", "+@all -eval")):
-        azimuth(cluster, "user", "create", name, "--access", f"~* {rights}", "--password-file", "-")
+        azimuth(
+            cluster,
+            "user",
+            "create",
+            name,
+            "--access",
+            f"~* {rights}",
+            "--password-file",
+            "-",
+            stdin=PASSWORD,
+        )
     with ExitStack() as stack:
 
         def connect(node: str, user: str) -> Connection:

@@ -15,9 +15,11 @@ from azimuth.cluster.control.settings import change_settings, read_settings
 from azimuth.cluster.runtime.config import load, save
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, keys_in
-from tests.e2e.conftest import DEADLINE_S, NO_RETRY, RunningCluster, wait_until
-from tests.e2e.test_users import SECRET, azimuth, done, files_below
-from tests.runtime.security.test_iam import token
+from tests.e2e.secrets_on_disk import SECRET, files_below
+from tests.runtime.security.iam_tokens import token
+from tests.support.programs import azimuth, run_azimuth
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -26,7 +28,7 @@ MakeCluster = Callable[..., RunningCluster]
 
 def run(cluster: RunningCluster, line: str, code: int = 0) -> Any:
     """Run an `azimuth` command, check its exit code and return its JSON output."""
-    ended = azimuth(cluster, *line.split(), "--json")
+    ended = run_azimuth(cluster, *line.split(), "--json")
     assert ended.returncode == code, ended.stderr
     return json.loads(ended.stdout)
 
@@ -73,7 +75,7 @@ def test_settings_survive_the_life_of_a_cluster_with_tls_users_and_encryption(
     (tmp_path / "master.keys").chmod(0o600)
     cluster = make_cluster(shards=1, tls=True, encrypt=f"file:{tmp_path / 'master.keys'}")
     launcher = cluster.launcher
-    done(azimuth(cluster, "user", "create", "admin", "--password-file", "-", password=SECRET))
+    azimuth(cluster, "user", "create", "admin", "--password-file", "-", stdin=SECRET)
     run(cluster, "user create app --iam")
     cluster.wait_caught_up()
     assert run(cluster, "parameters set hz 20")["applied"] == launcher.node_ids()
@@ -83,7 +85,7 @@ def test_settings_survive_the_life_of_a_cluster_with_tls_users_and_encryption(
     launcher.kill([away])
     key = run(cluster, "iam key create --region eu-west-1", code=3)
     assert key["pending"] == {away: "does not answer"}
-    ended = azimuth(cluster, "network", "allow", "10.0.0.0/8")
+    ended = run_azimuth(cluster, "network", "allow", "10.0.0.0/8")
     assert ended.returncode == 3 and away in ended.stderr
     launcher.start([away])
     run(cluster, "status --wait")
@@ -162,7 +164,7 @@ def test_concurrent_commands_lose_no_update_across_a_failover(make_cluster: Make
     assert set(run(cluster, "network list")["allow"]) == set(networks)
 
     cluster.launcher.kill([cluster.primary()])
-    ended = azimuth(cluster, "network", "reset")
+    ended = run_azimuth(cluster, "network", "reset")
     assert ended.returncode == 1 and "Nothing was changed" in ended.stderr
 
 
@@ -170,7 +172,7 @@ def test_value_that_the_engine_refuses_is_undone_or_reported(make_cluster: MakeC
     """The bundled engine is built without the allocator that defragmentation needs."""
     cluster = make_cluster(shards=1)
     run(cluster, "parameters set activedefrag no")
-    ended = azimuth(cluster, "parameters", "set", "activedefrag", "yes")
+    ended = run_azimuth(cluster, "parameters", "set", "activedefrag", "yes")
     assert ended.returncode == 1 and "refuses activedefrag" in ended.stderr
     listed = run(cluster, "parameters list")
     assert (listed["parameters"]["activedefrag"], listed["pending"]) == ("no", {})

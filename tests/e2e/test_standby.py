@@ -1,6 +1,5 @@
 """A standby cluster: one Azimuth follows another with `azimuth replication`."""
 
-import json
 import shutil
 import threading
 from collections import Counter
@@ -14,12 +13,11 @@ import redis
 
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import bulk_load
-from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.support.importing import import_file
-from tests.support.programs import run_azimuth
-from tests.support.running_cluster import REDIS_ERRORS
+from tests.support.programs import azimuth_json, run_azimuth
+from tests.support.running_cluster import NO_RETRY, REDIS_ERRORS, RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
@@ -28,19 +26,15 @@ PASSWORD = "a-password-of-this-test"
 KEYS = 40
 
 
-def azimuth(cluster: RunningCluster, *words: str, stdin: str = "") -> dict[str, Any]:
-    done = run_azimuth(cluster.launcher.directory, *words, "--json", stdin=stdin)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
-
-
 def url_of(cluster: RunningCluster, scheme: str = "redis://") -> str:
     return "{}{}:{}".format(scheme, *cluster.address(cluster.primary()))
 
 
 def links(standby: RunningCluster) -> list[dict[str, Any]]:
     return [
-        link for shard in azimuth(standby, "replication", "status")["shards"] for link in shard["sources"]
+        link
+        for shard in azimuth_json(standby, "replication", "status")["shards"]
+        for link in shard["sources"]
     ]
 
 
@@ -89,13 +83,15 @@ def test_standby_with_users_and_tls_survives_the_loss_of_a_zone_on_each_side(
     authority = str(source.launcher.directory / "tls" / "ca.crt")
     rights = "%R~* +psync +replconf +info +cluster|nodes +client|pause +client|unpause"
     for name, access in (("app", "~* &* +@all"), ("standby", rights)):
-        azimuth(source, "user", "create", name, "--access", access, "--password-file", "-", stdin=PASSWORD)
+        azimuth_json(
+            source, "user", "create", name, "--access", access, "--password-file", "-", stdin=PASSWORD
+        )
     login = {"username": "app", "password": PASSWORD, "ssl": True, "ssl_ca_certs": authority}
     with source.client(**login) as client:
         with writing(client) as wait_for_more:
             wait_for_more()
             options = ("--cacert", authority, "--password-file", "-")
-            azimuth(
+            azimuth_json(
                 standby, "replication", "start", url_of(source, "rediss://standby@"), *options, stdin=PASSWORD
             )
             wait_until(lambda: all(link["copied"] == 1 for link in links(standby)), "the copy is complete")
@@ -103,9 +99,11 @@ def test_standby_with_users_and_tls_survives_the_loss_of_a_zone_on_each_side(
                 cluster.kill_az(cluster.az_of(cluster.primary()))
                 wait_for_more()
         expected = contents(client)
-        wait_until(lambda: azimuth(standby, "replication", "status")["state"] == "following", "it follows")
+        wait_until(
+            lambda: azimuth_json(standby, "replication", "status")["state"] == "following", "it follows"
+        )
         assert {link["copies"] for link in links(standby)} == {1}
-        assert azimuth(standby, "replication", "promote", "--pause-source")["verified"]
+        assert azimuth_json(standby, "replication", "promote", "--pause-source")["verified"]
     with standby.client() as client:
         assert contents(client) == expected
         assert client.set("written", "after the promotion")
@@ -121,7 +119,7 @@ def test_plain_standby_keeps_a_consistent_prefix_when_its_source_is_lost(make_cl
     with client, copy:
         with writing(client) as wait_for_more:
             wait_for_more()
-            azimuth(standby, "replication", "start", url_of(source))
+            azimuth_json(standby, "replication", "start", url_of(source))
             wait_until(lambda: all(link["copied"] == 1 for link in links(standby)), "the copy is complete")
             source.launcher.kill([primary])  # the node in the URL
             wait_for_more()
@@ -130,7 +128,7 @@ def test_plain_standby_keeps_a_consistent_prefix_when_its_source_is_lost(make_cl
             with pytest.raises(redis.ReadOnlyError):
                 copy.set("key", "value")
             source.launcher.kill(source.launcher.node_ids())
-        assert not azimuth(standby, "replication", "promote", "--force")["verified"]
+        assert not azimuth_json(standby, "replication", "promote", "--force")["verified"]
         for number in range(KEYS):
             count = int(copy.get(f"{{{number}}}counter"))
             assert copy.lrange(f"{{{number}}}list", 0, -1) == [b"%d" % (one + 1) for one in range(count)]
@@ -144,17 +142,17 @@ def test_standby_copies_a_restore_and_stops_with_all_keys_when_slots_move(
     with stock_engine(valkey_binary(), "--dir", str(tmp_path)) as engine, engine.connect() as valkey:
         valkey.call(b"MSET", *(b"%d" % (number // 2) for number in range(2_000)))
         valkey.call(b"SAVE")
-    azimuth(standby, "replication", "start", url_of(source), "--wait")
+    azimuth_json(standby, "replication", "start", url_of(source), "--wait")
     monkeypatch.setattr(bulk_load, "LOAD_BYTES_MIN", 0)
     import_file(tmp_path / "dump.rdb", source.launcher, None, no_report)
     with standby.node_client(standby.primary()) as copy:
         wait_until(lambda: copy.dbsize() == 1_000, "the restored keys arrive")
-        azimuth(standby, "replication", "status", "--wait")
+        azimuth_json(standby, "replication", "status", "--wait")
 
-        azimuth(source, "slots", "move", "0-2000", "--to", "0002")
-        wait_until(lambda: azimuth(standby, "replication", "status")["state"] == "stopped", "it stops")
+        azimuth_json(source, "slots", "move", "0-2000", "--to", "0002")
+        wait_until(lambda: azimuth_json(standby, "replication", "status")["state"] == "stopped", "it stops")
         assert "slot" in run_azimuth(standby.launcher.directory, "replication", "status").stdout
-        azimuth(standby, "replication", "promote", "--force")
+        azimuth_json(standby, "replication", "promote", "--force")
         assert copy.dbsize() == 1_000
 
 
@@ -168,15 +166,15 @@ def test_standby_keeps_its_data_when_the_source_gives_up_a_shard(make_cluster: M
 
     with source.client() as client:
         client.set("key", "the only copy")
-    azimuth(standby, "replication", "start", url_of(source), "--wait")
+    azimuth_json(standby, "replication", "start", url_of(source), "--wait")
     (old_id,) = replication_ids()
     source.launcher.kill(source.launcher.node_ids())
     for node in source.launcher.node_ids():
         shutil.rmtree(source.launcher.node_directory(node))
     assert "lost all its disks" in run_azimuth(source.launcher.directory, "up").stderr
-    azimuth(source, "shard", "accept-loss", "0001")
+    azimuth_json(source, "shard", "accept-loss", "0001")
 
-    wait_until(lambda: azimuth(standby, "replication", "status")["state"] == "stopped", "it stops")
+    wait_until(lambda: azimuth_json(standby, "replication", "status")["state"] == "stopped", "it stops")
     (new_id,) = replication_ids()
     assert new_id != old_id
     with standby.client() as client:

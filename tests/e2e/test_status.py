@@ -9,8 +9,8 @@ import redis
 
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME
-from tests.e2e.conftest import wait_until
 from tests.e2e.sabotage import crash_engine
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

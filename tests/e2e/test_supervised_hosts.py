@@ -41,7 +41,7 @@ def test_added_shard_survives_an_interruption_old_files_and_a_restart_of_everyth
     old_copy = hosts.files("0001-001")
     assert "cannot be in both az-a and az-b" in hosts.refusal("shard add --host az-b=127.2")
     assert "no availability zone 'az-x'" in hosts.refusal("shard add --host az-x=127.0.0.9")
-    with CheckedLoad(hosts.addresses()) as load:
+    with CheckedLoad.to(hosts.addresses()) as load:
         load.wait_for_progress()
         waiting = hosts.run("shard add --timeout 0 --host az-a=127.0.0.5")
         assert waiting.returncode == 1 and "waiting for 0002-001 on 127.0.0.3" in waiting.stderr
@@ -85,7 +85,7 @@ def test_added_shard_survives_an_interruption_old_files_and_a_restart_of_everyth
 def test_removed_shard_stays_removed_although_every_host_still_lists_it(hosts) -> None:
     hosts.install("--shards", "2")
     leaving = hosts.launcher.topology.shard("0002").nodes
-    with CheckedLoad(hosts.addresses()) as load:
+    with CheckedLoad.to(hosts.addresses()) as load:
         load.wait_for_progress()
         assert "owns 8,192 slots" in hosts.refusal("shard remove 0002")
         hosts.ask("slots rebalance --without 0002")
@@ -149,7 +149,7 @@ def test_replacement_is_approved_only_if_a_majority_can_commit_it(hosts) -> None
 def test_status_names_the_way_out_when_two_of_five_disks_are_lost(hosts) -> None:
     hosts.install()
     hosts.ask("replica add 0001")
-    with CheckedLoad(hosts.addresses()) as load:
+    with CheckedLoad.to(hosts.addresses()) as load:
         load.wait_for_progress()
         lost = ["0001-004", "0001-005"]
         hosts.kill(lost)
@@ -185,7 +185,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
     run("region prefer", "west")
     run("region prefer", "--none")
 
-    with CheckedLoad(hosts.addresses()) as load:
+    with CheckedLoad.to(hosts.addresses()) as load:
         run("snapshot create", "empty-or-not")
         load.wait_for_progress()
         for name in ("status", "check", "slots list", "keys status", "node sync", "snapshot schedule"):

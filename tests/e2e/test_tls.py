@@ -17,10 +17,10 @@ from azimuth.cluster.control.certificates import ensure_certificates
 from azimuth.cluster.control.local.up import UpOptions, down, up
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
 from tests.support.importing import import_file
+from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

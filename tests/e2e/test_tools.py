@@ -11,9 +11,9 @@ import redis
 from prometheus_client.parser import text_string_to_metric_families
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.support.programs import AZIMUTH
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

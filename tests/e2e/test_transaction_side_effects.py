@@ -7,9 +7,10 @@ from hashlib import sha1
 import pytest
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.e2e.raw import Connection, code
 from tests.support.programs import run_azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 

@@ -7,8 +7,8 @@ import pytest
 from azimuth import __version__
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.e2e.working import Worker, said
-from tests.support.programs import AZIMUTH, run_azimuth
+from tests.support.checked_load import CheckedLoad
+from tests.support.programs import AZIMUTH, json_output, run_azimuth
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
 
@@ -30,7 +30,7 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
 
         def run(program, *words, stdin=""):
             command = [*program, *words, "--dir", str(launcher.directory), "--json"]
-            return said(subprocess.run(command, input=stdin, capture_output=True, text=True))
+            return json_output(subprocess.run(command, input=stdin, capture_output=True, text=True))
 
         def versions():
             return {answer.version for answer in cluster.admin.statuses(launcher.node_ids()).values()}
@@ -42,21 +42,21 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
         login = {"username": "app", "password": PASSWORD}
         login |= {"ssl": True, "ssl_ca_certs": str(launcher.directory / "tls" / "ca.crt")}
         try:
-            with cluster.client(**login) as client, Worker(client) as worker:
+            with cluster.client(**login) as client, CheckedLoad.through(client) as load:
                 client.function_load(LIBRARY)
                 assert client.fcall("add", 1, "counter") == 1
-                worker.go_on()
+                load.wait_for_progress()
                 run(old, "snapshot", "create", "before")
                 assert __version__ not in versions()
                 run(AZIMUTH, "upgrade")
                 assert versions() == {__version__}
-                worker.go_on()
+                load.wait_for_progress()
             run(AZIMUTH, "check")
             run(AZIMUTH, "snapshot", "verify", "before")
             assert run_azimuth(launcher.directory, "down").returncode == 0
             run(AZIMUTH, "up")
             with cluster.client(**login) as client:
-                worker.check(client)
+                load.verify(client)
                 assert client.fcall("add", 1, "counter") == 2
         finally:
             cluster.close()

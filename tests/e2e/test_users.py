@@ -1,12 +1,9 @@
 """Tests of users on real nodes: their permissions apply on every node and survive crashes."""
 
 import hashlib
-import os
-import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import psutil
@@ -16,31 +13,14 @@ from redis.exceptions import AuthenticationError, NoPermissionError
 
 from azimuth.cluster.control.local.processes import is_alive
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.e2e.conftest import NO_RETRY, RunningCluster, wait_until
-from tests.support.programs import AZIMUTH
-from tests.support.waiting import DEADLINE_S
+from tests.e2e.secrets_on_disk import SECRET, files_below
+from tests.support.programs import azimuth, run_azimuth
+from tests.support.running_cluster import NO_RETRY, RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 
 MakeCluster = Callable[..., RunningCluster]
-SECRET = "canary-7f3a-not-to-be-seen"
-
-
-def azimuth(cluster: RunningCluster, *words: str, password: str = "") -> "subprocess.CompletedProcess[str]":
-    """Run an `azimuth` command in a subprocess, as a user would."""
-    return subprocess.run(
-        [*AZIMUTH, *words],
-        input=password,
-        capture_output=True,
-        text=True,
-        env={**os.environ, "AZIMUTH_DIR": str(cluster.launcher.directory)},
-        timeout=DEADLINE_S,
-    )
-
-
-def done(ended: "subprocess.CompletedProcess[str]") -> str:
-    assert ended.returncode == 0, ended.stderr
-    return ended.stdout
 
 
 def connected(
@@ -51,10 +31,6 @@ def connected(
         host=spec.host, port=spec.port, username=user, password=password if user else None,
         socket_timeout=DEADLINE_S, decode_responses=True, protocol=protocol, retry=NO_RETRY,
     )  # fmt: skip
-
-
-def files_below(directory: Path) -> Sequence[Path]:
-    return [path for path in directory.rglob("*") if path.is_file() and not path.is_symlink()]
 
 
 def command_lines(cluster: RunningCluster) -> str:
@@ -71,7 +47,7 @@ def test_users_can_log_in_on_every_node_with_only_their_permissions(make_cluster
 
     rights = "~app:* +@read +@write +@connection +@transaction +cluster"
     created = ("user", "create", "app", "--access", rights, "--password-file", "-")
-    done(azimuth(cluster, *created, password=SECRET))
+    azimuth(cluster, *created, stdin=SECRET)
     with pytest.raises(redis.exceptions.ConnectionError):  # the anonymous client is disconnected
         anonymous.ping()
     for node in nodes:
@@ -90,7 +66,7 @@ def test_users_can_log_in_on_every_node_with_only_their_permissions(make_cluster
     cluster.launcher.start(nodes)
     cluster.launcher.wait_serving(nodes)
     check_rights(cluster, "app")
-    done(azimuth(cluster, "user", "update", "app", "--access", rights.replace(" +@write", "")))
+    azimuth(cluster, "user", "update", "app", "--access", rights.replace(" +@write", ""))
     with cluster.client(username="app", password=SECRET) as client, pytest.raises(NoPermissionError):
         client.set(f"app:{{{tag_of(cluster)}}}", "x")
 
@@ -98,7 +74,7 @@ def test_users_can_log_in_on_every_node_with_only_their_permissions(make_cluster
     for path in files_below(cluster.launcher.directory):
         with suppress(FileNotFoundError):  # a temporary file that has been renamed
             assert SECRET.encode() not in path.read_bytes(), path
-    assert SECRET not in done(azimuth(cluster, "status", "--json"))
+    assert SECRET not in azimuth(cluster, "status", "--json")
 
 
 @pytest.mark.nightly
@@ -111,11 +87,7 @@ def test_concurrent_users_keep_their_own_permissions_and_replies(make_cluster: M
         ("mine", "~mine* +@all"),
         ("gone", "~* +@all"),
     ):
-        done(
-            azimuth(
-                cluster, "user", "create", name, "--access", access, "--password-file", "-", password=SECRET
-            )
-        )
+        azimuth(cluster, "user", "create", name, "--access", access, "--password-file", "-", stdin=SECRET)
     clients = {
         (name, protocol): connected(cluster, cluster.primary(), name, protocol=protocol)
         for name in ("all", "reader", "mine", "gone")
@@ -146,7 +118,7 @@ def test_concurrent_users_keep_their_own_permissions_and_replies(make_cluster: M
 
     with ThreadPoolExecutor() as pool:
         talking = [pool.submit(talk, *client) for client in clients if client[0] != "gone"]
-        done(azimuth(cluster, "user", "delete", "gone"))  # no other client notices
+        azimuth(cluster, "user", "delete", "gone")  # no other client notices
         for each in talking:
             each.result()
     assert wrong == []
@@ -168,7 +140,7 @@ def test_acl_getuser_reports_the_clusters_users(make_cluster: MakeCluster) -> No
     cluster = make_cluster()
     for name, access in (("chief", "+@all ~a:* %R~b (+get ~c)"), ("app", "~* +get")):
         created = ("user", "create", name, "--access", access, "--password-file", "-")
-        done(azimuth(cluster, *created, password=SECRET))
+        azimuth(cluster, *created, stdin=SECRET)
     for node in cluster.launcher.node_ids():
         for protocol in (2, 3):
             with connected(cluster, node, "chief", protocol=protocol) as client:
@@ -188,17 +160,15 @@ def test_subscriber_that_loses_access_to_a_channel_is_disconnected(make_cluster:
     arrive."""
     cluster = make_cluster()
     rights = "+@all ~* &news* &other*"
-    done(
-        azimuth(cluster, "user", "create", "app", "--access", rights, "--password-file", "-", password=SECRET)
-    )
+    azimuth(cluster, "user", "create", "app", "--access", rights, "--password-file", "-", stdin=SECRET)
     for node in cluster.launcher.node_ids():
         for protocol in (2, 3):
-            done(azimuth(cluster, "user", "update", "app", "--access", rights))
+            azimuth(cluster, "user", "update", "app", "--access", rights)
             with connected(cluster, node, "app", protocol=protocol) as client, client.pubsub() as subscriber:
                 subscriber.subscribe("news", "other")
                 heard = [subscriber.get_message(timeout=DEADLINE_S) for _ in range(2)]
                 assert [each["type"] for each in heard if each] == ["subscribe", "subscribe"]
-                done(azimuth(cluster, "user", "update", "app", "--access", "+@all ~* &other*"))
+                azimuth(cluster, "user", "update", "app", "--access", "+@all ~* &other*")
                 with pytest.raises(redis.exceptions.ConnectionError):
                     subscriber.connection.read_response(timeout=DEADLINE_S)
 
@@ -241,10 +211,10 @@ def test_invalid_user_command_gives_a_one_line_error_and_changes_nothing(make_cl
         (("user", "create", "eve"), "there is no terminal to ask"),
         (("acl", "apply", "nobody"), "there is no ACL nobody"),
     ):
-        ended = azimuth(cluster, *words, password="short")
+        ended = run_azimuth(cluster, *words, stdin="short")
         assert ended.returncode in (1, 2)
         assert complaint in ended.stderr
         assert ended.stderr.count("\n") == 1
-    assert '"users": []' in done(azimuth(cluster, "user", "list", "--json"))
+    assert '"users": []' in azimuth(cluster, "user", "list", "--json")
     with connected(cluster, cluster.primary(), None) as client:
         assert client.ping()

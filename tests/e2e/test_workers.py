@@ -13,9 +13,9 @@ from azimuth.cluster.live.clients.oplog import answered_by, read_log
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.workloads.history import LOST_WRITE, Op, Result
 from azimuth.cluster.sim.workloads.kinds import KINDS
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.clients.faulty_node import Worker, job, read_history
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -9,6 +9,7 @@ from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.model.scripts import NUMBERED
 from azimuth.cluster.types import Offset
+from tests.engine.feeds import settled
 from tests.support.engine_driver import (
     Client,
     Maker,
@@ -37,15 +38,6 @@ STREAM = b"".join(
         pack("XADD", "st", "5-1", "f", b"\r\n*1\r\n"),
     ]
 )
-
-
-async def settled(recorder: Recorder, client: Client) -> bytes:
-    """Wait until the tap reaches the offset that ROLE reports on the client's lane, and return all
-    effects."""
-    offset = await client.role_offset()
-    await recorder.until(lambda: recorder.position >= offset)
-    assert recorder.position == offset
-    return bytes(recorder.effects)
 
 
 async def fed(engine: Engine, recorder: Recorder, pieces: list[bytes]) -> None:

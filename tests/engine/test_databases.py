@@ -10,8 +10,7 @@ import pytest
 
 from azimuth.cluster.engine.protocol import DATABASES, Engine
 from azimuth.cluster.types import Offset
-from tests.engine.test_contract import settled
-from tests.engine.test_feed import break_feed
+from tests.engine.feeds import break_feed, settled
 from tests.support.engine_driver import (
     Client,
     Maker,

@@ -10,10 +10,8 @@ import pytest
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.runtime.valkey.connections import Feed
-from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
-from azimuth.cluster.runtime.valkey.instance import EngineInstance
-from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
+from tests.engine.feeds import break_feed, instance_of
 from tests.support.engine_driver import (
     KINDS,
     Client,
@@ -29,20 +27,6 @@ from tests.support.engine_driver import (
 FIRST = pack("SELECT", 0) + pack("SET", "k", 1)
 SECOND = pack("SET", "k", 2)
 THIRD = pack("SET", "k", 3)
-
-
-def break_feed(engine: Engine) -> None:
-    """Close the feed's connection, if there is one."""
-    if isinstance(engine, ModelEngine):
-        engine.break_feed()
-    elif (feed := instance_of(engine)._feed) is not None:
-        feed.close()
-
-
-def instance_of(engine: Engine) -> EngineInstance:
-    assert isinstance(engine, ValkeyEngine)
-    assert engine._incarnation is not None
-    return engine._incarnation
 
 
 def when_lost(recorder: Recorder, act: Callable[[], None]) -> None:

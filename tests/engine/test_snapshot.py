@@ -10,7 +10,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Offset
-from tests.engine.test_feed import break_feed
+from tests.engine.feeds import break_feed
 from tests.support.engine_driver import (
     Client,
     Maker,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.live.test_plugin import CONFTEST, assert_nothing_left, run
+from tests.live.inner_pytest import CONFTEST, assert_nothing_left, run
 
 pytest_plugins = ["pytester"]
 

@@ -20,7 +20,7 @@ from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
 from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import Place, WalWriter
-from tests.native.test_log_bytes import FOLLOWER, LINK, framed
+from tests.native.follower_core import FOLLOWER, LINK, framed
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
 from tests.support.waiting import wait_until

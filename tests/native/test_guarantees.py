@@ -7,7 +7,7 @@ from azimuth.cluster import native
 from azimuth.cluster.sim.model.scripts import NUMBERED, NUMBERED_DIGEST
 from azimuth.cluster.sim.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from tests.native.client_streams import encode
-from tests.node.test_slot_migration import FIRST, SECOND_SHARD, STRAY, move, undeclared_write  # noqa: F401
+from tests.node.sharded_world import FIRST, SECOND_SHARD, STRAY, move
 from tests.support.node_world import World, text_code
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")

@@ -9,63 +9,26 @@ from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_core import Flag, NativeCommand, Policy
 from azimuth.cluster.front.engine.native_log import (
     EffectStream,
-    HandedOffLink,
     PeerState,
-    RaftState,
-    WalState,
 )
-from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry, EntryKind, TimeoutNow
-from azimuth.cluster.runtime.net.codec import decode_frame, encode_frame, encode_message
+from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, EntryKind, TimeoutNow
+from azimuth.cluster.runtime.net.codec import decode_frame
 from azimuth.cluster.types import Index, Term
 from azimuth.cluster.wal.format import decode_records
+from tests.native.follower_core import (
+    FOLLOWER,
+    LINK,
+    POSITION,
+    SEED,
+    TERM,
+    WAL,
+    append,
+    entries,
+    follower,
+    framed,
+)
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
-SEED, TERM, POSITION = 77, Term(5), 4096
-LINK = HandedOffLink(
-    socket=0,
-    tls=None,
-    call=1,
-    session=9,
-    frames_sent=0,
-    frames_received=0,
-    call_window=1 << 30,
-    connection_window=1 << 30,
-)
-WAL = WalState(SEED, POSITION, zeroed=POSITION, segment_end=1 << 20)
-FOLLOWER = RaftState(
-    leads=False,
-    term=TERM,
-    last_index=10,
-    commit_index=10,
-    round=0,
-    leader_contact_us=1,
-    heartbeat_us=40_000,
-    lease_us=0,
-)
-
-
-def follower():
-    """Return a follower core in term 5 with 10 durable entries. Its leader is peer 0."""
-    core = native.make_core()
-    core.hand_off_log(FOLLOWER, WAL, [PeerState(LINK)], EffectStream())
-    return core
-
-
-def framed(number: int, *messages, session: int = 9) -> bytes:
-    """Return an HTTP/2 frame with `messages`, which may already be encoded."""
-    encoded = [message if isinstance(message, bytes) else encode_message(message) for message in messages]
-    body = encode_frame(session, number, encoded)
-    return (len(body) + 5).to_bytes(3, "big") + b"\0\0\0\0\0\1\0" + len(body).to_bytes(4, "big") + body
-
-
-def entries(
-    first: int, count: int, term: int = TERM, kind: EntryKind = EntryKind.EFFECTS
-) -> tuple[Entry, ...]:
-    return tuple(Entry(Index(first + i), Term(term), kind, b"payload %d" % i * (i + 1)) for i in range(count))
-
-
-def append(first: int, new: tuple[Entry, ...], commit: int = 10, round_: int = 1) -> AppendEntries:
-    return AppendEntries(TERM, Index(first - 1), TERM, new, Index(commit), round_)
 
 
 def test_leader_silence_is_counted_in_steps_and_a_clock_jump_as_one_step() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.wal.format import decode_records
-from tests.native.test_log_bytes import SEED, append, entries, follower, framed
+from tests.native.follower_core import SEED, append, entries, follower, framed
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 

@@ -23,7 +23,7 @@ from azimuth.cluster.front.engine.native_core import ClientEvent, Flag, LostRepl
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.types import SLOT_COUNT
-from tests.runtime.security.test_tls import planned
+from tests.runtime.security.planned_nodes import planned
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [

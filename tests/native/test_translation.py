@@ -7,24 +7,16 @@ from collections import Counter
 import pytest
 
 from azimuth.cluster import native
-from azimuth.cluster.errors import ReplyError
-from azimuth.cluster.front.commands.determinism import as_script
 from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.engine.native_commands import native_commands
-from azimuth.cluster.front.engine.native_core import LostReplies, Policy
-from azimuth.cluster.front.protocol.command_table import Disposition
-from azimuth.cluster.front.protocol.resp import Command, encode_command
-from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
-from azimuth.cluster.shard.routing.slots import key_slot
-from tests.front.protocol.test_command_table import read_table
+from azimuth.cluster.front.engine.native_core import Policy
+from tests.front.protocol.engine_table import read_table
+from tests.native.translation import MARK, OTHER_MARK, SERVED_SLOT, run_in_c, run_in_python
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
-ROLE = encode_command([b"ROLE"])
-MARK, OTHER_MARK = 1234567890123, 1999999999999
-SERVED_SLOT = key_slot(b"a")
 WORDS = [b"{a}1", b"{a}2"] * 8 + [
     b"{b}",
     b"0",
@@ -82,41 +74,6 @@ def random_calls(table, rng):
                 at = rng.randrange(1, len(args) + 1)
                 args[at : at + rng.randint(0, 1)] = rng.choices(WORDS, k=rng.randint(0, 1))
             yield args
-
-
-def run_in_c(core, args):
-    """Return what C sends to the engine for `args`, and the error after that is lost. Returns None if C
-    leaves the command to Python."""
-    core.serve()
-    client = core.adopt()
-    core.receive(client, encode_command(args))
-    for lane in core.take_wanted_lanes():
-        core.attach(lane.id)
-        if lane.is_dedicated:
-            core.turn(0)
-            core.receive_from_engine(lane.id, b":7\r\n", 0)  # the reply to CLIENT ID
-    sent = b"".join(core.turn(0).for_lanes.values())
-    core.lose(LostReplies(b"in doubt", b"try again"))
-    error = b"".join(output.replies for output in core.turn(0).clients)
-    core.close(client)
-    return (sent.removesuffix(ROLE), error) if sent else None
-
-
-def run_in_python(table, args):
-    """Return the same as `run_in_c`, or the reason why the command must not go straight to the engine."""
-    try:
-        spec = table.lookup(args)
-        slot = spec.slot(args)
-        command = limit_effects(Command(args, encode_command(args)))
-    except ReplyError as error:
-        return error
-    if spec.disposition not in (Disposition.PLAIN, Disposition.BLOCKING) or slot not in (None, SERVED_SLOT):
-        return spec.disposition, slot
-    if spec.name == "spop" and pop_size_check(args):
-        return "its size must be checked"
-    if spec.name in cursors.CURSOR_AT:
-        return cursors.for_engine(args, cursors.CURSOR_AT[spec.name], MARK), b"try again"
-    return as_script(args, spec, table) or command.raw, b"in doubt" if spec.is_write else b"try again"
 
 
 @pytest.mark.parametrize("seed", seeds(1, 20))

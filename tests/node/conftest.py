@@ -3,7 +3,10 @@
 import pytest
 
 from azimuth.cluster import native
+from tests.node.sharded_world import undeclared_write
 from tests.support.node_world import World
+
+__all__ = ["undeclared_write"]
 
 PATHS = ["python"] if native.core is None else ["native", pytest.param("python", marks=pytest.mark.nightly)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.engine.protocol import DATABASES
-from tests.node.test_plain import SECOND, PlainWorld
+from tests.node.plain_world import SECOND, PlainWorld
 from tests.support.node_world import Client, Member, World
 
 

@@ -7,10 +7,9 @@ import pytest
 
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
+from tests.node.elections import BUSY_US, SECOND, holds_no_election
 from tests.support.node_world import Client, Member, World
 
-SECOND = 1_000_000
-BUSY_US = 600_000  # two of the longest election timeouts
 PART = bytes(1 << 20)
 LARGE = PART * 7
 
@@ -20,17 +19,6 @@ def shard() -> tuple[World, Member, list[Member]]:
     primary = world.primary()
     world.converge()
     return world, primary, [member for member in world.members.values() if member is not primary]
-
-
-def holds_no_election(world: World, *busy: Member) -> bool:
-    term = busy[0].node.raft.term
-    for member in busy:
-        world.pause(member.id)
-    world.run(BUSY_US)
-    for member in busy:
-        world.resume(member.id)
-    world.run(SECOND)
-    return world.primary().node.raft.term == term
 
 
 def begin_command(client: Client) -> None:

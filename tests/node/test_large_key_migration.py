@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster.runtime.net.codec import decode_message, encode_message
 from azimuth.cluster.sim.model.engine import ModelEngine
-from tests.node.test_slot_migration import FIRST, SECOND_SHARD, key_of, move, with_shards
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.support.node_world import World
 
 READ_BYTES = 256 << 10

@@ -4,13 +4,8 @@ import hiredis
 import pytest
 
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX
-from tests.support.node_world import Client, Member, World, text_code
-
-SECOND = 1_000_000
-
-
-class PlainWorld(World):
-    plain = True
+from tests.node.plain_world import SECOND, PlainWorld
+from tests.support.node_world import Client, Member, text_code
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """Clients, scripts, user changes and failovers during slot migration. Whole nodes on virtual time."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import hiredis
 import pytest
@@ -16,53 +16,20 @@ from azimuth.cluster.sim.model import data as model_data
 from azimuth.cluster.sim.model.commands import COMMAND_TABLE
 from azimuth.cluster.sim.model.engine import ModelEngine, ModelLane
 from azimuth.cluster.sim.model.replies import Refused
-from azimuth.cluster.sim.model.scripts import SCRIPTS
-from azimuth.cluster.types import ShardId
-from tests.support.node_world import World
-
-SECOND = 1_000_000
-FIRST, SECOND_SHARD, THIRD = ShardId("0001"), ShardId("0002"), ShardId("0003")
-STRAY = b"redis.call('SET', ARGV[1], 'by script') return redis.call('INCR', KEYS[1])"
-Call = Callable[[list[bytes]], object]
-
-
-def with_shards(shards: int = 2) -> World:
-    world = World(seed=3, shards=shards)
-    for shard in world.topology.shards:
-        world.primary(shard.id)
-    world.run(2 * SECOND)
-    return world
-
-
-def key_of(world: World, shard: ShardId, beginning: str = "k") -> str:
-    keys = (f"{beginning}{number}" for number in range(1000))
-    return next(key for key in keys if world.topology.shard_of_slot(key_slot(key.encode())).id == shard)
-
-
-def move(world: World, key: str, source: ShardId, target: ShardId) -> None:
-    """Migrate the key's slot from `source` to `target`, and wait until that has succeeded."""
-    moves = world.primary(source).node.moves
-    world.run_until(lambda: not moves.busy, 20 * SECOND)
-    moves.start({key_slot(key.encode())}, target)
-    world.run_until(lambda: moves.export is None, 20 * SECOND)
-    assert moves.last is not None and not moves.last.trouble
+from tests.node.sharded_world import (
+    FIRST,
+    SECOND,
+    SECOND_SHARD,
+    STRAY,
+    THIRD,
+    key_of,
+    move,
+    with_shards,
+)
 
 
 def is_in_doubt(reply: object) -> bool:
     return isinstance(reply, hiredis.ReplyError) and str(reply).startswith("INDOUBT")
-
-
-@pytest.fixture
-def undeclared_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Teach the model engine STRAY, a script that writes an undeclared key. front/commands/key_guard.py is
-    disabled, to simulate the cases of docs/use/differences.md that it misses."""
-
-    def stray_script(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
-        call([b"SET", args[0], b"by script"])
-        return call([b"INCR", keys[0]])
-
-    monkeypatch.setitem(SCRIPTS, STRAY, stray_script)
-    monkeypatch.setattr("azimuth.cluster.front.commands.scripts.guarded", lambda text, *_, **__: text)
 
 
 def test_a_key_that_was_deleted_does_not_come_back_with_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:

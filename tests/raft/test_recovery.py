@@ -6,7 +6,6 @@ import random
 import pytest
 
 from azimuth.cluster.raft import (
-    EntryKind,
     HardState,
     Membership,
     MemoryStorage,
@@ -20,25 +19,16 @@ from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, FixedRng, Member
-
-A, B, C, D, E = (NodeId(str(number)) for number in range(1, 6))
-
-
-def make_cluster() -> Cluster:
-    """Return a cluster of three in which member 1 leads and has committed one entry."""
-    timeouts = {A: 150, B: 200, C: 250}
-    cluster = Cluster([Member(n, MemoryStorage(), RaftConfig(), FixedRng(ms)) for n, ms in timeouts.items()])
-    for name in timeouts:
-        cluster.start(name)
-    cluster.run(400)
-    propose(cluster, A, b"x")
-    cluster.run(100)
-    assert cluster.node(A).is_leader
-    return cluster
-
-
-def propose(cluster: Cluster, leader: NodeId, payload: bytes) -> None:
-    cluster.act(leader, lambda node: node.propose(EntryKind.EFFECTS, payload))
+from tests.raft.wiped_members import (
+    A,
+    B,
+    C,
+    D,
+    E,
+    check_deposed_leader_gets_no_majority,
+    make_cluster,
+    propose,
+)
 
 
 def test_wiped_member_catches_up_and_votes_again() -> None:
@@ -91,31 +81,7 @@ def test_recovering_member_neither_votes_nor_campaigns() -> None:
 
 
 def test_deposed_leader_gets_no_majority_from_a_wiped_member() -> None:
-    """Members 2 and 3 commit in a newer term. Then 2 goes down, 3 loses its disk, and 1 still believes that
-    it leads."""
-    cluster = make_cluster()
-    others = [(A, B), (B, A), (A, C), (C, A)]
-    cluster.cut |= set(others)
-    while not cluster.node(B).is_leader:
-        cluster.run(10)
-    propose(cluster, B, b"new")
-    cluster.run(10)
-    committed = cluster.node(B).commit_index
-    assert committed == cluster.node(B).last_index
-    cluster.crash(B)
-    cluster.wipe(C)
-    cluster.start(C)
-    assert cluster.node(A).is_leader, "test setup failed"
-    cluster.cut -= {(A, C), (C, A)}
-    for _ in range(committed):
-        propose(cluster, A, b"old")
-    cluster.run(1000)
-    assert cluster.node(A).commit_index < committed
-    cluster.cut.clear()
-    cluster.start(B)
-    cluster.run(2000)
-    kept = [cluster.node(name).entries(committed, committed, 1)[0].payload for name in (A, B, C)]
-    assert kept == [b"new"] * 3
+    check_deposed_leader_gets_no_majority()
 
 
 def test_two_members_wiped_together_stay_in_recovery() -> None:

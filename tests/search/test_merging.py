@@ -1,6 +1,5 @@
 """Tests that the merged replies of three real engines equal the reply of one that holds all documents."""
 
-import json
 from functools import partial
 from random import Random
 
@@ -22,6 +21,7 @@ from tests.search.random_queries import (
     rows_of,
     unordered_fields,
 )
+from tests.search.sharded_documents import assert_same_rows, placed
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 
@@ -263,30 +263,6 @@ def test_result_of_a_division_by_zero_compares_as_in_one_engine(engines, operato
     command = ("FT.AGGREGATE", "idx", "*", "GROUPBY", 0, "REDUCE", "COUNT", 0, "AS", "n")
     command += ("APPLY", f"(@n / (@n - @n)) {operator} 1", "AS", "x")
     assert rows_of(shards.call(*command)) == rows_of(single.call(*command))
-
-
-def placed(engines, definition, *documents):
-    """Return shards and one engine with an index and documents. Each of `documents` lists the values of the
-    field `v` on one shard."""
-    shards, single = Shards(engines[: len(documents)]), engines[3]
-    for engine in (*shards.engines, single):
-        engine.must(f"FT.CREATE idx {definition}")
-    for shard, values in enumerate(documents):
-        for number, value in enumerate(values):
-            key = f"doc:{shard}:{number}"
-            for engine in (engines[shard], single):
-                if "ON JSON" in definition:
-                    engine.must("JSON.SET", key, "$", json.dumps({} if value is ... else {"v": value}))
-                else:
-                    engine.must("HSET", key, "other", 1, *(() if value is ... else ("v", value)))
-    return shards, single
-
-
-def assert_same_rows(shards, single, *command):
-    for protocol in (2, 3):
-        got, wanted = (one.call(*command, protocol=protocol) for one in (shards, single))
-        assert not isinstance(got, hiredis.ReplyError), (command, got)
-        assert rows_of(got) == rows_of(wanted), command
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 
 from tests.search.engines import Shards
 from tests.search.random_queries import assert_error, rows_of
-from tests.search.test_merging import assert_same_rows, placed
+from tests.search.sharded_documents import assert_same_rows, placed
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds
 

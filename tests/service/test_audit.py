@@ -14,10 +14,10 @@ from azimuth.cluster.control.audit import asker
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.service.operations import WORK, Task, Work
 from azimuth.cluster.service.service import Service
-from tests.cli.test_cli import azimuth
-from tests.service.conftest import client_of, serving
-from tests.service.console.test_routes import ask
-from tests.service.test_guards import ask as get
+from tests.cli.in_process import azimuth
+from tests.service.console.http_requests import ask
+from tests.service.in_process import client_of, serving
+from tests.service.raw_requests import ask as get
 from tests.support.waiting import wait_until, written_text
 
 PASSWORD = "correct-horse-battery"

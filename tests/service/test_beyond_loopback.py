@@ -21,7 +21,7 @@ from azimuth.cluster.control.certificates import ensure_certificates
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts
 from azimuth.cluster.live.faults.netns import NetnsNetwork
 from azimuth.cluster.types import Az
-from tests.live.faults.test_netns import needs_root
+from tests.live.faults.namespaces import needs_root
 from tests.service.console.browser import chromium, in_browser
 from tests.service.running import db_of, until_available, until_gone
 from tests.support.waiting import DEADLINE_S

@@ -2,30 +2,16 @@
 
 import base64
 import hashlib
-import http.client
 from typing import Any
 
 import pytest
 
 from azimuth.cluster.service.guards import TOKEN_HEADER
 from azimuth.cluster.service.service import Service
-from tests.service.conftest import serving
+from tests.service.in_process import serving
+from tests.service.raw_requests import SIGNED, ask
 
-SIGNED = (
-    "AWS4-HMAC-SHA256 Credential=x/20260101/eu-west-1/memorydb/aws4_request, SignedHeaders=host, "
-    f"Signature={'0' * 64}"
-)
 CALL = {"x-amz-target": "AmazonMemoryDB.DescribeClusters", "content-type": "application/x-amz-json-1.1"}
-
-
-def ask(url: str, method: str, path: str, **headers: str) -> int:
-    connection = http.client.HTTPConnection(url.partition("//")[2], timeout=30)
-    given = {name.replace("_", "-"): value for name, value in headers.items()}
-    try:
-        connection.request(method, path, "{}", given)
-        return connection.getresponse().status
-    finally:
-        connection.close()
 
 
 def test_only_known_host_names_are_accepted(idle_service: Service) -> None:

@@ -17,7 +17,7 @@ from botocore.exceptions import ClientError
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.catalog import list_sets
 from azimuth.cluster.control.snapshots.locations import open_repository
-from tests.service.conftest import CREDENTIALS, client_of
+from tests.service.in_process import CREDENTIALS, client_of
 from tests.service.running import OPEN, db_of, served, until_available, until_gone
 from tests.support.waiting import wait_until
 

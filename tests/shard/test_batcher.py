@@ -5,21 +5,8 @@ from hypothesis import strategies as st
 
 from azimuth.cluster.shard.batcher import EffectBatcher
 from azimuth.cluster.shard.stream import HEADER_BYTES, CommittedStream, decode_header
-from azimuth.cluster.types import Index, Offset, Term
-
-T = Term(1)
-
-
-class Proposals:
-    def __init__(self) -> None:
-        self.payloads: list[bytes] = []
-        self.accept = True
-
-    def __call__(self, payload: bytes) -> Index | None:
-        if not self.accept:
-            return None
-        self.payloads.append(payload)
-        return Index(len(self.payloads))
+from azimuth.cluster.types import Index, Offset
+from tests.shard.fake_proposals import Proposals, T
 
 
 def test_nothing_is_proposed_before_a_boundary_is_known() -> None:

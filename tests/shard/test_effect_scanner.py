@@ -10,7 +10,7 @@ from azimuth.cluster.shard.batcher import EffectBatcher
 from azimuth.cluster.shard.effect_scanner import STEP_BYTES, EffectScanner
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.types import Offset
-from tests.shard.test_batcher import Proposals, T
+from tests.shard.fake_proposals import Proposals, T
 from tests.support.command_streams import random_reads
 from tests.support.seeds import seeds
 

@@ -1,7 +1,6 @@
 """Background writes to a real cluster, with a check that no acknowledged write is lost.
 
-Unlike `tests.e2e.working.Worker`, the load continues through failures. It never repeats a write whose outcome
-is unknown, so a value that appears twice is the cluster's fault.
+The load never repeats a write whose outcome is unknown, so a value that appears twice is the cluster's fault.
 """
 
 import itertools
@@ -22,47 +21,47 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 Address = tuple[str, int]
 LISTS = 64  # enough that every shard of a small cluster has some
+LISTS_OF_STOCK_CLIENT = 500
 PAUSE_S = 0.005
 REDIRECTS_MAX = 5
 
 
-class CheckedLoad:
-    """A client thread that appends increasing numbers to lists in many slots, while the `with` block runs."""
+def list_keys(count: int) -> list[str]:
+    return [f"load:{number}" for number in range(count)]
 
-    def __init__(
-        self,
-        addresses: Sequence[Address],
-        *,
-        ca: Path | None = None,
-        username: str | None = None,
-        password: str | None = None,
-        translate: Callable[[Address], Address] = lambda address: address,
-    ) -> None:
-        """Prepare a load on the cluster at `addresses`, which may be a plain one. `ca` turns TLS on.
-        `translate` maps the address in a redirect to the one to connect to."""
-        tls = {} if ca is None else {"ssl": True, "ssl_ca_certs": str(ca)}
-        self._options = {"username": username, "password": password, **tls}
-        self._translate = translate
-        self._addresses = list(addresses)
-        self._turn = itertools.count()
-        self._clients: dict[Address, redis.Redis] = {}
-        self._owners: dict[str, Address] = {}
-        self._acknowledged: dict[str, list[int]] = {f"load:{number}": [] for number in range(LISTS)}
+
+class CheckedLoad:
+    """A client thread that appends increasing numbers to lists in many slots, while the `with` block runs.
+
+    `to` makes a load that continues through failures, and `through` one in which no write may fail.
+    """
+
+    def __init__(self, client: Any, *, lists: int, may_fail: bool) -> None:
+        self.client = client
+        self._may_fail = may_fail
+        self._acknowledged: dict[str, list[int]] = {key: [] for key in list_keys(lists)}
         self._unknown: set[int] = set()
         self._violations: list[str] = []
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self.errors: Counter[str] = Counter()  # failed writes, by error text
-        self.redirected_to: set[Address] = set()
+
+    @classmethod
+    def to(cls, addresses: Sequence[Address], **options: Any) -> "CheckedLoad":
+        """Return a load on the cluster at `addresses`. `options` are those of `RedirectedClient`."""
+        return cls(RedirectedClient(addresses, **options), lists=LISTS, may_fail=True)
+
+    @classmethod
+    def through(cls, client: Any) -> "CheckedLoad":
+        """Return a load that uses a stock client without pauses. The caller closes the client."""
+        return cls(client, lists=LISTS_OF_STOCK_CLIENT, may_fail=False)
 
     def __enter__(self) -> "CheckedLoad":
         self._thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join()
-        self._close()
+        self._finish()
 
     @property
     def acknowledged(self) -> int:
@@ -79,45 +78,82 @@ class CheckedLoad:
 
         wait_until(has_grown, "every list has a new write")
 
-    def verify(self) -> None:
+    def verify(self, reader: Any = None) -> None:
         """Stop the load, and assert that each list has its acknowledged writes once and in order. It may also
-        have writes whose outcome was unknown, each at most once."""
-        self._stop.set()
-        self._thread.join()
-        assert not self._violations, self._violations
+        have writes whose outcome was unknown, each at most once. `reader` is another client to read with."""
+        self._finish()
         assert self.acknowledged, "no write was acknowledged"
         try:
             for key, acknowledged in self._acknowledged.items():
-                found = [int(value) for value in self._read(key)]
+                found = [int(value) for value in self._read(reader or self.client, key)]
                 assert len(found) == len(set(found)), f"{key} has a value twice"
                 certain = [value for value in found if value not in self._unknown]
                 assert certain == acknowledged, f"{key} differs in {sorted({*certain} ^ {*acknowledged})}"
         finally:
             self._close()
 
+    def _finish(self) -> None:
+        self._stop.set()
+        self._thread.join()
+        self._close()
+        assert not self._violations, self._violations
+
     def _run(self) -> None:
         for value, key in enumerate(itertools.cycle(self._acknowledged)):
-            if self._stop.wait(PAUSE_S):
+            if self._stop.wait(PAUSE_S if self._may_fail else 0):
                 return
             try:
-                length = self._execute("RPUSH", key, value)
-            except redis.RedisError as error:
+                length = self.client.execute_command("RPUSH", key, value)
+            except Exception as error:
+                description = f"{type(error).__name__}: {error}"
+                if not (self._may_fail and isinstance(error, redis.RedisError)):
+                    self._violations.append(description)
+                    return
                 self._unknown.add(value)
-                self.errors[f"{type(error).__name__}: {error}"] += 1
+                self.errors[description] += 1
                 continue
-            if length <= len(self._acknowledged[key]):
-                self._violations.append(f"{key} has {length} values after {value}: earlier ones are lost")
+            least = len(self._acknowledged[key]) + 1
+            if length < least or (length > least and not self._may_fail):
+                self._violations.append(f"{key} has {length} values after {value}, not {least}")
             self._acknowledged[key].append(value)
 
-    def _read(self, key: str) -> list[bytes]:
+    def _read(self, client: Any, key: str) -> list[bytes]:
         deadline = time.monotonic() + DEADLINE_S
-        while time.monotonic() < deadline:
+        while self._may_fail and time.monotonic() < deadline:
             with suppress(redis.RedisError):
-                return self._execute("LRANGE", key, 0, -1)
+                return client.execute_command("LRANGE", key, 0, -1)
             time.sleep(PAUSE_S)
-        return self._execute("LRANGE", key, 0, -1)
+        return client.execute_command("LRANGE", key, 0, -1)
 
-    def _execute(self, command: str, key: str, *arguments: object) -> Any:
+    def _close(self) -> None:
+        if isinstance(self.client, RedirectedClient):
+            self.client.close()
+
+
+class RedirectedClient:
+    """A client for the load's lists that follows redirects, avoids failed nodes and never retries."""
+
+    def __init__(
+        self,
+        addresses: Sequence[Address],
+        *,
+        ca: Path | None = None,
+        username: str | None = None,
+        password: str | None = None,
+        translate: Callable[[Address], Address] = lambda address: address,
+    ) -> None:
+        """Prepare a client of the cluster at `addresses`, which may be a plain one. `ca` turns TLS on.
+        `translate` maps the address in a redirect to the one to connect to."""
+        tls = {} if ca is None else {"ssl": True, "ssl_ca_certs": str(ca)}
+        self._options = {"username": username, "password": password, **tls}
+        self._translate = translate
+        self._addresses = list(addresses)
+        self._turn = itertools.count()
+        self._clients: dict[Address, redis.Redis] = {}
+        self._owners: dict[str, Address] = {}
+        self.redirected_to: set[Address] = set()
+
+    def execute_command(self, command: str, key: str, *arguments: object) -> Any:
         """Send a command to the key's owner, following redirects. Raises RedisError."""
         for _ in range(REDIRECTS_MAX):
             address = self._owners.get(key) or self._addresses[next(self._turn) % len(self._addresses)]
@@ -143,7 +179,7 @@ class CheckedLoad:
     def _avoid(self, address: Address) -> None:
         """Send the keys of a failed node to other nodes, so that not each of them times out there."""
         others = [other for other in self._addresses if other[0] != address[0]] or self._addresses
-        for key in self._acknowledged:
+        for key in list_keys(LISTS):
             if self._owners.get(key, address) == address:
                 self._owners[key] = others[next(self._turn) % len(others)]
 
@@ -158,6 +194,6 @@ class CheckedLoad:
             )
         return self._clients[address]
 
-    def _close(self) -> None:
+    def close(self) -> None:
         while self._clients:
             self._clients.popitem()[1].close()

@@ -13,16 +13,15 @@ from azimuth.cluster.shard.archive.layout import ClusterInfo
 from azimuth.cluster.shard.archive.metadata import FixedKey
 from azimuth.cluster.shard.archive.plan import NotRestorable
 from azimuth.cluster.shard.archive.writer import ShardWriter
-from tests.control.snapshots.conftest import bucket, place  # noqa: F401
 from tests.shard.archive.support import POLICY, ShardLog, keys_at
 
 
 @pytest.fixture
-def store(place) -> RepositoryStore:  # noqa: F811
+def store(place) -> RepositoryStore:
     return RepositoryStore(place)
 
 
-def test_archive_is_written_listed_and_pruned(store, place) -> None:  # noqa: F811
+def test_archive_is_written_listed_and_pruned(store, place) -> None:
     log = ShardLog(store)
     for second in (1, 2, 3, 20, 21):
         log.second(second)

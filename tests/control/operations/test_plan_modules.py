@@ -12,7 +12,7 @@ from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import load
 from azimuth.cluster.runtime.valkey.modules import find_modules
-from tests.deploy.kubernetes.test_chart import needs_helm, of_kind, pod_templates, render, template
+from tests.deploy.kubernetes.rendering import needs_helm, of_kind, pod_templates, render, template
 
 PLAN = ["node", "plan", "a=127.0.0.2", "b=127.0.0.3", "c=127.0.0.4", "--no-tls", "--out", "out"]
 

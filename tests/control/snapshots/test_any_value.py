@@ -12,13 +12,12 @@ from azimuth.cluster.control.snapshots.restore.shard_link import ask_raw
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import Offset
-from tests.control.snapshots.conftest import connect, fake_launcher, use_as_cluster
+from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.control.snapshots.random_data import random_commands
-from tests.control.snapshots.test_round_trip import azimuth
-from tests.e2e.conftest import make_cluster
+from tests.control.snapshots.real_clusters import azimuth
+from tests.control.snapshots.stock_server import connect
 from tests.support.engine_driver import KINDS, digest_of, dumped, engines, feed_empty, pack, until_offset
 
-__all__ = ["make_cluster"]
 SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 8))]
 NEGATIVE_ZERO = [
     ("ZADD", "shrunk", 1, "x" * 100, "-0", "zero"), ("ZREM", "shrunk", "x" * 100),

@@ -33,7 +33,8 @@ from azimuth.cluster.control.snapshots.store import DirectoryRepository, Snapsho
 from azimuth.cluster.control.snapshots.verify import verify_set
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.control.snapshots.conftest import CLUSTER_ID, LIBRARY, Valkey, make_set, rewritten, write_piece
+from tests.control.snapshots.sample_snapshots import CLUSTER_ID, make_set, rewritten, write_piece
+from tests.control.snapshots.stock_server import LIBRARY, Valkey
 
 Files = dict[str, bytes]
 

@@ -7,7 +7,7 @@ from azimuth.cluster.control.snapshots.functions import make_portable
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.front.protocol.lua import library_for_engine
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.control.snapshots.conftest import Valkey
+from tests.control.snapshots.stock_server import Valkey
 
 LIBRARIES = {
     "old": "redis.register_function('old', function() return redis.call('GET', 'server.name') end)",

@@ -6,11 +6,10 @@ from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import run
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.control.snapshots.test_round_trip import KEYS, foreign, port_of
-from tests.e2e.conftest import RunningCluster
+from tests.control.snapshots.real_clusters import KEYS, port_of
 from tests.support.importing import import_file
+from tests.support.running_cluster import RunningCluster
 
-__all__ = ["foreign"]
 pytestmark = pytest.mark.e2e
 nightly = pytest.mark.nightly
 

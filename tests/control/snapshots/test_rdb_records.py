@@ -24,8 +24,9 @@ from azimuth.cluster.rdb import values
 from azimuth.cluster.rdb.parser import Parser
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
-from tests.control.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, write_piece
-from tests.control.snapshots.restore.test_new_cluster import options, seed
+from tests.control.snapshots.restore.seeding import options, seed
+from tests.control.snapshots.sample_snapshots import make_set, write_piece
+from tests.control.snapshots.stock_server import Valkey, connect, fill_with_everything
 from tests.support.waiting import wait_until
 
 AT_MS = 1 << 45

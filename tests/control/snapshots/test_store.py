@@ -22,6 +22,7 @@ from azimuth.cluster.control.snapshots.store import (
     StoreError,
 )
 from azimuth.cluster.errors import ConfigError
+from tests.support.unreadable import make_unreadable
 
 
 def nothing(count: int) -> None:
@@ -235,18 +236,6 @@ def test_a_file_in_a_bucket_is_fetched_to_be_imported(bucket: str) -> None:
     for wrong in (f"s3://{bucket}/a.rdb", f"s3://{bucket}"):
         with pytest.raises(ConfigError, match="no such file"), file_from(wrong, no_report):
             pass
-
-
-def make_unreadable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make listing `folder` fail. File modes would have no effect on a test that runs as root."""
-    scandir = os.scandir
-
-    def failing(path: Any) -> Any:
-        if path in (folder, str(folder)):
-            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(folder))
-        return scandir(path)
-
-    monkeypatch.setattr(os, "scandir", failing)
 
 
 def test_unreadable_folder_is_an_error_and_not_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,8 @@ from azimuth.cluster.control.snapshots.rdb_records import Reader
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.control.snapshots.without_proof_keys import without_proof_keys
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.control.snapshots.conftest import Valkey, fill_with_everything, write_piece
+from tests.control.snapshots.sample_snapshots import write_piece
+from tests.control.snapshots.stock_server import Valkey, fill_with_everything
 
 PROOF_KEY = with_checksum(f"{PREFIX}0a0a0a-0001-1:string:0:1")
 

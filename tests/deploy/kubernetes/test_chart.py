@@ -1,6 +1,5 @@
 """The rendered chart: valid manifests, helpful errors, and agreement with the code that its Jobs run."""
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -17,10 +16,10 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.errors import ConfigError
 from tests.deploy.kubernetes.pod import expand
-from tests.deploy.kubernetes.tools import CHART, needs, program
+from tests.deploy.kubernetes.rendering import needs_helm, of_kind, pod_templates, render, template
+from tests.deploy.kubernetes.tools import CHART
 from tests.support.selection import needs_tool
 
-needs_helm = needs("helm", "helm")
 EVERYTHING = {
     "shards": 2,
     "zones": 5,
@@ -45,27 +44,6 @@ EVERYTHING = {
     "podAnnotations": {"a": "b: c"},
     "priorityClassName": "high",
 }
-
-
-def template(values: dict[str, Any], name: str = "db") -> "subprocess.CompletedProcess[str]":
-    argv = [program("helm"), "template", name, CHART, "--namespace", "shop", "--values", "-"]
-    text = json.dumps({"image": {"repository": "registry:5000/azimuth"}, **values})
-    return subprocess.run(argv, input=text, capture_output=True, text=True, env={"KUBECONFIG": "/dev/null"})
-
-
-def render(**values: Any) -> list[dict[str, Any]]:
-    done = template(values)
-    assert done.returncode == 0, done.stderr
-    return [it for it in yaml.safe_load_all(done.stdout) if it]
-
-
-def of_kind(resources: list[dict[str, Any]], kind: str) -> list[dict[str, Any]]:
-    return [it for it in resources if it["kind"] == kind]
-
-
-def pod_templates(resources: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    specs = [it["spec"].get("jobTemplate", it)["spec"] for it in resources if "spec" in it]
-    return [spec["template"] for spec in specs if "template" in spec]
 
 
 @pytest.fixture(scope="module")

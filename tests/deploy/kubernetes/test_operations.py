@@ -21,7 +21,7 @@ from tests.deploy.kubernetes.control_plane import NAMESPACE
 from tests.deploy.kubernetes.issuer import DEFINITION, Issuer
 from tests.deploy.kubernetes.kubelet import DOMAIN
 from tests.deploy.kubernetes.tools import CONTROL_PLANE, ROOT, needs
-from tests.live.faults.test_netns import needs_root
+from tests.live.faults.namespaces import needs_root
 from tests.support.checked_load import CheckedLoad
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(3600), needs_root, needs("kubernetes", *CONTROL_PLANE)]
@@ -148,7 +148,7 @@ def test_life_of_a_cluster_loses_no_acknowledged_write(kubernetes: KubernetesClu
     assert scrape_nodes_up(kubernetes) == 3
     kubernetes.azimuth("user", "create", "app", "--password-file", "-", stdin="the password of the app\n")
 
-    with CheckedLoad(
+    with CheckedLoad.to(
         [(SERVICE, PORT)], ca=credentials["ca"], username="app", password="the password of the app"
     ) as load:
         load.wait_for_progress()
@@ -253,7 +253,7 @@ def test_shards_change_safely_through_failures_and_rollbacks(kubernetes: Kuberne
     values = kubernetes.values
     values |= {"shards": 2, "exporter": {"enabled": False}}
     kubernetes.helm("install")
-    with CheckedLoad([(SERVICE, PORT)], **login(kubernetes)) as load:
+    with CheckedLoad.to([(SERVICE, PORT)], **login(kubernetes)) as load:
         load.wait_for_progress()
 
         # Helm and its Job are killed while slots move off a shard. A rollback moves them back.
@@ -314,7 +314,7 @@ def test_plain_cluster_with_own_certificates_survives_bad_upgrades(kubernetes: K
         kubernetes.azimuth(*restore.split(), pod=f"{RELEASE}-shard-1-0", stdin=credentials["password"])
         assert client.mget("a", "b") == ["1", "2"]
 
-    with CheckedLoad([(host, PORT) for host in node_hosts(kubernetes)], **credentials) as load:
+    with CheckedLoad.to([(host, PORT) for host in node_hosts(kubernetes)], **credentials) as load:
         load.wait_for_progress()
         before = kubernetes.uids()
         output = kubernetes.helm("upgrade", "--set", "port=7002", succeeds=False)
@@ -367,7 +367,7 @@ def test_manifests_give_a_cluster_that_can_be_administered_and_updated(kubernete
     with connect(f"azimuth.{DOMAIN}", **credentials) as client:
         assert client.ping()
 
-    with CheckedLoad([(f"azimuth.{DOMAIN}", PORT)], **credentials) as load:
+    with CheckedLoad.to([(f"azimuth.{DOMAIN}", PORT)], **credentials) as load:
         load.wait_for_progress()
         apply("1-rebuilt")
         kubernetes.kubectl("create", "job", "rollout", "--from=cronjob/azimuth-rollout")
@@ -414,7 +414,7 @@ def test_chart_installs_through_kustomize_with_certificates_from_an_issuer(
     kubernetes.check_healthy()
     annotations = kubernetes.api.request("GET", f"secrets/{RELEASE}-tls")["metadata"]["annotations"]
     assert "Prune=false" in annotations["argocd.argoproj.io/sync-options"]
-    with CheckedLoad([(SERVICE, PORT)], **login(kubernetes)) as load:
+    with CheckedLoad.to([(SERVICE, PORT)], **login(kubernetes)) as load:
         load.wait_for_progress()
         kubernetes.kubectl("delete", "pod", f"{RELEASE}-shard-1-0")
         load.wait_for_progress()

@@ -9,6 +9,7 @@ from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
+from tests.front.commands.sample_library import LIBRARY
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 Call = Callable[..., bytes]
@@ -67,13 +68,6 @@ def test_other_replies_and_error_lines_are_unchanged(call: Call) -> None:
     assert b"user_script:2." in call("EVAL", "redis.call('info')\nredis.call('get')", "0")
     assert b"user_script:2." in call("EVAL", "\nredis.call('info', {})", "0")
     assert call("EVAL", "return [[redis.call('info')]]", "0") == encode_bulk(b"redis.call('info')")
-
-
-LIBRARY = b"""#!lua name=lib
-local register = redis.register_function
-register('where', function(keys, args) redis.setresp(args[1]) return server.call('INFO', 'cluster') end)
-register{function_name = 'alone', flags = {'no-writes', 'no-cluster'}, callback = function() return 7 end}
-"""
 
 
 def test_a_library_sees_a_cluster_only_on_the_engine_of_a_node() -> None:

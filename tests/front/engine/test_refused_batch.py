@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.front.engine.lane import Queued, ScriptReply
-from tests.front.engine.test_lane import ROLE_100, FakeGate, Receiver, make
+from tests.front.engine.fakes import ROLE_100, FakeGate, Receiver, make
 
 ROLE = b"*1\r\n$4\r\nROLE\r\n"
 

@@ -14,6 +14,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.front import command_docs
+from tests.front.protocol.engine_table import read_table
 from tests.support.stock_engine import StockEngine, redis_binary, stock_engine
 
 
@@ -29,11 +30,6 @@ def redis7() -> Iterator[StockEngine]:
         pytest.skip("no redis-server on PATH")
     with stock_engine(binary) as engine:
         yield engine
-
-
-def read_table(engine: StockEngine) -> CommandTable:
-    with engine.connect() as connection:
-        return CommandTable.from_engine(connection.call(b"COMMAND"))
 
 
 def words(text: str) -> list[bytes]:

@@ -16,8 +16,8 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.workloads.base import Request
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
-from tests.e2e.conftest import wait_until
 from tests.live.clients.faulty_node import FakeNode, in_turn, shorten_reply_timeout
+from tests.support.waiting import wait_until
 
 SHARD = ShardId("0001")
 TIMEOUT_S = 20.0

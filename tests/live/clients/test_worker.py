@@ -18,9 +18,8 @@ from azimuth.cluster.live.clients.worker import BadJob, Job, Scene
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId
-from tests.e2e.conftest import wait_until
 from tests.live.clients.faulty_node import COMMAND, FakeNode, Worker, in_turn, job, read_history
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,8 @@ from collections.abc import Callable
 from typing import Any
 
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 
 def check_replaced_and_follows(

@@ -32,9 +32,10 @@ from azimuth.cluster.live.faults.proxy_stream import BUFFER_BYTES_MAX, RETRANSMI
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig, load
 from azimuth.cluster.types import Az, NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.faults.cut_off import check_replaced_and_follows
+from tests.support.running_cluster import RunningCluster
 from tests.support.topologies import make_topology
+from tests.support.waiting import wait_until
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 SOCKET_TIMEOUT_S = 30.0

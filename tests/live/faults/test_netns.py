@@ -26,29 +26,18 @@ from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.processes import identify, is_alive
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.links import LinksError, Pair
-from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, check_possible, leftovers
+from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, leftovers
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.types import Az, NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
 from tests.live.faults.cut_off import check_replaced_and_follows
+from tests.live.faults.namespaces import AZS, A, B, C, needs_root
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
-A, B, C = AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
 SOCKET_TIMEOUT_S = 60.0
 CLONE_NEWNET = 0x40000000
 PORT = 7001
-
-
-def why_not() -> str:
-    try:
-        check_possible()
-    except ConfigError as error:
-        return str(error)
-    return ""
-
-
-WHY_NOT = why_not()
-needs_root = pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
 
 
 def own(network: NetnsNetwork) -> list[str]:

@@ -12,7 +12,6 @@ import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -25,19 +24,10 @@ from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.writer import WalWriter
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
+from tests.live.faults.worst_case import NothingSurvives
 from tests.support.waiting import DEADLINE_S
 
 SEEDS = range(40)
-
-
-class NothingSurvives(random.Random):
-    """A random generator that makes a power cut lose every unsynced change."""
-
-    def choice(self, seq: Any) -> Any:
-        return seq[0]
-
-    def randint(self, a: int, b: int) -> int:
-        return a
 
 
 def power_cuts(

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.node.elections import holds_no_election
 from tests.node.following.sources import FollowingWorld, encoded
-from tests.node.test_grace import holds_no_election
 
 PIECE_BYTES = 64 << 10
 MEMBERS = [b"%0100d" % number for number in range(30_000)]

@@ -11,7 +11,7 @@ from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.node.following import stream_parser
 from tests.node.following.sources import encoded
-from tests.node.following.test_stream import ALL_SLOTS, make_parser, wait_for
+from tests.node.following.stream_parser import ALL_SLOTS, make_parser, wait_for
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
 

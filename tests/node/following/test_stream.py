@@ -1,23 +1,17 @@
 """Parsing and filtering a source's stream, and applying the streams of real servers late to a real engine."""
 
 import random
-import time
 
 import hiredis
 import pytest
 
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.following import stream_parser
-from azimuth.cluster.node.following.command_filter import CommandFilter
 from azimuth.cluster.node.following.errors import CannotFollow
-from azimuth.cluster.node.following.libraries import Libraries
-from azimuth.cluster.node.following.record import Position
-from azimuth.cluster.node.following.scope import Scope
-from azimuth.cluster.node.following.stream_parser import StreamParser, with_selects
-from tests.node.following.sources import HALVES, ID, WHOLE, Links, encoded
+from azimuth.cluster.node.following.stream_parser import with_selects
+from tests.node.following.sources import HALVES, encoded
+from tests.node.following.stream_parser import ALL_SLOTS, make_parser, wait_for
 from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary
-
-ALL_SLOTS, LOW_SLOTS = [(0, 16383)], [(0, 8191)]  # the key b is in a low slot, and a in a high one
 
 
 @pytest.fixture
@@ -35,13 +29,6 @@ def engine():
 def table(engine):
     with engine.connect() as connection:
         return CommandTable.from_engine(connection.call(b"COMMAND"))
-
-
-def make_parser(table, slots=LOW_SLOTS, source=WHOLE[0], databases=1, *, is_first=True, held_by_others=()):
-    scope = Scope(source, slots, databases, is_first_shard=is_first)
-    libraries = Libraries((), Links(), lambda: held_by_others, bytes)
-    command_filter = CommandFilter(scope, table, Links(), libraries, publishes=is_first)
-    return StreamParser(Position(ID), scope, command_filter)
 
 
 def kept(parser, *commands):
@@ -222,13 +209,6 @@ def content(connection):
                 replies = [reply for reply in replies if not isinstance(reply, Exception)]
                 found[database, key] = (connection.call(b"PEXPIRETIME", key), replies)
     return found
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 @pytest.mark.parametrize("find_binary", [valkey_binary, redis_binary, redis8_binary])

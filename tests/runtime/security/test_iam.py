@@ -5,38 +5,13 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from botocore.credentials import Credentials
-from botocore.hooks import HierarchicalEmitter
-from botocore.model import ServiceId
-from botocore.signers import RequestSigner
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.security.iam import IamKey, verifies
+from tests.runtime.security.iam_tokens import token
 
 KEYS = {"AKID": IamKey("secret", "eu-west-1"), "AKONLY": IamKey("other", "eu-west-1", ("app",))}
-
-
-def token(
-    key: str = "AKID",
-    secret: str = "secret",
-    cluster: str = "shop",
-    user: str = "app",
-    region: str = "eu-west-1",
-    service: str = "memorydb",
-) -> str:
-    credentials = Credentials(key, secret)
-    events = HierarchicalEmitter()  # the signer holds only a weak reference
-    signer = RequestSigner(ServiceId(service), region, service, "v4", credentials, events)
-    request = {
-        "method": "GET",
-        "url": f"https://{cluster}/?Action=connect&User={user}",
-        "body": {},
-        "headers": {},
-        "context": {},
-    }
-    signed: str = signer.generate_presigned_url(request, "connect", region_name=region, expires_in=900)
-    return signed.removeprefix("https://")
 
 
 def verified(given: str, *, later: timedelta = timedelta(0), user: str = "app") -> bool:

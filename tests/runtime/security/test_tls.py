@@ -11,18 +11,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control import certificates
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig, check_exposure
 from azimuth.cluster.runtime.security import tls
-from azimuth.cluster.types import Az, NullLog
-from tests.support.topologies import make_topology
-
-
-def planned(host: str = "127.0.0.1") -> Topology:
-    azs = [Az("az-a"), Az("az-b"), Az("az-c")]
-    return make_topology(cluster_id="0123abcd", azs=azs, host=host, base_port=21000)
+from azimuth.cluster.types import NullLog
+from tests.runtime.security.planned_nodes import planned
 
 
 def contents(directory: Path) -> dict[str, bytes]:

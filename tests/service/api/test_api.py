@@ -18,20 +18,12 @@ from azimuth.cluster.service.api.call import OPERATIONS
 from azimuth.cluster.service.api.endpoint import page_of
 from azimuth.cluster.service.api.model import at, pages, service_model
 from azimuth.cluster.service.service import Service
-from tests.service.conftest import client_of, serving
-from tests.service.test_guards import SIGNED
+from tests.service.api.calls import NEW, fault
+from tests.service.in_process import client_of, serving
+from tests.service.raw_requests import SIGNED
 
-NEW = {"NodeType": "db.r7g.large", "ACLName": "open-access"}
 PASSWORD = "sixteen letters!"
 ROOT = Path(__file__).resolve().parents[3]
-
-
-def fault(call: Callable[..., Any], **parameters: Any) -> str:
-    """Make a call that must fail, and return its error code."""
-    with pytest.raises(ClientError) as caught:
-        call(**parameters)
-    assert "this is a bug" not in str(caught.value)
-    return str(caught.value.response["Error"]["Code"])
 
 
 def sample(shape: Shape, name: str = "") -> Any:

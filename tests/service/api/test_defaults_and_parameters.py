@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.service.api.test_api import NEW, fault
+from tests.service.api.calls import NEW, fault
 
 INVALID = "InvalidParameterValueException"
 

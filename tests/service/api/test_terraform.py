@@ -17,7 +17,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, up
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.types import NodeId
-from tests.service.conftest import client_of
+from tests.service.in_process import client_of
 from tests.service.running import db_of, described, served
 from tests.support.waiting import wait_until
 

@@ -24,8 +24,8 @@ from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
 from azimuth.cluster.service.console import watch
 from azimuth.cluster.service.service import Service
-from tests.service.conftest import serving
 from tests.service.console.browser import chromium
+from tests.service.in_process import serving
 
 # Records when each element is first painted, in milliseconds since navigation.
 STOPWATCH = """

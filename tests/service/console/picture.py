@@ -11,7 +11,7 @@ from pathlib import Path
 from playwright.sync_api import Page
 
 from tests.service.console.browser import chromium, count, opened
-from tests.service.console.test_console import make_cluster, served
+from tests.service.console.live_console import make_cluster, served
 from tests.support.waiting import wait_until
 
 TARGET = Path(__file__).resolve().parents[3] / "docs" / "console.webp"

@@ -19,7 +19,7 @@ from starlette.routing import Route
 
 from azimuth.cluster.service.console.routes import PageFiles
 from azimuth.cluster.service.console.watch import zones_of
-from tests.service.conftest import listening
+from tests.service.in_process import listening
 
 AZS = ("az-a", "az-b", "az-c")
 SLOTS = ("0-5460", "5461-10922", "10923-16383")

@@ -1,56 +1,16 @@
 """The console on real nodes, in a real browser: a zone is killed by a click, and nothing is lost."""
 
-import os
 import re
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-import redis
 from playwright.sync_api import Page, expect
 
-from azimuth.cluster.control.local.cluster_directory import CONFIG_NAME
-from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import down
 from tests.service.console.browser import chromium, count, in_browser, opened
+from tests.service.console.live_console import client_of, expect_done, make_cluster, served
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, in_browser]
-
-
-@contextmanager
-def served(root: Path, *options: str) -> Iterator[str]:
-    """Run `azimuth serve` and yield its URL. Its clusters are deleted at the end."""
-    server = subprocess.Popen(
-        [sys.executable, "-P", "-m", "azimuth", "serve", "--port", "0", "--root", str(root), *options],
-        stdout=subprocess.PIPE,
-        text=True,
-        env={**os.environ, "AZIMUTH_DIR": str(root / "none")},
-    )
-    try:
-        assert server.stdout is not None
-        yield server.stdout.readline().split()[0]
-    finally:
-        try:
-            server.terminate()
-            server.wait(60)
-        finally:
-            server.kill()
-            for config in (root / "clusters").glob(f"*/{CONFIG_NAME}"):
-                down(Launcher(config.parent), wipe=True)
-
-
-def make_cluster(page: Page, name: str, shards: int) -> None:
-    """Create a cluster through the page, as a first-time user would."""
-    page.get_by_role("button", name="New cluster").last.click()
-    page.get_by_label("Name").fill(name)
-    page.get_by_label("Shards").fill(str(shards))
-    page.get_by_role("button", name="Create").click()
-    expect_done(page, "Create the cluster")
-    expect(page.locator(".node[data-role=primary]")).to_have_count(shards)
 
 
 def kill_and_heal(page: Page, az: str) -> None:
@@ -132,13 +92,6 @@ def test_snapshot_restores_to_a_new_cluster_and_a_scenario_writes_a_report(root:
         expect(popup.value.locator(".verdict")).to_be_visible()
 
 
-def client_of(page: Page) -> redis.RedisCluster:
-    """Return a Redis client for the address that the page shows."""
-    port = re.search(r"-p (\d+)", page.locator("main").inner_text())
-    assert port is not None
-    return redis.RedisCluster(host="127.0.0.1", port=int(port[1]))
-
-
 def test_proof_can_log_in_to_a_cluster_with_users(root: Path) -> None:
     password = "correct horse battery"
     with served(root) as url, chromium() as browser, opened(browser, url) as page:
@@ -159,9 +112,3 @@ def test_proof_can_log_in_to_a_cluster_with_users(root: Path) -> None:
 def choose(page: Page, menu: str, item: str) -> None:
     page.locator("main").get_by_role("button", name=menu, exact=True).click()
     page.get_by_role("menuitem", name=item).click()
-
-
-def expect_done(page: Page, work: str) -> None:
-    row = page.locator(".jobs li", has=page.get_by_text(work, exact=True)).first
-    expect(row).to_have_attribute("data-state", re.compile("done|failed"))
-    assert row.get_attribute("data-state") == "done", row.inner_text()

@@ -4,7 +4,6 @@ import shlex
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,22 +14,18 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import command_line
 from azimuth.cluster.service.console.command_line import CommandLine, Result
-from azimuth.cluster.service.console.database import Database, Login, LoginRequired, Refused, connection_line
+from azimuth.cluster.service.console.database import Login, LoginRequired, Refused, connection_line
 from azimuth.cluster.service.console.key_browser import KeyIds, holds_user_keys, read_value, scan
 from azimuth.cluster.service.console.sessions import Sessions
 from azimuth.cluster.service.console.slow_log import slow_log
 from azimuth.cluster.service.console.text import split_command
+from tests.service.console.data_access import all_keys, all_pages, database_at, fake_launcher
 from tests.service.console.samples import cluster
-from tests.service.console.test_proof import answers
+from tests.service.console.servers import answers
 from tests.support.programs import free_port
 from tests.support.waiting import wait_until
 
 READER = Login("reader", "secret")
-
-
-def fake_launcher(tls: Path | None = None) -> Any:
-    config = SimpleNamespace(tls=tls, tls_in=lambda directory: tls)
-    return SimpleNamespace(config=config, directory=Path(), topology=SimpleNamespace(find=lambda node: None))
 
 
 @pytest.fixture(scope="module")
@@ -52,32 +47,6 @@ def client(port: int) -> Iterator[Any]:
     with redis.Redis(port=port) as client:
         client.flushall()
         yield client
-
-
-def database_at(port: int, login: Login | None = None, *, with_dead_shard: bool = False) -> Database:
-    node = {"id": "0001-001", "az": "a", "role": "primary", "address": f"127.0.0.1:{port}"}
-    shards = [{"id": "0001", "slots": ["0-16383"], "primary": node["id"], "nodes": [node]}]
-    if with_dead_shard:
-        shards.insert(0, {"id": "0000", "slots": [], "primary": None, "nodes": []})
-    return Database(fake_launcher(), {"plain": True, "isolated": [], "shards": shards}, login)
-
-
-def all_keys(database: Database, pattern: str = "", ids: KeyIds | None = None, number: int = 0) -> list[Any]:
-    keys, cursor = [], ""
-    while cursor is not None:
-        page = scan(database, ids or KeyIds(), number, pattern, "", cursor)
-        assert page["problems"] == [] and len(page["keys"]) < 400
-        keys, cursor = keys + page["keys"], page["cursor"]
-    return keys
-
-
-def all_pages(database: Database, key: bytes) -> list[list[list[str]]]:
-    pages, cursor = [], ""
-    while cursor is not None:
-        page = read_value(database, 0, key, cursor)
-        pages.append([[cell["text"] for cell in row] for row in page["rows"]])
-        cursor = page["cursor"]
-    return pages
 
 
 # -- the key browser --

@@ -3,7 +3,6 @@
 With AZIMUTH_SCREENSHOTS set to a directory, the tests save a wide and a narrow screenshot of each view there.
 """
 
-import os
 import re
 import shutil
 import subprocess
@@ -11,29 +10,17 @@ from pathlib import Path
 
 import pytest
 import redis
-from playwright.sync_api import Locator, Page, expect
+from playwright.sync_api import Page, expect
 
 from azimuth.cluster.control.proof_keys import PREFIX
 from tests.service.console.browser import chromium, count, in_browser, opened
-from tests.service.console.test_console import client_of, expect_done, make_cluster, served
+from tests.service.console.live_console import client_of, expect_done, make_cluster, served
+from tests.service.console.page_checks import HOSTILE, check_layout
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, in_browser]
-HOSTILE = "<img src=x onerror=alert(1)>"
 PASSWORD = "correct horse battery"
 PROVEN = "Every acknowledged write is there, once"
-
-
-def check_layout(page: Page, name: str, part: Locator | None = None) -> None:
-    """Check that the page fits a narrow and a wide window."""
-    for label, width in (("narrow", 390), ("wide", 1600)):
-        page.set_viewport_size({"width": width, "height": 1000})
-        if directory := os.environ.get("AZIMUTH_SCREENSHOTS"):
-            (part or page.locator(".top")).evaluate("element => element.scrollIntoView()")
-            page.screenshot(path=Path(directory) / f"{name}-{label}.png")
-        wait_until(
-            lambda it=width: page.locator("html").evaluate("it => it.scrollWidth") <= it, f"{name} fits"
-        )
 
 
 def command(page: Page, line: str) -> str:

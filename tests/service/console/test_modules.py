@@ -16,10 +16,10 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import key_browser
 from azimuth.cluster.service.console.key_browser import KeyIds, read_value, scan
 from tests.service.console.browser import chromium, in_browser, opened
-from tests.service.console.test_console import served
-from tests.service.console.test_data import all_keys, all_pages, database_at
-from tests.service.console.test_data_in_browser import HOSTILE, check_layout
-from tests.service.console.test_proof import answers
+from tests.service.console.data_access import all_keys, all_pages, database_at
+from tests.service.console.live_console import served
+from tests.service.console.page_checks import HOSTILE, check_layout
+from tests.service.console.servers import answers
 from tests.support.modules import BLOOM, JSON, needs_modules
 from tests.support.programs import free_port
 from tests.support.running_cluster import RunningCluster

@@ -18,6 +18,7 @@ from azimuth.cluster.live.clients.demo_check import Op, Outcome
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import proof_worker
 from azimuth.cluster.service.console.proof_worker import Round, Tally
+from tests.service.console.servers import answers
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
@@ -49,13 +50,6 @@ def valkey(server: Any) -> Any:
     server.execute_command("ACL SETUSER", "default", "on", "nopass", "+@all")
     server.flushall()
     return server
-
-
-def answers(client: Any) -> bool:
-    try:
-        return bool(client.ping())
-    except redis.ConnectionError:
-        return False
 
 
 def job_for(valkey: Any, pause_ms: int = 5, **options: str) -> str:

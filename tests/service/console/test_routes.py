@@ -14,25 +14,14 @@ from azimuth.cluster.control.local.up import NEW_KEY_FILE
 from azimuth.cluster.service.console import scenarios
 from azimuth.cluster.service.console.routes import PLACE
 from azimuth.cluster.service.console.scenarios import Scenarios
-from azimuth.cluster.service.guards import TOKEN_HEADER
 from azimuth.cluster.service.service import Service
-from tests.service.conftest import serving
+from tests.service.console.http_requests import ask
+from tests.service.in_process import serving
 from tests.support.waiting import wait_until, written_text
 
 SHOP = "/console/clusters/shop"
 SESSION = "0123456789abcdef" * 2
 Lay = Callable[..., Path]
-
-
-def ask(url: str, path: str, body: bytes | None = None, token: str = "") -> tuple[int, str, dict[str, str]]:
-    """Send a request and return its status, text and headers. It is a POST if there is a body."""
-    connection = http.client.HTTPConnection(url.partition("//")[2], timeout=60)
-    try:
-        connection.request("GET" if body is None else "POST", path, body, {TOKEN_HEADER: token})
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode(), {k.lower(): v for k, v in answer.getheaders()}
-    finally:
-        connection.close()
 
 
 def test_the_page_runs_no_script_but_its_own(idle_service: Service) -> None:

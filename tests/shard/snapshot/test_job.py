@@ -14,7 +14,8 @@ from azimuth.cluster.shard.snapshot.job import STALL_US, Origin, Phase, Snapshot
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.model.engine import ModelEngine, _State
-from azimuth.cluster.types import Index, NullLog, Offset
+from azimuth.cluster.types import Index, Offset
+from tests.shard.snapshot.fakes import Marks
 from tests.shard.snapshot.harness import (
     CLUSTER,
     SHARD,
@@ -42,14 +43,6 @@ class Clock:
 
     def now_us(self) -> int:
         return self._world.now
-
-
-class Marks(NullLog):
-    def __init__(self) -> None:
-        self.errors: list[str] = []
-
-    def error(self, event: str, **fields: object) -> None:
-        self.errors.append(event)
 
 
 class Bench:

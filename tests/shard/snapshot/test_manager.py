@@ -24,8 +24,8 @@ from azimuth.cluster.shard.snapshot.manager import ShardSnapshots, SnapshotPolic
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, snapshot_name
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.types import Az, Index, NodeId, Term
+from tests.shard.snapshot.fakes import Marks
 from tests.shard.snapshot.harness import CLUSTER, Files, effects_log, files_of, new_disk, point_of
-from tests.shard.snapshot.test_job import Marks
 
 LEADER, FOLLOWER = NodeId("0001-001"), NodeId("0001-002")
 ENTRIES = effects_log(2000)

@@ -9,7 +9,7 @@ from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.machine.process_files import BESIDE
-from tests.raft import test_recovery
+from tests.raft.wiped_members import check_deposed_leader_gets_no_majority
 from tests.sim.regressions.stage import MS, SECOND, Stage, played_on
 from tests.sim.regressions.table import Regression, attempt
 
@@ -122,8 +122,7 @@ def asked_too_early(stage: Stage) -> None:
 
 def replaced_leader() -> list[str]:
     """Check that a deposed leader cannot form a majority with a member that has lost its disk."""
-    story = test_recovery.test_deposed_leader_gets_no_majority_from_a_wiped_member
-    return attempt(story)
+    return attempt(check_deposed_leader_gets_no_majority)
 
 
 def rotten_snapshots(*, both: bool) -> list[str]:

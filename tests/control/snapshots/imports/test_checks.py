@@ -5,7 +5,6 @@ import io
 import tarfile
 from contextlib import nullcontext
 from dataclasses import replace
-from pathlib import Path
 from types import SimpleNamespace
 
 import hiredis
@@ -30,7 +29,8 @@ from azimuth.cluster.rdb.encoding import encode_time
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.control.snapshots.conftest import LIBRARY, Valkey
+from tests.control.snapshots.imports.sample_files import file_with_indexes
+from tests.control.snapshots.stock_server import LIBRARY, Valkey
 from tests.rdb import samples
 from tests.rdb.samples import AT_MS, MODULE_ITEMS, lengths, module_id, rdb_file, record, strings
 from tests.search.engines import search_engine
@@ -162,14 +162,6 @@ def test_only_values_of_the_clusters_modules_pass(backup):
     assert run(backup, {"a.rdb": rdb_file(14, json)}, options=options).keys == 1
     with pytest.raises(AzimuthError, match=r"1 key cannot .* 'filter': .* MBbloom--"):
         run(backup, {"a.rdb": rdb_file(14, json, document(b"filter", "MBbloom--"))}, options=options)
-
-
-def file_with_indexes(*commands):
-    with search_engine() as engine:
-        for command in commands:
-            engine.must(*([command] if isinstance(command, str) else command))
-        engine.must("SAVE")
-        return Path(engine.must("CONFIG GET dir")[1].decode(), "dump.rdb").read_bytes()
 
 
 @needs_modules

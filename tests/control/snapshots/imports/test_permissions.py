@@ -15,13 +15,12 @@ from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.acl import User
-from tests.control.snapshots.conftest import LIBRARY, connect, fake_launcher
-from tests.control.snapshots.imports.test_checks import file_with_indexes
-from tests.e2e.conftest import make_cluster
+from tests.control.snapshots.fake_cluster import fake_launcher
+from tests.control.snapshots.imports.sample_files import file_with_indexes
+from tests.control.snapshots.stock_server import LIBRARY, connect
 from tests.support.modules import JSON, SEARCH, needs_modules
 from tests.support.programs import run_azimuth
 
-__all__ = ["make_cluster"]
 PASSWORD = "a-password-of-some-length"
 COMMAND_BYTES_MAX = 2000
 CONTENTS = {

@@ -28,13 +28,14 @@ from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
-from tests.control.snapshots.conftest import Valkey, connect, make_set
-from tests.control.snapshots.test_round_trip import KEYS, azimuth, check_holds, cluster_client, foreign
-from tests.e2e.conftest import RunningCluster, make_cluster, wait_until
+from tests.control.snapshots.real_clusters import KEYS, azimuth, check_holds, cluster_client
+from tests.control.snapshots.sample_snapshots import make_set
+from tests.control.snapshots.stock_server import Valkey, connect
 from tests.support.importing import import_file
 from tests.support.programs import run_azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
-__all__ = ["foreign", "make_cluster"]
 pytestmark = pytest.mark.e2e
 MakeCluster = Callable[..., RunningCluster]
 

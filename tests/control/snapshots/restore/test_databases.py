@@ -13,14 +13,8 @@ from azimuth.cluster.control.snapshots.restore import run
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.control.snapshots.conftest import (
-    Valkey,
-    connect,
-    fake_launcher,
-    fill_with_everything,
-    use_as_cluster,
-)
-from tests.control.snapshots.restore.test_large_values import COMMAND_BYTES_MAX
+from tests.control.snapshots.fake_cluster import COMMAND_BYTES_MAX, fake_launcher, use_as_cluster
+from tests.control.snapshots.stock_server import Valkey, connect, fill_with_everything
 
 
 def client_of(server: Valkey, database: int) -> Any:

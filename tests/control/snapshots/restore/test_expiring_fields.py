@@ -10,7 +10,7 @@ from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import run, shard_link
 from azimuth.cluster.rdb.payload import last_field_expiry
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from tests.control.snapshots.conftest import fake_launcher, use_as_cluster
+from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.support.stock_engine import redis8_binary
 
 FIELDS = {b"field-%d" % number: os.urandom(20) for number in range(100)}

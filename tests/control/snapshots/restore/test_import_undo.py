@@ -12,7 +12,8 @@ from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import key_writer, large_values, shard_link
 from azimuth.cluster.control.snapshots.restore import run as restore
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from tests.control.snapshots.conftest import LIBRARY, fake_launcher, use_as_cluster
+from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
+from tests.control.snapshots.stock_server import LIBRARY
 
 KEYS = 205
 LATER_MS = 1 << 45

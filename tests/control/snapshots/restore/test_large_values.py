@@ -9,9 +9,8 @@ import pytest
 
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.restore import large_values, run
-from tests.control.snapshots.conftest import Valkey, fake_launcher, fill_with_everything, use_as_cluster
-
-COMMAND_BYTES_MAX = 2000  # every type has a key that is larger
+from tests.control.snapshots.fake_cluster import COMMAND_BYTES_MAX, fake_launcher, use_as_cluster
+from tests.control.snapshots.stock_server import Valkey, fill_with_everything
 
 
 @pytest.fixture

@@ -9,35 +9,24 @@ from pathlib import Path
 import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, check_provider, free_base_port, plan
 from azimuth.cluster.control.snapshots.catalog import fetched, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore import new_cluster
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed
-from azimuth.cluster.control.snapshots.restore.new_cluster import ShardFile, Source
+from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.restore.run import file_source, restore_set
 from azimuth.cluster.control.snapshots.scratch_engine import loaded
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.control.snapshots.conftest import Valkey, connect, fill_with_everything, make_set, rewritten
+from tests.control.snapshots.restore.seeding import options, seed
+from tests.control.snapshots.sample_snapshots import make_set, rewritten
+from tests.control.snapshots.stock_server import Valkey, connect, fill_with_everything
 from tests.support.importing import import_file
 from tests.support.waiting import wait_until
 
 MakeValkey = Callable[..., Valkey]
-
-
-def options(shards: int) -> UpOptions:
-    return UpOptions(shards=shards, port=free_base_port(shards, 2, DEFAULT_AZS))
-
-
-def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> list[ShardFile]:
-    config = plan(wanted)
-    check_provider(config.encryption)
-    launcher.create(config)
-    files, _ = new_cluster.seed(launcher, sources, lambda scratch, label, functions: None, no_report)
-    return list(files.values())
 
 
 def stock_server(launcher: Launcher, shard: str, valkey: MakeValkey) -> Valkey:

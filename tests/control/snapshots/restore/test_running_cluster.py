@@ -14,13 +14,9 @@ from azimuth.cluster.control.snapshots.restore import run
 from azimuth.cluster.control.snapshots.restore.new_cluster import Source
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import SnapshotInvalid
-from tests.control.snapshots.conftest import (
-    Valkey,
-    fake_launcher,
-    fill_with_everything,
-    make_set,
-    use_as_cluster,
-)
+from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
+from tests.control.snapshots.sample_snapshots import make_set
+from tests.control.snapshots.stock_server import Valkey, fill_with_everything
 
 AT_MS = 1 << 45
 PASSING = ("soon", "set", "hash", "small")  # each engine dumps a large set or hash in another order

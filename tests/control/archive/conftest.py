@@ -1,0 +1,3 @@
+from tests.support.store_fixtures import bucket, place
+
+__all__ = ["bucket", "place"]

@@ -1,0 +1,32 @@
+"""Renders the Helm chart, and selects from its resources."""
+
+import json
+import subprocess
+from typing import Any
+
+import yaml
+
+from tests.deploy.kubernetes.tools import CHART, needs, program
+
+needs_helm = needs("helm", "helm")
+
+
+def template(values: dict[str, Any], name: str = "db") -> "subprocess.CompletedProcess[str]":
+    argv = [program("helm"), "template", name, CHART, "--namespace", "shop", "--values", "-"]
+    text = json.dumps({"image": {"repository": "registry:5000/azimuth"}, **values})
+    return subprocess.run(argv, input=text, capture_output=True, text=True, env={"KUBECONFIG": "/dev/null"})
+
+
+def render(**values: Any) -> list[dict[str, Any]]:
+    done = template(values)
+    assert done.returncode == 0, done.stderr
+    return [it for it in yaml.safe_load_all(done.stdout) if it]
+
+
+def of_kind(resources: list[dict[str, Any]], kind: str) -> list[dict[str, Any]]:
+    return [it for it in resources if it["kind"] == kind]
+
+
+def pod_templates(resources: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    specs = [it["spec"].get("jobTemplate", it)["spec"] for it in resources if "spec" in it]
+    return [spec["template"] for spec in specs if "template" in spec]
