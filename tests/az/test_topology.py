@@ -14,26 +14,11 @@ from azimuth.cluster.az.topology import (
     SlotRange,
     Topology,
     check_placement,
-    plan_topology,
     redis_node_id,
 )
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.types import SLOT_COUNT, Az, NodeId, ShardId, Slot
-
-AZS = (Az("az-a"), Az("az-b"), Az("az-c"))
-
-
-def plan(shards: int = 3, replicas: int = 2, azs: tuple[Az, ...] = AZS, base_port: int = 7001) -> Topology:
-    return plan_topology(
-        name="t",
-        cluster_id="c",
-        shards=shards,
-        replicas=replicas,
-        azs=azs,
-        host="127.0.0.1",
-        base_port=base_port,
-    )
-
+from tests.az.sample_topology import AZS, plan
 
 # -- plans ---------------------------------------------------------------------------------------------------
 

@@ -18,14 +18,8 @@ from azimuth.cluster.control.monitoring.logs import ClusterLogs
 from azimuth.cluster.control.monitoring.poller import ClusterPoller
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.status_cache import CachedStatus
+from tests.cli.planned_cluster import plan
 from tests.support.statuses import node_status
-
-
-def plan(directory: Path, shards: int) -> Launcher:
-    places = ["az-a=127.0.0.2", "az-b=127.0.0.3", "az-c=127.0.0.4"]
-    words = ["node", "plan", *places, "--no-tls", "--shards", str(shards), "--out", str(directory)]
-    assert CliRunner().invoke(cli, words).exit_code == 0
-    return Launcher(directory)
 
 
 class FakeCluster:

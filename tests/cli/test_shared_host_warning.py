@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
-from tests.cli.test_outdated_layout import plan
+from tests.cli.planned_cluster import plan
 
 
 @pytest.mark.parametrize(

@@ -3,22 +3,17 @@
 from pathlib import Path
 
 import pytest
-from cryptography import x509
 
 from azimuth.cluster.control.operations import placement
 from azimuth.cluster.control.operations.plan_hosts import plan_hosts, write_out
-from azimuth.cluster.runtime.security.tls import caller, load_certificate
+from azimuth.cluster.runtime.security.tls import caller
 from azimuth.cluster.types import Az
+from tests.support.certificates import names_in
 
 
 @pytest.fixture(autouse=True)
 def no_dns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(placement, "resolve", lambda name: [])
-
-
-def names_in(path: Path) -> set[str]:
-    names = load_certificate(path).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return {str(name.value) for name in names}
 
 
 def planned(directory: Path, domain: str):

@@ -25,8 +25,8 @@ from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.config import bus_port
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
-from tests.support.running_cluster import ANSWER_S
+from tests.support.running_cluster import ANSWER_S, RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -18,7 +18,7 @@ from azimuth.cluster.types import NodeId
 from tests.control.snapshots.real_clusters import azimuth, port_of, refusal
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.raw import Connection
-from tests.e2e.test_snapshots import KIB, NODES, VALUE_BYTES, SmallLogs
+from tests.e2e.small_logs import KIB, NODES, VALUE_BYTES, SmallLogs
 from tests.support.running_cluster import RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
 from tests.support.waiting import DEADLINE_S, wait_until

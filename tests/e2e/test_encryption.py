@@ -19,8 +19,8 @@ from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.security.master_keys import FileProvider
-from tests.e2e.test_durability import Writer, more_acked
-from tests.e2e.test_snapshots import NODES, SmallLogs
+from tests.e2e.small_logs import NODES, SmallLogs
+from tests.e2e.writers import Writer, more_acked
 from tests.support.running_cluster import Cluster, RunningCluster
 from tests.support.waiting import wait_until
 

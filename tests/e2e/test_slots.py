@@ -18,8 +18,8 @@ from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
-from tests.e2e.conftest import RunningCluster, wait_until
-from tests.support.waiting import DEADLINE_S
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -27,7 +27,7 @@ from azimuth.cluster.runtime.valkey.module_digest import combined, digest_comman
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.value_types.table import VALUE_TYPES
-from tests.control.snapshots.conftest import fake_launcher, use_as_cluster
+from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support import modules
 from tests.support.programs import run_azimuth

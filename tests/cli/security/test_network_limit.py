@@ -8,7 +8,7 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import NETWORK_RULES_MAX
-from tests.cli.test_outdated_layout import plan
+from tests.cli.planned_cluster import plan
 
 
 def test_network_rules_cannot_grow_past_the_limit_but_can_shrink(tmp_path, monkeypatch) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster.live.demo import Demo, DemoFailed
 from azimuth.cluster.runtime.config import SnapshotSettings
-from tests.control.snapshots.test_create import make_launcher
+from tests.control.snapshots.fake_nodes import make_launcher
 
 
 def test_demo_refuses_an_asynchronous_cluster(tmp_path):

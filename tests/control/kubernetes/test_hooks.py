@@ -15,7 +15,7 @@ from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.acl import Access
 from tests.control.kubernetes.fakes import FakeKubernetes, Killed, make_release
-from tests.deploy.test_pod_certificates import names_in
+from tests.support.certificates import names_in
 from tests.support.seeds import seeds
 
 

@@ -9,7 +9,7 @@ from azimuth.cluster.control.monitoring.counters import Counters
 from azimuth.cluster.control.monitoring.memorydb_metrics import NodeSample, baselines, measure
 from azimuth.cluster.control.monitoring.metrics import families
 from azimuth.cluster.control.monitoring.poller import ClusterSample
-from tests.az.test_topology import plan
+from tests.az.sample_topology import plan
 from tests.support.statuses import node_status
 
 TOPOLOGY = plan(1)

@@ -24,7 +24,7 @@ from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
-from tests.az.test_topology import plan
+from tests.az.sample_topology import plan
 from tests.support.statuses import node_status
 
 TOPOLOGY = plan(1)

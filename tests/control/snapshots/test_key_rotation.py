@@ -17,7 +17,7 @@ from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.node_keys import open_keys
-from tests.control.snapshots.test_create import NOW, FakeNodes, make_launcher
+from tests.control.snapshots.fake_nodes import NOW, FakeNodes, make_launcher
 from tests.support.unreadable import make_unreadable
 
 DOWN = "0001-003"

@@ -27,7 +27,7 @@ from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, l
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
-from tests.e2e.test_durability import more_acked, writers
+from tests.e2e.writers import more_acked, writers
 from tests.live.faults.worst_case import NothingSurvives
 from tests.support.running_cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until

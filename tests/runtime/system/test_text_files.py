@@ -17,7 +17,7 @@ from azimuth.cluster.runtime import config
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.security.tls import ADMIN, Identity
 from azimuth.cluster.runtime.system.text_files import decode_text, read_text
-from tests.az.test_topology import plan
+from tests.az.sample_topology import plan
 
 Save = Callable[[str], bytes]
 UTF8_FORMS: dict[str, Save] = {
