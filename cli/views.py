@@ -11,8 +11,8 @@ from rich.text import Text
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.migration.report import ENDED, summary
 from azimuth.cluster.control.modules import module_captions
-from azimuth.cluster.control.replication.report import ENDED, summary
 
 STATE_STYLES = {"paused": "yellow", "silent": "yellow", "dead": "red"}
 VERDICT_STYLES = {"ok": "bold green", "degraded": "bold yellow", "down": "bold red"}

@@ -26,10 +26,10 @@ from azimuth.cli.commands import cli  # noqa: E402
 from azimuth.cluster.raft.roles import TRANSITIONS as ROLE_TRANSITIONS  # noqa: E402
 from azimuth.cluster.raft.roles import Role  # noqa: E402
 from azimuth.cluster.runtime.config import KEYS  # noqa: E402
-from azimuth.cluster.shard.migration.source import TRANSITIONS as MOVE_TRANSITIONS  # noqa: E402
-from azimuth.cluster.shard.migration.source import Phase  # noqa: E402
 from azimuth.cluster.shard.replica_host import TRANSITIONS as SERVING_TRANSITIONS  # noqa: E402
 from azimuth.cluster.shard.replica_host import Serving  # noqa: E402
+from azimuth.cluster.shard.slot_moves.source import TRANSITIONS as MOVE_TRANSITIONS  # noqa: E402
+from azimuth.cluster.shard.slot_moves.source import Phase  # noqa: E402
 
 COMMON_OPTIONS = {"--help", "--dir", "--json"}
 CHART_SCHEMA = "deploy/helm/azimuth/values.schema.json"

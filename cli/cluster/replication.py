@@ -15,20 +15,20 @@ from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.password_file import read_first_password
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.replication import start as starting
-from azimuth.cluster.control.replication.progress import CatchUpWaiter, read_report, wait_until_caught_up
-from azimuth.cluster.control.replication.promote import Promotion, promote, promote_by_force
-from azimuth.cluster.control.replication.report import (
+from azimuth.cluster.control.migration import start as starting
+from azimuth.cluster.control.migration.progress import CatchUpWaiter, read_report, wait_until_caught_up
+from azimuth.cluster.control.migration.promote import Promotion, promote, promote_by_force
+from azimuth.cluster.control.migration.report import (
     Report,
     incomplete_data_notice,
     lag_text,
     omission_warnings,
     summary,
 )
-from azimuth.cluster.control.replication.target import open_target
-from azimuth.cluster.control.replication.url import parse_url
+from azimuth.cluster.control.migration.target import open_target
+from azimuth.cluster.control.migration.url import parse_url
 from azimuth.cluster.errors import ConfigError, clipped
-from azimuth.cluster.runtime.source.config import SourceConfig
+from azimuth.cluster.runtime.migration.config import SourceConfig
 from azimuth.cluster.runtime.system.text_files import read_pem
 
 PASSWORD_VARIABLE: Final = "AZIMUTH_SOURCE_PASSWORD"

@@ -13,11 +13,11 @@ from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.log_reader import CommittedLog
-from azimuth.cluster.shard.migration.manager import SlotMoves
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.member_directory import Roster
 from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.slot_moves.manager import SlotMoves
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Term
 

@@ -18,10 +18,10 @@ from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.publication_queue import PublicationQueue
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
-from azimuth.cluster.shard.migration.source import DELETING
 from azimuth.cluster.shard.publications import publications_in
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.slot_moves.source import DELETING
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.types import Offset, Slot
 

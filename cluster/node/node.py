@@ -35,11 +35,11 @@ from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.flush_log import FlushLog
-from azimuth.cluster.node.following.manager import Following
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
+from azimuth.cluster.node.migration.manager import Migration
 from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.psync.replication_id import loss_setting
 from azimuth.cluster.node.records import LogRecords
@@ -60,8 +60,6 @@ from azimuth.cluster.shard.messages import (
     SnapshotFetch,
     SnapshotOffer,
 )
-from azimuth.cluster.shard.migration.manager import SlotMoves
-from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import (
@@ -75,6 +73,8 @@ from azimuth.cluster.shard.routing.gossip import (
     Publication,
 )
 from azimuth.cluster.shard.routing.members import next_step
+from azimuth.cluster.shard.slot_moves.manager import SlotMoves
+from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, decode_load, load_timeout_us
 from azimuth.cluster.shard.snapshot.job import Origin
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
@@ -160,7 +160,7 @@ class Node(NodeContext):
         self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
         self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
         self.clients.search.watch(self.moves)
-        self.following = Following(self, self.clients, rng, self._pass_effects)
+        self.migration = Migration(self, self.clients, rng, self._pass_effects)
         files = None if snapshot_setup is None else snapshot_setup.shell.files
         self.archiver = Archiver(
             NodeParts(
@@ -168,7 +168,7 @@ class Node(NodeContext):
                 files,
                 self.clients.wall_ms,
                 lambda: self.modules.in_use,
-                lambda: self.following.incomplete_reason,
+                lambda: self.migration.incomplete_reason,
             ),
             self.clients.lanes.execute,
         )
@@ -176,7 +176,7 @@ class Node(NodeContext):
             self,
             lambda: self.clients.native_path,
             self.clients.wall_ms,
-            lambda: self.following.record.is_active,
+            lambda: self.migration.record.is_active,
         )
         self.clients.cross_shard.on_executed = self._flushes.on_executed
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
@@ -205,7 +205,7 @@ class Node(NodeContext):
             self.roster.on_committed(since, membership)
         if start is not None and start.moves:
             self.moves.learn(bytes.fromhex(start.moves))
-        self.following.restore("" if start is None else start.following, engine)
+        self.migration.restore("" if start is None else start.following, engine)
         self.raft = RaftNode(
             node_id=self.node_id,
             membership=membership,
@@ -252,7 +252,7 @@ class Node(NodeContext):
         ownership, the modules and the state of a migration from another server."""
         moves = self.moves.record.encode().hex() if self.moves.record.version else ""
         modules = tuple(self.modules.in_use.items())
-        slots, following = tuple(self.moves.owned()), self.following.encoded
+        slots, following = tuple(self.moves.owned()), self.migration.encoded
         return Origin(self.topology.cluster_id, self.shard.id, slots, moves, modules, following)
 
     def _update_origin(self) -> None:
@@ -267,7 +267,7 @@ class Node(NodeContext):
         self.touch()
 
     def stop(self) -> None:
-        self.following.close()
+        self.migration.close()
         self._flushes.write_pending()
         self.archiver.stop()
         if self.snapshots is not None:
@@ -451,7 +451,7 @@ class Node(NodeContext):
         client connections to the engine."""
         assert self.snapshots is not None
         self.installing = True
-        self.following.close()
+        self.migration.close()
         self.snapshots.stop()
         self.replica.stop()
         self.replica.gate.abandon()
@@ -565,10 +565,10 @@ class Node(NodeContext):
     def _apply(self, committed: Sequence[Entry]) -> None:
         if not committed:
             return
-        slots_changed, following = False, self.following.record
+        slots_changed, following = False, self.migration.record
         for entry in committed:
             if entry.kind is EntryKind.EFFECTS:
-                self.following.on_effects_entry(entry.payload)
+                self.migration.on_effects_entry(entry.payload)
             elif entry.kind is EntryKind.SLOTS:
                 self.moves.learn(entry.payload)
                 slots_changed = True
@@ -582,16 +582,16 @@ class Node(NodeContext):
             elif entry.kind is EntryKind.RECORD:
                 self.records.on_committed(entry)
             elif record_in_noop(entry) is NoopRecord.MIGRATION:
-                self.following.on_record_entry(entry.payload)
+                self.migration.on_record_entry(entry.payload)
             elif record_in_noop(entry) is NoopRecord.SETTINGS:
                 self.cluster_settings.on_committed(entry)
-        if self.snapshots is not None and self.following.record is not following:
-            self.snapshots.origin = replace(self.snapshots.origin, following=self.following.encoded)
+        if self.snapshots is not None and self.migration.record is not following:
+            self.snapshots.origin = replace(self.snapshots.origin, following=self.migration.encoded)
         if self.is_primary:
             self._flushes.on_committed(committed, self.archiver.marker.last_ms)
         self.archiver.on_committed(committed)
         self.replica.on_committed(committed)
-        self.following.on_progress()
+        self.migration.on_progress()
         self._admit_if_caught_up()
         if slots_changed:
             self._update_origin()
@@ -837,7 +837,7 @@ class Node(NodeContext):
         returns False during a slot migration or a snapshot installation."""
         moves = self.moves
         is_steady = moves.export is None and moves.record.incoming is None and not self.installing
-        is_steady = is_steady and not self.following.needs_effects
+        is_steady = is_steady and not self.migration.needs_effects
         return self.handoff_manager is not None and is_steady and self.handoff_manager.on_quiescent()
 
     def on_native_boundary(self, offset: Offset) -> None:
@@ -845,7 +845,7 @@ class Node(NodeContext):
         self.handoff_manager.on_boundary(offset)
 
     def lanes_busy(self) -> bool:
-        return self.clients.lanes_busy() or self.following.is_busy
+        return self.clients.lanes_busy() or self.migration.is_busy
 
     def is_loading(self, node: NodeId) -> bool:
         return self.shard_map.health.is_loading(node)
@@ -857,7 +857,7 @@ class Node(NodeContext):
     def on_serving_changed(self, serving: Serving) -> None:
         """Update clients and gossip after this node's serving state changed, for example from PRIMARY to
         REPLICA. Also closes the client connections to the engine, unless the new state is PRIMARY."""
-        self.following.on_progress()
+        self.migration.on_progress()
         if serving is Serving.BOOTING:
             self.users.forget_engine()
         elif self.replica.draining_to == self.node_id:  # until the LOAD is committed
@@ -917,7 +917,7 @@ class Node(NodeContext):
         self.replica.on_promoted(offset)
 
     def on_effects(self, data: bytes) -> None:
-        self.following.on_effects(data)
+        self.migration.on_effects(data)
 
     def _pass_effects(self, data: bytes) -> None:
         if self.clients.native_path is not None:

@@ -7,9 +7,9 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.messages import FunctionsMessage
-from azimuth.cluster.shard.migration.messages import SlotMessage, SlotUpdate
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.shard.slot_moves.messages import SlotMessage, SlotUpdate
 from azimuth.cluster.types import NodeId, Offset, Slot
 
 

@@ -33,11 +33,11 @@ from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.settings.request import answer_settings
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.shard import acl as users
-from azimuth.cluster.shard.migration.manager import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import decode_nodes
 from azimuth.cluster.shard.routing.slots import parse_slot_range
+from azimuth.cluster.shard.slot_moves.manager import HOLD_US, HOLD_US_MAX
 from azimuth.cluster.shard.snapshot.bulk_load import Upload
 from azimuth.cluster.shard.snapshot.manifest import decode as decode_manifest
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot

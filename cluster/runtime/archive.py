@@ -178,7 +178,7 @@ class ProcessArchive:
                 node.clients.pause_clients(PAUSE_US, writes_only=True)
             archiver.hurry()
         # A migration's source cannot be held. Its writes that come later were not acknowledged here.
-        settled_ms = archiver.hurried_ms if node.following.record.is_active else archiver.marker.settled_ms
+        settled_ms = archiver.hurried_ms if node.migration.record.is_active else archiver.marker.settled_ms
         return admin_pb2.ArchiveReply(
             enabled=archiver.is_enabled,
             active=archiver.is_active,

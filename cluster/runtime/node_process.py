@@ -60,6 +60,8 @@ from azimuth.cluster.runtime.info_fields import process_facts
 from azimuth.cluster.runtime.logs.events import History
 from azimuth.cluster.runtime.memory.clients import release_client_memory
 from azimuth.cluster.runtime.memory.node import NodeMemory
+from azimuth.cluster.runtime.migration.admin import MigrationAdmin
+from azimuth.cluster.runtime.migration.links import SourceLinks
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.forwarding import FrontLinks
@@ -72,8 +74,6 @@ from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.shutdown import leave
-from azimuth.cluster.runtime.source.admin import ReplicationAdmin
-from azimuth.cluster.runtime.source.links import SourceLinks
 from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME, OpenedData, open_data
 from azimuth.cluster.runtime.storage.layout_file import LayoutFile
@@ -358,10 +358,10 @@ class NodeProcess:
         memory.start(self.node.clients.parameters.memory, self.loop)
         release_client_memory(self.node.clients.memory_budget, self.loop)
         self.snapshots.follow(self.node)
-        links = self.node.following.links = SourceLinks(
-            lambda: self.topology, self._binary, [one.file for one in self.modules], self.node.following
+        links = self.node.migration.links = SourceLinks(
+            lambda: self.topology, self._binary, [one.file for one in self.modules], self.node.migration
         )
-        self.replication = ReplicationAdmin(self.node, links)
+        self.replication = MigrationAdmin(self.node, links)
         self.archive = ProcessArchive(self.node, self.settings, self._config_path.parent, self.keys)
         if self.engine is not None:
             self._crash_loop = CrashLoop(self.engine)

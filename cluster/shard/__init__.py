@@ -2,6 +2,6 @@
 
 `routing/` maps keys to shards and shards to leaders. The front may import only its modules `slots`,
 `shard_map` and `health`, and `acl`. The replica and its parts (effect stream, batcher, reply gate) are driven
-only by `cluster/node/`. `migration/` moves slots between shards,
+only by `cluster/node/`. `slot_moves/` moves slots between shards,
 and `snapshot/` manages the node's own snapshots.
 """

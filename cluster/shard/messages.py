@@ -8,7 +8,6 @@ state, an interrupted transfer can resume, and the receiver sets the pace.
 from dataclasses import dataclass
 
 from azimuth.cluster.raft.messages import Message
-from azimuth.cluster.shard.migration.messages import SlotMessage
 from azimuth.cluster.shard.routing.gossip import (
     AccessRecord,
     FunctionsChange,
@@ -19,6 +18,7 @@ from azimuth.cluster.shard.routing.gossip import (
     MembersRecord,
     Publication,
 )
+from azimuth.cluster.shard.slot_moves.messages import SlotMessage
 from azimuth.cluster.types import Index, Term
 
 

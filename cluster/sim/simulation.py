@@ -23,8 +23,6 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
-from azimuth.cluster.sim.follower import SimFollower, start_followers
-from azimuth.cluster.sim.following.migration import Migration
 from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
@@ -34,8 +32,10 @@ from azimuth.cluster.sim.invariants.deadlines import (
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject
+from azimuth.cluster.sim.migration.driver import MigrationDriver
 from azimuth.cluster.sim.observe import observe, random_faults
 from azimuth.cluster.sim.outcome import Outcome
+from azimuth.cluster.sim.psync_client import SimPsyncClient, start_followers
 from azimuth.cluster.sim.replica_reader import ReplicaReader
 from azimuth.cluster.sim.result.evaluate import evaluate
 from azimuth.cluster.sim.result.observations import Observations
@@ -68,7 +68,7 @@ class Simulation(SimCluster):
         self._work_began = self._work_ended = 0
         self._replicas_compared = False
         self.drivers: list[Driver] = []
-        self.followers: list[SimFollower] = []
+        self.followers: list[SimPsyncClient] = []
         self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
         self._make_clients()
 
@@ -88,7 +88,7 @@ class Simulation(SimCluster):
     def run(self) -> Outcome:
         try:
             self._boot()
-            migration = Migration(self) if self.config.sources and self.is_azimuth else None
+            migration = MigrationDriver(self) if self.config.sources and self.is_azimuth else None
             self._begin_work()
             self._safety_phase()
             if migration is None or migration.is_over:  # until then the cluster refuses the probe's writes

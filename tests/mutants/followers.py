@@ -5,7 +5,7 @@ from tests.mutants import Mutant
 SIM = "tests/sim/test_followers.py::"
 RANDOM = SIM + "test_followers_get_exactly_the_committed_stream_under_all_faults[1]"
 READER = "cluster/shard/log_reader.py"
-FOLLOWER = "cluster/node/psync/follower.py"
+FOLLOWER = "cluster/node/psync/client.py"
 MUTANTS = (
     Mutant(
         why="a follower gets entries that are not committed",

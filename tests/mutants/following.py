@@ -2,14 +2,14 @@
 
 from tests.mutants import Mutant
 
-PACKAGE = "cluster/node/following/"
-NODE = "tests/node/following/test_following.py::"
-STREAM = "tests/node/following/test_stream.py::"
+PACKAGE = "cluster/node/migration/"
+NODE = "tests/node/migration/test_following.py::"
+STREAM = "tests/node/migration/test_stream.py::"
 SIM = "tests/sim/test_following.py::test_cluster_equals_its_sources_at_every_position"
 MUTANTS = (
     Mutant(
         why="the position is committed apart from its commands",
-        file=PACKAGE + "source_follower.py",
+        file=PACKAGE + "source_reader.py",
         old="        marker = pack(self._host.record.marker(self.number, position))\n",
         new="        marker = pack(self._host.record.marker(self.number, position))\n"
         "        yield from self._applier.execute([marker])\n",
@@ -25,20 +25,20 @@ MUTANTS = (
     Mutant(
         why="a snapshot holds an old position, so commands are applied twice",
         file="cluster/node/node.py",
-        old="self.following.record is not following:",
-        new="self.following.record.state is not following.state:",
+        old="self.migration.record is not following:",
+        new="self.migration.record.state is not following.state:",
         test="tests/sim/test_following.py::test_position_survives_a_power_cut_when_only_a_snapshot_holds_it",
     ),
     Mutant(
         why="a new copy keeps keys that the source has deleted",
-        file=PACKAGE + "source_follower.py",
+        file=PACKAGE + "source_reader.py",
         old="if old.copies and self._scope.is_only_source:\n            yield from self._applier.execute(",
         new="if old.copies and self._scope.is_only_source:\n            list(",
         test=NODE + "test_copy_starts_again_after_a_failover_and_leaves_no_old_key",
     ),
     Mutant(
         why="an interrupted copy is followed by the stream from the old position",
-        file=PACKAGE + "source_follower.py",
+        file=PACKAGE + "source_reader.py",
         old="Position(copies=old.copies + 1,",
         new="old._replace(copies=old.copies + 1,",
         test=NODE + "test_copy_starts_again_after_a_failover_and_leaves_no_old_key",
@@ -75,7 +75,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a source that has lost its data erases the copy",
-        file=PACKAGE + "source_follower.py",
+        file=PACKAGE + "source_reader.py",
         old="                self._check_not_emptied(connection, offset)\n",
         new="",
         test=NODE + "test_source_that_comes_back_empty_does_not_erase_the_copy",

@@ -47,7 +47,7 @@ MUTANTS = (
     ),
     Mutant(
         why="the target of a slot move counts keys that it does not own yet",
-        file="cluster/shard/migration/manager.py",
+        file="cluster/shard/slot_moves/manager.py",
         old="return are_arriving or bool(self.unclaimed) or not",
         new="return not",
         test=FAULTS + "test_moving_slots_cause_neither_duplicates_nor_gaps",

@@ -14,7 +14,7 @@ MUTANTS = (
     ),
     Mutant(
         why="the target serves before the source has committed that it gives the slot away",
-        file="cluster/shard/migration/context.py",
+        file="cluster/shard/slot_moves/context.py",
         old="        return self.change(ownership=given, leftovers=self.record.leftovers | slots)",
         new=(
             "        self.host.broadcast(SlotUpdate(given.encode()))\n"
@@ -24,7 +24,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a replica shows a slot that has come before its engine has the keys",
-        file="cluster/shard/migration/manager.py",
+        file="cluster/shard/slot_moves/manager.py",
         old="            held |= self._behind[0]",
         new="            held |= frozenset()",
         test=regression(35),
@@ -32,7 +32,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a slot is copied while older commands for it are still on their way to the engine",
-        file="cluster/shard/migration/source.py",
+        file="cluster/shard/slot_moves/source.py",
         old="        self._settling = self._host.settle(step, lambda settled: self._on_settled(step, settled))",
         new="        self._on_settled(step, True)",
         test=regression(36),
@@ -40,7 +40,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a key whose effect does not name it stays behind when its slot moves",
-        file="cluster/shard/migration/source.py",
+        file="cluster/shard/slot_moves/source.py",
         old="                self._missed = self._missed or keys is None",
         new="                self._missed = False",
         test=regression(36),
@@ -48,28 +48,28 @@ MUTANTS = (
     ),
     Mutant(
         why="clients go on writing to a slot that is being copied away",
-        file="cluster/shard/migration/manager.py",
+        file="cluster/shard/slot_moves/manager.py",
         old="            held |= self.export.step",
         new="            held |= frozenset()",
         test=regression(35),
     ),
     Mutant(
         why="the source gives a slot away before the target has committed all of its keys",
-        file="cluster/shard/migration/source.py",
+        file="cluster/shard/slot_moves/source.py",
         old="            self._ask(MovePiece(self._pieces.popleft()), self._copy)",
         new="            self._ask(MovePiece(self._pieces.popleft()), lambda: None)\n            self._copy()",
         test=regression(36),
     ),
     Mutant(
         why="what a move that was given up has left behind is not deleted",
-        file="cluster/shard/migration/manager.py",
+        file="cluster/shard/slot_moves/manager.py",
         old="            found = [key for key in keys if key_slot(key) in slots]",
         new="            found = [key for key in keys if key_slot(key) not in range(16384)]",
         test=regression(37),
     ),
     Mutant(
         why="a slot is taken again before the leftovers of the last time are gone",
-        file="cluster/shard/migration/target.py",
+        file="cluster/shard/slot_moves/target.py",
         old="        elif record.incoming is None and not record.leftovers & offer.slots:",
         new="        elif record.incoming is None:",
         test=regression(37),

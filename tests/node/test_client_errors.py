@@ -17,7 +17,7 @@ from azimuth.cluster.front.session.timeouts import Timeouts
 from azimuth.cluster.node import users
 from azimuth.cluster.node.clients import unblock
 from azimuth.cluster.node.clients.client_ids import ClientIds
-from azimuth.cluster.node.psync.follower import Follower
+from azimuth.cluster.node.psync.client import PsyncClient
 from azimuth.cluster.types import NullLog
 from tests.support.node_world import Member, World
 
@@ -134,7 +134,7 @@ def test_bug_in_serving_a_follower_closes_its_connection(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = world.client(world.primary())
-    monkeypatch.setattr(Follower, "step", raise_bug)
+    monkeypatch.setattr(PsyncClient, "step", raise_bug)
     client.send("PSYNC", "?", -1)
     world.run(SECOND)
     assert client.closed and errors_of(world.primary()).count == 1

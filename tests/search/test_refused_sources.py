@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from azimuth.cluster.node.following.errors import CannotFollow
-from azimuth.cluster.node.following.indexes import Indexes
+from azimuth.cluster.node.migration.errors import CannotFollow
+from azimuth.cluster.node.migration.indexes import Indexes
 from azimuth.cluster.rdb.module_data import read_module_data
 from azimuth.cluster.runtime.valkey.index_records import RECORD_TYPES, RefusedIndex, load_index_records
 from azimuth.cluster.runtime.valkey.modules import ModuleFile

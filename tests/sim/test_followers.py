@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from azimuth.cluster.az.topology import redis_shard_id
-from azimuth.cluster.node.psync import follower as follower_module
+from azimuth.cluster.node.psync import client as client_module
 from azimuth.cluster.node.psync import server
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.sim.checkers.followers import check_data, check_snapshot, check_stream
+from azimuth.cluster.sim.checkers.psync import check_data, check_snapshot, check_stream
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.restore import Loading
 from azimuth.cluster.sim.machine.process import Machine
@@ -220,7 +220,7 @@ def test_stalled_follower_holds_back_a_limited_amount_of_log() -> None:
 
 
 def test_stalled_download_releases_its_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(follower_module, "DOWNLOAD_TIMEOUT_US", SECOND)
+    monkeypatch.setattr(client_module, "DOWNLOAD_TIMEOUT_US", SECOND)
     stage = make_stage()
 
     def script() -> None:

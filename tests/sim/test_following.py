@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.node.following.record import Position, Record, Source
+from azimuth.cluster.node.migration.record import Position, Record, Source
 from azimuth.cluster.sim.faults import swarm
-from azimuth.cluster.sim.following.checker import check_effects
-from azimuth.cluster.sim.following.migration import Migration
-from azimuth.cluster.sim.following.source import SimSource
 from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.migration.checker import check_effects
+from azimuth.cluster.sim.migration.driver import MigrationDriver
+from azimuth.cluster.sim.migration.source import SimSource
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
@@ -36,7 +36,7 @@ def test_cluster_equals_its_sources_at_every_position(seed):
 def test_position_survives_a_power_cut_when_only_a_snapshot_holds_it():
     sim = Simulation(SimConfig(seed=3, shards=1, sources=1, snapshot_bytes=1))
     sim._boot()
-    migration = Migration(sim)
+    migration = MigrationDriver(sim)
     sim.go(300_000)
     migration._is_writing = False
     sim.go(100_000)
@@ -44,13 +44,13 @@ def test_position_survives_a_power_cut_when_only_a_snapshot_holds_it():
     def nodes():
         return [machine.node.inner for machine in sim.machines_in_order]
 
-    offset, positions = nodes()[0].replica.commit_offset, nodes()[0].following.record.positions
+    offset, positions = nodes()[0].replica.commit_offset, nodes()[0].migration.record.positions
     assert positions[0].offset == len(migration._sources[0].stream)
     assert sim.go(5_000_000, lambda: all(node.snapshots.newest.offset == offset for node in nodes()))
     restart = sim.faults.kill(sim.machines_in_order, lose_unsynced=True)
     restart()
     assert sim.go(5_000_000, sim.all_serve)
-    assert sim.primary_of("0001").node.inner.following.record.positions == positions
+    assert sim.primary_of("0001").node.inner.migration.record.positions == positions
 
 
 def test_some_random_runs_begin_with_a_migration():

@@ -10,7 +10,7 @@ from azimuth.cluster import native
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.shard.migration.manager import SLOTS_MAX
+from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
 from azimuth.cluster.sim.kernel.config import WorkloadConfig

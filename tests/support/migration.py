@@ -4,8 +4,8 @@ import json
 
 import redis
 
-from azimuth.cluster.control.replication.report import describe
-from azimuth.cluster.control.replication.target import Target
+from azimuth.cluster.control.migration.report import describe
+from azimuth.cluster.control.migration.target import Target
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import NO_RETRY
 from tests.support.source_servers import assert_equal_data

@@ -17,10 +17,10 @@ from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Deadline, Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard.migration.manager import SLOTS_MAX
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import decode_ownership
 from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
 NO_PROGRESS_TIMEOUT_S: Final = 60.0  # timeout without any slot moving

@@ -28,6 +28,7 @@ from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progre
 from azimuth.cluster.control.local.rejoin import await_serving
 from azimuth.cluster.control.local.status import ask
 from azimuth.cluster.control.local.up import counted
+from azimuth.cluster.control.migration.report import ACTIVE
 from azimuth.cluster.control.modules import (
     await_modules,
     check_can_add_shard,
@@ -41,7 +42,6 @@ from azimuth.cluster.control.operations.failover import check_shard
 from azimuth.cluster.control.operations.find_primary import find_primary
 from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.control.operations.placement import check_new_shard, choose_host, parse_host, place_node
-from azimuth.cluster.control.replication.report import ACTIVE
 from azimuth.cluster.control.settings import OLD_RELEASE, read_settings
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import NO_TIMEOUT, Waiter

@@ -33,7 +33,7 @@ from typing import Final, Protocol
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.cluster_status import describe_states, primary_of
-from azimuth.cluster.control.replication.report import ACTIVE, incomplete_reason
+from azimuth.cluster.control.migration.report import ACTIVE, incomplete_reason
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import (
     Listing,

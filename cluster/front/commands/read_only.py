@@ -1,6 +1,6 @@
 """Runs commands that may or may not write on a primary that refuses writes, as a replica's engine would.
 
-Such a primary follows another server (node/following/). Its engine is writable, so a script is sent in its
+Such a primary follows another server (node/migration/). Its engine is writable, so a script is sent in its
 read-only form, in which the engine refuses the script's writes.
 """
 

@@ -23,8 +23,8 @@ from azimuth.cluster.live.bench.archiving import measure_archiving
 from azimuth.cluster.live.bench.azimuth import our_cluster
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.failover import p6_failover
-from azimuth.cluster.live.bench.following import measure_following
 from azimuth.cluster.live.bench.jobs import LIBRARIES
+from azimuth.cluster.live.bench.migration import measure_following
 from azimuth.cluster.live.bench.modules import check_modules, measure_json_set, measure_knn
 from azimuth.cluster.live.bench.recovery import p10_recovery
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result

@@ -7,7 +7,7 @@ from azimuth.cluster.types import Index
 
 
 class CompletenessLog:
-    """The changes of the reason why a shard's data are incomplete (node/following/completeness.py)."""
+    """The changes of the reason why a shard's data are incomplete (node/migration/completeness.py)."""
 
     def __init__(self) -> None:
         self.changes: list[tuple[Index, str]] = []  # each reason applies from its entry on; "" is complete

@@ -18,7 +18,7 @@ from typing import Final, Protocol, TypeVar
 from azimuth.cluster.node.archive.completeness import CompletenessLog
 from azimuth.cluster.node.archive.time_marker import TimeMarker
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.following.completeness import incomplete_reason_of
+from azimuth.cluster.node.migration.completeness import incomplete_reason_of
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.archive.layout import BaseHeader
 from azimuth.cluster.shard.archive.writer import ArchiveEnd, ArchivePolicy, Progress, ShardWriter

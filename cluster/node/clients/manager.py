@@ -51,7 +51,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.parameters import Parameters
-from azimuth.cluster.node.psync.server import Followers
+from azimuth.cluster.node.psync.server import PsyncServer
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.replica_host import Serving
@@ -81,7 +81,7 @@ class Clients:
         self.shard_map = context.shard_map
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
-        self.write_refusal = ""  # set while the shard follows another server (following/manager.py)
+        self.write_refusal = ""  # set while the shard follows another server (node/migration/manager.py)
         self.sessions: dict[int, Session] = {}
         self.turns = Turns(context.host.call_soon)
         slow_clients = SlowClients(lambda: self.parameters.values)
@@ -96,7 +96,7 @@ class Clients:
         self.rewrite_slow_log, self.on_slow = slow_clients.rewrite, slow_clients.note
         self.cross_shard = CrossShardEffects(context, self.lanes, self.sessions, self.keys_of)
         self.now_us = context.host.now_us
-        self.followers = Followers(context, self.lanes, self.databases)
+        self.followers = PsyncServer(context, self.lanes, self.databases)
         self._replicas = Replicas(context, partial(self.followers.info, of_all_members=connect is not None))
         self.replication, self.replicas_with_all = self._replicas.replication, self._replicas.with_all
         self.wait_for_replicas = self._replicas.wait_for

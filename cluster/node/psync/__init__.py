@@ -8,7 +8,7 @@ followers, with the same replication id and offsets.
 | module | job |
 |---|---|
 | `server.py` | the commands, the list of followers, and the timer that sends them data |
-| `follower.py` | one follower's state, from its request to the stream of effects |
+| `client.py` | one follower's state, from its request to the stream of effects |
 | `full_sync.py` | taking a snapshot and reading its file |
 | `probes.py` | asking the primary for its commit index and for keep-alives |
 | `replication_id.py` | the id of the shard's history |

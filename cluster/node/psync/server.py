@@ -16,8 +16,8 @@ from azimuth.cluster.front.protocol.resp import OK, strict_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.node.psync.follower import (
-    Follower,
+from azimuth.cluster.node.psync.client import (
+    PsyncClient,
     Request,
     Services,
     State,
@@ -40,7 +40,7 @@ PROBE_RETRY_US: Final = 200_000  # while a request waits for the answer
 KEEPALIVE_AFTER_US: Final = 1_000_000
 
 
-class Followers:
+class PsyncServer:
     """The followers of one node."""
 
     def __init__(self, context: NodeContext, lanes: Lanes, databases: int) -> None:
@@ -53,7 +53,7 @@ class Followers:
             context, lanes, self.probes, self._statistics, self._replication_id, databases, barriers={}
         )
         self._options: dict[Session, Options] = {}
-        self._followers: dict[Session, Follower] = {}
+        self._followers: dict[Session, PsyncClient] = {}
         self._is_polling = False
         self._offset = Offset(0)  # the committed offset, and when it last advanced
         self._offset_us = 0
@@ -89,7 +89,7 @@ class Followers:
         if len(self._followers) >= FOLLOWERS_MAX:
             raise Err(f"max number of followers reached ({FOLLOWERS_MAX}); connect to another node")
         session.is_follower = session.replies.mode.is_off = True
-        follower = self._followers[session] = Follower(self._services, session, options, request)
+        follower = self._followers[session] = PsyncClient(self._services, session, options, request)
         follower.probe = self.probes.send(self._own_info(), wants_keepalive=False)
         if not self._is_polling:
             self._is_polling = True

@@ -60,9 +60,9 @@ from azimuth.cluster.node.search.messages import (
 )
 from azimuth.cluster.node.search.shard_queries import ShardQueries
 from azimuth.cluster.shard.messages import SearchMessage
-from azimuth.cluster.shard.migration.manager import SlotMoves
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.sequencer import OnReply
+from azimuth.cluster.shard.slot_moves.manager import SlotMoves
 from azimuth.cluster.types import NodeId
 
 # A query waits this many times as long as a command waits for a primary: 4 s, which outlasts a failover and

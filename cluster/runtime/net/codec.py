@@ -43,7 +43,6 @@ from azimuth.cluster.shard.messages import (
     SnapshotFetch,
     SnapshotOffer,
 )
-from azimuth.cluster.shard.migration.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.routing.gossip import (
     AccessRecord,
     FunctionsChange,
@@ -56,6 +55,7 @@ from azimuth.cluster.shard.routing.gossip import (
     Publication,
 )
 from azimuth.cluster.shard.routing.members import decode_nodes
+from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.types import Index, NodeId, ShardId, Term
 
 PROTOCOL_VERSION = 1

@@ -6,7 +6,9 @@ Decoding does not trust the peer: input that no correct peer of this version sen
 from typing import Final, assert_never
 
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
-from azimuth.cluster.shard.migration.messages import (
+from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_ownership
+from azimuth.cluster.shard.routing.slots import ranges_of
+from azimuth.cluster.shard.slot_moves.messages import (
     Item,
     MoveAnswer,
     MoveGiven,
@@ -18,8 +20,6 @@ from azimuth.cluster.shard.migration.messages import (
     SlotMessage,
     SlotUpdate,
 )
-from azimuth.cluster.shard.routing.slot_ownership import MoveId, decode_ownership
-from azimuth.cluster.shard.routing.slots import ranges_of
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Term
 
 NUMBER_MAX: Final = 1 << 62

@@ -66,7 +66,7 @@ class Snapshot:
     members: str = ""  # the membership at `index` (raft/membership.py) in hex; "" if it never changed
     members_index: int = 0  # index of the entry that set this membership
     moves: str = ""  # the shard's record of moved slots (shard/routing/slot_ownership.py) in hex
-    following: str = field(default="", repr=False)  # node/following/record.py in hex; may hold a password
+    following: str = field(default="", repr=False)  # node/migration/record.py in hex; may hold a password
     modules: tuple[tuple[str, int], ...] = ()  # name and version of those that the engine had loaded, sorted
 
     @property

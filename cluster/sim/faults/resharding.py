@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import islice
 
-from azimuth.cluster.shard.migration.manager import SLOTS_MAX
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.slot_moves.manager import SLOTS_MAX
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.kernel.config import PlannedFault

@@ -16,9 +16,9 @@ from azimuth.cluster.sim.faults import profiles, resharding, restore, triggered
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
 from azimuth.cluster.sim.faults.replace_node import replace_one
-from azimuth.cluster.sim.following.migration import draw_migration
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.migration.driver import draw_migration
 from azimuth.cluster.types import Az
 
 AZ_NAMES = ("az-a", "az-b", "az-c", "az-d", "az-e")

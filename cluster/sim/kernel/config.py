@@ -76,7 +76,7 @@ class SimConfig:
     op_timeout_us: int = 1_500_000
     restless: float = 0.0  # chance of asking a random node next, which finds a new primary early
     replica_readers: int = 0  # clients in addition to those of the workloads
-    followers: int = 0  # clients that send PSYNC (sim/follower.py); they need snapshots
+    followers: int = 0  # clients that send PSYNC (sim/psync_client.py); they need snapshots
     sync_min_us: int = 60
     sync_max_us: int = 400
     drift_percent: float = 0.0  # clocks run up to this much fast or slow
@@ -95,7 +95,7 @@ class SimConfig:
     archive: bool = False  # the nodes archive their logs (sim/archive/); needs snapshots
     chunk_bytes: int = 500  # chunk size of snapshot transfers
     restart_us: int = 200_000  # delay before the supervisor restarts a process that exited
-    sources: int = 0  # the run begins with a migration from this many source shards (sim/following/)
+    sources: int = 0  # the run begins with a migration from this many source shards (sim/migration/)
     first_start: bool = False  # nodes form their shards themselves, under faults (sim/faults/first_start.py)
     spare_azs: tuple[Az, ...] = ()  # AZs in which each shard has a spare machine for replacements
     victim: int = 0  # index of the only AZ whose disks may be corrupted or lost

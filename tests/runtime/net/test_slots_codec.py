@@ -4,7 +4,8 @@ import pytest
 
 from azimuth.cluster.runtime.net.codec import ProtocolError, decode_message, encode_message
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
-from azimuth.cluster.shard.migration.messages import (
+from azimuth.cluster.shard.routing.slot_ownership import MoveId, Ownership
+from azimuth.cluster.shard.slot_moves.messages import (
     Item,
     MoveAnswer,
     MoveGiven,
@@ -16,7 +17,6 @@ from azimuth.cluster.shard.migration.messages import (
     SlotMessage,
     SlotUpdate,
 )
-from azimuth.cluster.shard.routing.slot_ownership import MoveId, Ownership
 from azimuth.cluster.types import ShardId, Slot, Term
 
 MOVED = Ownership().given(map(Slot, (1, 2, 3)), ShardId("0002"))

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.shard.migration.source import Phase
+from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.client import Connection, SimClient
 from azimuth.cluster.sim.faults import maintenance, swarm
 from azimuth.cluster.sim.faults.change_replicas import SPARES, scale

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Callable, Sequence
 
-from azimuth.cluster.shard.migration.source import Phase
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.slot_moves.source import Phase
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.types import ShardId, Slot

@@ -40,7 +40,7 @@ from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import open_new
-from azimuth.cluster.node.following.completeness import restored_record
+from azimuth.cluster.node.migration.completeness import restored_record
 from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.module_data import read_module_data
 from azimuth.cluster.runtime.security.node_keys import open_keys

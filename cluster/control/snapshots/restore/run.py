@@ -34,8 +34,8 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.new_cluster import freeze_and_find_writes, removed_on_error
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import Seed, UpOptions, up
-from azimuth.cluster.control.replication.report import ACTIVE
-from azimuth.cluster.control.replication.start import mark_incomplete
+from azimuth.cluster.control.migration.report import ACTIVE
+from azimuth.cluster.control.migration.start import mark_incomplete
 from azimuth.cluster.control.snapshots.catalog import (
     Report,
     check_complete,

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
 from azimuth.cluster.errors import WalCorrupt
-from azimuth.cluster.node.following import record
-from azimuth.cluster.node.following.completeness import incomplete_reason_of
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
+from azimuth.cluster.node.migration import record
+from azimuth.cluster.node.migration.completeness import incomplete_reason_of
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import modules, settings
 from azimuth.cluster.shard.archive.marks import MarkFormat, MarkKind

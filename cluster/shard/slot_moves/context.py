@@ -1,0 +1,140 @@
+"""State shared by both sides of a slot move: the shard's slot record and the interface to the node.
+
+Only the primary changes the record, one change at a time, each through an entry in its log.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Protocol
+
+from azimuth.cluster.errors import NotLeader
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slot_ownership import (
+    SlotRecord,
+)
+from azimuth.cluster.shard.slot_moves.messages import (
+    SlotMessage,
+    SlotUpdate,
+)
+from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
+
+
+class Settling(Protocol):
+    """A handle with which a slot migration waits for in-flight client commands to finish and commit."""
+
+    def look(self) -> None:
+        """Check whether the awaited in-flight commands have finished and committed. Call this on every
+        tick."""
+        ...
+
+
+class SlotsHost(Protocol):
+    @property
+    def orphans(self) -> frozenset[Slot]:
+        """The slots that were initially assigned to shards that have since been removed from the cluster.
+
+        All of these slots have been migrated to other shards.
+        """
+        ...
+
+    @property
+    def round_trip_us(self) -> int:
+        """The longest network round trip between two nodes, as configured."""
+        ...
+
+    def now_us(self) -> int: ...
+    def primary_of(self, shard: ShardId) -> NodeId | None:
+        """Return the last known primary of `shard`, or None."""
+        ...
+
+    def send_slots(self, to: NodeId, message: SlotMessage) -> None:
+        """Send a migration message to a node. Delivery is not guaranteed."""
+        ...
+
+    def broadcast(self, news: SlotUpdate) -> None: ...
+
+    def served_term(self) -> Term | None:
+        """Return the term in which this node serves as primary. Returns None if it is not primary or is
+        transferring leadership."""
+        ...
+
+    def execute(self, words: Sequence[bytes], on_reply: Callable[[bytes], None]) -> None:
+        """Execute a command on the local engine with all permissions. `on_reply` gets the reply after the
+        command commits, and may never be called if the node stops serving."""
+        ...
+
+    def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
+
+    def propose_slots(self, record: bytes) -> None:
+        """Propose a Raft entry that stores the shard's slot ownership and migration state. `record` is the
+        encoded state. Raises NotLeader if this node is not the leader."""
+        ...
+
+    def settle(self, slots: frozenset[Slot], on_settled: Callable[[bool], None]) -> Settling:
+        """Start waiting until the in-flight client commands for `slots` have finished and committed.
+
+        The wait includes commands that may change any key, such as FLUSHALL. `on_settled` gets True when they
+        are done, or False if the wait fails because a script keeps the engine busy. It is never called
+        synchronously.
+        """
+        ...
+
+    def offsets(self) -> tuple[Offset, Offset]:
+        """Return the `(committed, applied)` offsets of the replication stream. The second is how far the
+        local engine has applied the stream."""
+        ...
+
+    def on_slots_given(self, slots: frozenset[Slot]) -> None:
+        """Notify the node that its shard no longer owns `slots`, because their migration to another shard has
+        committed."""
+        ...
+
+    def on_route_changed(self) -> None:
+        """Notify the node that the owner or availability of some slots has changed. The node then retries the
+        client commands that were waiting for those slots."""
+        ...
+
+
+class SlotLedger:
+    def __init__(self, host: SlotsHost, shard_map: ShardMap, own: ShardId) -> None:
+        self.host = host
+        self.shard_map = shard_map
+        self.own = own
+        self.record = SlotRecord()
+        self.refusal = ""  # why no move to or from this shard may start
+        self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
+        self.emptied: frozenset[Slot] = frozenset()  # leftover slots whose keys are known to be deleted
+        # Whether the keys of each step are deleted at once, because a search index would show them.
+        self.deletes_early: Callable[[], bool] = lambda: False
+        self.on_step_finished: Callable[[], None] = lambda: None  # `has_foreign_keys` may have become false
+        self._proposed = (Term(0), 0)  # term and version of the last proposed change
+
+    def change(self, **fields: Any) -> bool:
+        """Propose a Raft entry that updates the shard's slot ownership and migration state. The keyword
+        arguments are the `SlotRecord` fields to change.
+
+        Returns False if the node is not the serving primary or an earlier change is uncommitted. The caller
+        should then retry later.
+        """
+        term = self.host.served_term()
+        if term is None or (self._proposed[0] == term and self._proposed[1] > self.record.version):
+            return False
+        record = replace(self.record, version=self.record.version + 1, **fields)
+        try:
+            self.host.propose_slots(record.encode())
+        except NotLeader:
+            return False
+        self._proposed = term, record.version
+        return True
+
+    def give(self, slots: frozenset[Slot], to: ShardId) -> bool:
+        """Propose a Raft entry that transfers `slots` to shard `to`, which owns them once the entry commits.
+        Return whether the entry was proposed."""
+        given = self.record.ownership.merged(self.shard_map.ownership).given(slots, to)
+        return self.change(ownership=given, leftovers=self.record.leftovers | slots)
+
+    def owned(self) -> Iterable[str]:
+        """Return the slot ranges that this shard owns according to its own log, formatted for a manifest."""
+        logged = ShardMap(self.shard_map.topology)
+        logged.learn_slots(self.record.ownership)
+        return [f"{first}-{last}" for first, last in logged.slots_of(self.own)]

@@ -1,0 +1,334 @@
+"""Coordinates slot moves on one node.
+
+The protocol is in source.py and target.py. The record in the shard's log is defined in
+routing/slot_ownership.py and context.py. This module drives both sides and owns:
+
+* **held slots** (`held`), whose commands wait: slots that are being copied to another shard, and slots that
+  were given to this shard while its log does not record that yet or its engine has not caught up;
+* **ownership updates**: every node learns the new owner at once from the primary that commits the change, or
+  later by gossip;
+* **leftovers**: keys in slots that the shard does not own, after an outgoing move or an aborted incoming
+  move. The primary deletes them through its engine, and so on all replicas.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.shard.routing.slot_ownership import (
+    MoveId,
+    Ownership,
+    Since,
+    decode_ownership,
+    decode_record,
+)
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.slot_moves.context import SlotLedger, SlotsHost
+from azimuth.cluster.shard.slot_moves.messages import (
+    MoveAnswer,
+    MoveOver,
+    MoveQuestion,
+    MoveRequest,
+    SlotMessage,
+    SlotUpdate,
+)
+from azimuth.cluster.shard.slot_moves.source import SCAN_KEYS, Export, Phase, parsed
+from azimuth.cluster.shard.slot_moves.target import Import
+from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot
+
+SLOTS_MAX: Final = 1_024  # per move, because the names of their keys are kept in memory
+HOLD_US: Final = 500_000
+HOLD_US_MAX: Final = 60_000_000
+
+
+class SlotMoves(SlotLedger):
+    def __init__(self, host: SlotsHost, shard_map: ShardMap, own: ShardId, log: Log) -> None:
+        super().__init__(host, shard_map, own)
+        self.export: Export | None = None
+        self.last: Export | None = None  # the last outgoing move that has ended
+        self.held: frozenset[Slot] = frozenset()
+        self._log = log
+        self._number = host.now_us()  # number of the last move; differs between incarnations of the node
+        self._behind: tuple[frozenset[Slot], Offset | None] | None = (
+            None  # newly owned slots, and the offset that the engine must reach to serve them
+        )
+        self._sweeping: object = None
+        self.incoming = Import(self, self.learn_update)
+
+    # -- the record ------------------------------------------------------------------------------------
+
+    def learn(self, data: bytes) -> None:
+        """Update slot ownership from an encoded `SlotRecord`, which comes from a committed log entry or a
+        snapshot manifest.
+
+        Raises ValueError, which stops the node, if the record has a newer format.
+        """
+        record = decode_record(data)
+        if record.version <= self.record.version:
+            return
+        news = record.ownership.news(self.record.ownership)
+        self.record = record
+        self.emptied &= record.leftovers
+        self.shard_map.learn_slots(record.ownership)
+        new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
+        given = frozenset(
+            slot
+            for change in news
+            if change.since.shard != self.own
+            for slot in change.slots
+            if self._owned(slot, change.before)
+        )
+        if new:
+            self._behind = new | (self._behind[0] if self._behind else frozenset()), None
+        self._log.debug(
+            "slots_changed", version=record.version, moved=len(record.ownership.runs),
+            incoming=record.incoming is not None, leftovers=len(record.leftovers),
+        )  # fmt: skip
+        self.update_held()
+        if given:
+            self.host.on_slots_given(given)
+
+    def _owned(self, slot: Slot, since: Since | None) -> bool:
+        """Return whether this shard owns `slot` according to the ownership record `since`. If `since` is
+        None, the slot has never moved, and the initial slot assignment decides."""
+        owner = self.shard_map.topology.shard_of_slot(slot).id if since is None else since.shard
+        return owner == self.own
+
+    def on_committed(self, *, leads: bool) -> None:
+        """Advance the slot migrations after a Raft entry about slot ownership has committed.
+
+        `leads` is whether this node is the Raft leader, which also broadcasts the new slot owners. Before
+        this call, the caller must apply the entry with `learn` and process all other entries of the same
+        commit.
+        """
+        if self._behind is not None:
+            self._catch_up()
+        if leads:
+            self.host.broadcast(SlotUpdate(self.shard_map.ownership.encode()))
+            if self.export is not None:
+                self.export.on_record()
+            self.incoming.on_record()
+            self.on_step_finished()
+
+    # -- slot owners --
+
+    def learn_update(self, ownership: Ownership) -> None:
+        """Update the slot map with committed ownership information from a peer. If this shard has gained
+        slots, also propose a Raft entry that records them."""
+        if self.shard_map.learn_slots(ownership):
+            held = self.held
+            self.update_held()
+            if self.held is held:
+                self.host.on_route_changed()
+        self._claim()
+
+    def _claim(self) -> None:
+        """Propose a Raft entry that records this shard as the owner of newly migrated slots. Does nothing
+        while migrated keys are still being written to the engine."""
+        if self.unclaimed and not self.incoming.executing:
+            self.change(ownership=self.record.ownership.merged(self.shard_map.ownership))
+
+    def update_held(self) -> None:
+        news = self.shard_map.ownership.news(self.record.ownership)
+        ours = (change for change in news if change.since.shard == self.own)
+        self.unclaimed = frozenset(slot for change in ours for slot in change.slots)
+        # Orphans appear to belong to the first shard only until a peer reports their real owner.
+        held = self.unclaimed | {
+            slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
+        }
+        if self.export is not None:
+            held |= self.export.step
+        if self._behind is not None:
+            held |= self._behind[0]
+        if held != self.held:
+            self.held = held
+            self.host.on_route_changed()
+
+    @property
+    def blocks_writes_to_any_key(self) -> bool:
+        """Whether a slot migration currently blocks commands that can change any key, such as FLUSHALL."""
+        return (self.export is not None and bool(self.export.step)) or self.incoming.blocks_writes_to_any_key
+
+    @property
+    def has_foreign_keys(self) -> bool:
+        """Whether the primary's engine may hold keys of slots that this shard does not serve, because they
+        are arriving or have not been deleted yet."""
+        are_arriving = self.incoming.blocks_writes_to_any_key
+        return are_arriving or bool(self.unclaimed) or not self.record.leftovers <= self.emptied
+
+    @property
+    def shard_numbers_named(self) -> int:
+        """The highest shard number in the ownership records of migrated slots, or 0 if there are none.
+
+        The number may belong to a removed shard, because the local log can still list that shard as an owner
+        long after its removal.
+        """
+        runs = (*self.record.ownership.runs, *self.shard_map.ownership.runs)
+        return max((int(run.since.shard) for run in runs), default=0)
+
+    @property
+    def busy(self) -> bool:
+        """Whether slot migration has unfinished work: a move is in progress, commands for some slots must
+        wait, or keys of slots that the shard does not own remain to be deleted."""
+        record = self.record
+        return bool(self.export or record.incoming or record.leftovers or self.held)
+
+    def _catch_up(self) -> None:
+        """Start serving newly received slots once the local engine has applied all their keys, so that a
+        replica never serves part of a slot."""
+        assert self._behind is not None
+        slots, offset = self._behind
+        committed, applied = self.host.offsets()
+        self._behind = slots, committed if offset is None else offset
+        if applied >= (committed if offset is None else offset):
+            self._behind = None
+            self.update_held()
+
+    # -- moves -----------------------------------------------------------------------------------------
+
+    def start(self, slots: Iterable[Slot], to: ShardId, hold_us: int = HOLD_US) -> Export:
+        """Start moving `slots` to shard `to`. Raises ValueError with the reason if the move cannot start."""
+        wanted = frozenset(slots)
+        term = self.host.served_term()
+        if term is None:
+            raise ValueError("this node is not the shard's primary, or is handing over")
+        if self.refusal:
+            raise ValueError(self.refusal)
+        if self.export is not None:
+            raise ValueError(f"a move of slots to shard {self.export.to} is under way")
+        if not wanted or len(wanted) > SLOTS_MAX:
+            raise ValueError(f"one move takes 1 to {SLOTS_MAX} slots, not {len(wanted)}")
+        if to not in (shard.id for shard in self.shard_map.topology.shards):
+            raise ValueError(
+                f"shard {to} is not known here: was `azimuth shard add` or `remove` interrupted?"
+            )
+        if to == self.own:
+            raise ValueError(f"shard {to} owns them already")
+        foreign = [slot for slot in sorted(wanted) if self.shard_map.owner(slot) != self.own]
+        if foreign or self.unclaimed & wanted:
+            raise ValueError(f"shard {self.own} does not own slot {foreign[0] if foreign else min(wanted)}")
+        self._number += 1
+        move = MoveId(self.own, term, self._number)
+        self.export = Export(self, move, wanted, to, hold_us, self.update_held, self._on_export_over)
+        self._log.info("move_started", slots=len(wanted), to=to)
+        return self.export
+
+    def _on_export_over(self, export: Export) -> None:
+        self.export = None
+        self.last = export
+        self._log.info("move_over", to=export.to, left=len(export.left), trouble=export.trouble)
+        self.update_held()
+
+    def forget(self, *, is_primary: bool) -> None:
+        """Abort this node's slot migration work after its engine has stopped serving or become disconnected.
+
+        An outgoing migration is not aborted if this node is still primary and has already proposed the
+        ownership change to Raft, because that change may still commit.
+        """
+        self._sweeping = None
+        self.incoming.forget()
+        if self.export is not None and (self.export.can_stop or not is_primary):
+            self.export.stop("the primary has lost its role, or its engine")
+
+    def on_own_effects(self, payload: bytes) -> None:
+        if self.export is not None:
+            self.export.on_effects(payload)
+
+    # -- messages and time -----------------------------------------------------------------------------
+
+    def on_message(self, sender: NodeId, message: SlotMessage) -> None:
+        match message:
+            case MoveRequest():
+                self.incoming.on_request(sender, message)
+            case MoveAnswer():
+                if self.export is not None:
+                    self.export.on_answer(message)
+            case MoveQuestion():
+                self._on_question(sender, message.move)
+            case SlotUpdate():
+                theirs = decode_ownership(message.ownership)
+                self.learn_update(theirs)
+                if theirs.digest != self.shard_map.ownership.digest:
+                    self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
+
+    def on_gossip(self, sender: NodeId, digest: int) -> None:
+        if digest != self.shard_map.ownership.digest:
+            self.host.send_slots(sender, SlotUpdate(self.shard_map.ownership.encode()))
+
+    def _on_question(self, sender: NodeId, move: MoveId) -> None:
+        """Answer the target shard's question whether the slot migration `move` has ended.
+
+        Sends `MoveOver` if it has ended, and nothing otherwise. This node answers only if it is primary and
+        its term is at least the migration's term. Only then is its log certain to contain the migration's
+        outcome.
+        """
+        term = self.host.served_term()
+        if term is None or term < move.term or (self.export is not None and self.export.move == move):
+            return
+        over = MoveOver(self.shard_map.ownership.encode())
+        self.host.send_slots(sender, MoveRequest(move, 0, over))
+
+    def on_tick(self) -> None:
+        if self._behind is not None:
+            self._catch_up()
+        term = self.host.served_term()
+        if self.export is not None:
+            if term != self.export.move.term and self.export.can_stop:
+                self.export.stop("the primary is handing over")
+            else:
+                self.export.on_tick()
+        if term is None:
+            return
+        self._claim()
+        self.incoming.on_tick()
+        # An offer must not delay the cleanup: its target may in turn be offering us the leftover slots.
+        is_exporting = self.export is not None and self.export.phase is not Phase.OFFER
+        if self.record.leftovers and self._sweeping is None and not is_exporting:
+            self._sweep(self.record.leftovers)
+
+    # -- leftovers -------------------------------------------------------------------------------------
+
+    def _sweep(self, slots: frozenset[Slot]) -> None:
+        """Delete the keys that a slot migration left behind in `slots`, which this shard does not own.
+
+        The finished cleanup is recorded in the Raft log. One SCAN pass is enough, because clients cannot
+        create new keys in slots that the shard does not own.
+        """
+        sweep = self._sweeping = object()
+
+        def scan(cursor: bytes) -> None:
+            self.host.execute((b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS), on_scanned)
+
+        def on_scanned(reply: bytes) -> None:
+            if self._sweeping is not sweep:
+                return
+            if reply[:1] == b"-":
+                self._sweeping = None  # a script keeps the engine busy; retry on the next tick
+                return
+            cursor, keys = parsed(reply)
+            found = [key for key in keys if key_slot(key) in slots]
+            if found:
+                self.host.execute((b"UNLINK", *found), lambda reply: on_deleted(reply, cursor))
+            else:
+                go_on(cursor)
+
+        def on_deleted(reply: bytes, cursor: bytes) -> None:
+            if reply[:1] != b"-":
+                go_on(cursor)
+            elif self._sweeping is sweep:
+                self._sweeping = None  # the keys were not deleted; retry on the next tick
+
+        def go_on(cursor: bytes) -> None:
+            if self._sweeping is not sweep:
+                return
+            if self.host.served_term() is None:
+                self._sweeping = None  # stop, because a planned failover waits for an idle engine
+            elif cursor != b"0":
+                scan(cursor)
+            elif self.change(leftovers=self.record.leftovers - slots):
+                self._log.info("leftovers_deleted", slots=len(slots))
+                self._sweeping = None
+            else:
+                self._sweeping = None
+
+        scan(b"0")
