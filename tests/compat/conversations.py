@@ -203,7 +203,7 @@ class Dialogues:
             if rng.random() < 0.1:
                 commands = [(b"MULTI",), *commands, (b"EXEC",)]
             connection = rng.choice((0, *range(CONNECTIONS)))
-            pipelines = [[words] for words in commands] if _stalls_valkey(commands) else [commands]
+            pipelines = [[words] for words in commands] if _stalls_valkey(commands, steps) else [commands]
             steps += [Step(connection, pipeline) for pipeline in pipelines]
         return steps
 
@@ -225,10 +225,11 @@ class Dialogues:
         return (*head, *arguments)
 
 
-def _stalls_valkey(pipeline: Sequence[Words]) -> bool:
-    """Return whether a pipeline has a large argument and a command that may block. Valkey 9.1.0 never answers
-    a large command that it receives while the client is blocked."""
+def _stalls_valkey(pipeline: Sequence[Words], earlier: Sequence[Step]) -> bool:
+    """Return whether a pipeline has a large argument and may block, by one of its commands or by an `earlier`
+    CLIENT PAUSE. Valkey 9.1.0 never answers a large command that it receives while the client is blocked."""
     may_block = any(_MAY_BLOCK.match(b" ".join(words[:2])) for words in pipeline)
+    may_block |= any(words[:2] == (b"CLIENT", b"PAUSE") for step in earlier for words in step.commands)
     return may_block and any(MEGABYTE in words for words in pipeline)
 
 

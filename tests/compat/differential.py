@@ -63,10 +63,12 @@ class Run:
         self.outcomes["conversations"] += 1
         if rng.random() < (STREAM_SHARE / 3 if needs_login else STREAM_SHARE * 3):
             pieces = a_stream(rng)
-            found = self._repeated(lambda: self._compare_stream(role, pieces))
+            found = self._repeated(number, lambda: self._compare_stream(role, pieces))
         else:
             steps = self._dialogues.a_dialogue(rng)
-            found = self._repeated(lambda: self._describe(self._compare_dialogue(role, steps, self.outcomes)))
+            found = self._repeated(
+                number, lambda: self._describe(self._compare_dialogue(role, steps, self.outcomes))
+            )
             if found and self._shortens:
                 found = self._shortened(role, steps) or found
         return found and f"at the {role}, {'with' if needs_login else 'without'} users:\n{found}"
@@ -77,7 +79,7 @@ class Run:
         self._has_set_parameters = True
         return "\n".join(disrupt(self._pair, name, self._dialogues, f"{self._seed}/{number}"))
 
-    def _repeated(self, compare: Callable[[], str]) -> str:
+    def _repeated(self, number: int, compare: Callable[[], str]) -> str:
         """Return the result of `compare` if it finds a difference in every attempt, and otherwise ""."""
         first = ""
         for _ in range(ATTEMPTS):
@@ -88,12 +90,13 @@ class Run:
             if not found:
                 if first:
                     self.outcomes["differences that did not recur"] += 1
-                    print(f"note: a difference did not recur:\n{first}", flush=True)
+                    print(f"note: a difference in conversation {number} did not recur:\n{first}", flush=True)
                 return ""
             if failures := problems(self._pair):
                 return "\n".join([found, *failures])
             first = first or found
             if not self._pair.has_same_primary():
+                first += "\n  the primary has changed"
                 self._pair.find_roles()
         return first
 

@@ -173,14 +173,18 @@ class Pair:
         return self._stocks[role][1], self.cluster.address(self._nodes[role])
 
     def stock_link(self, role: str) -> bytes | None:
-        """Return the client id of the replication connection in the stock server with `role`, once that
-        connection exists. Returns None for a plain cluster, whose stock server has no replica."""
+        """Return the two addresses of the replication connection in the stock server with `role`, once that
+        connection exists. Returns None for a plain cluster, whose stock server has no replica.
+
+        The client id would not identify the connection: a replica keeps it across a partial resync.
+        """
         if self.is_plain:
             return None
         command = f"CLIENT LIST TYPE {'replica' if role == 'primary' else 'master'}"
 
         def find() -> list[bytes]:
-            return re.findall(rb"\bid=\d+", self._prepare(self._stocks[role][1], [command], is_stock=True))
+            clients = self._prepare(self._stocks[role][1], [command], is_stock=True)
+            return re.findall(rb"\bl?addr=\S+", clients)
 
         wait_until(lambda: bool(find()), "the stock replica is connected")
         return b" ".join(find())
