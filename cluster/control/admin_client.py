@@ -34,6 +34,7 @@ from azimuth.cluster.control.audit import metadata
 from azimuth.cluster.control.lookup_time import lookup_time_s
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.runtime.delayed_start import delay_reason
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.runtime.security.tls import Identity
@@ -105,6 +106,8 @@ class AdminClient:
         self._channels: dict[NodeId, grpc.Channel] = {}
         self._stubs: dict[NodeId, Any] = {}
         self._thread: _CallThread | None = None
+        # Why each node failed the last call to several nodes, if it waits for an outside service to start.
+        self.start_delays: dict[NodeId, str] = {}
 
     def learn(self, nodes: Iterable[NodeSpec]) -> None:
         """Add the addresses of `nodes` to this client, so that it can call nodes that joined the cluster
@@ -425,10 +428,12 @@ class AdminClient:
         }
         answers: dict[NodeId, Any] = {}
         for node, call in calls.items():
+            self.start_delays.pop(node, None)
             try:
                 answers[node] = call.result()
-            except (grpc.RpcError, grpc.FutureCancelledError):
-                continue
+            except (grpc.RpcError, grpc.FutureCancelledError) as error:
+                if reason := delay_reason(error):
+                    self.start_delays[node] = reason
         return answers
 
 

@@ -55,6 +55,7 @@ from azimuth.cluster.runtime.config import (
 )
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
 from azimuth.cluster.runtime.daily_snapshot import DailySnapshots
+from azimuth.cluster.runtime.delayed_start import DelayedStartHandler
 from azimuth.cluster.runtime.health import CrashLoop, engine_problems, follower_problems, snapshot_problems
 from azimuth.cluster.runtime.info_fields import process_facts
 from azimuth.cluster.runtime.logs.events import History
@@ -106,6 +107,7 @@ from azimuth.cluster.wal.encryption import FileKeys
 TICK_LATE_WARNING_US = 200_000
 # An idle WAL records that its last batch was synced, so that corruption can be told from a torn write.
 SYNC_MARKER_INTERVAL_US = 500_000
+ADMIN_DIRECTORY = "admin"
 NEVER = 1 << 62  # an unreachable threshold, in bytes or microseconds
 DESCRIPTORS_BESIDE = 250  # for files, administration, the engine and the process itself
 DESCRIPTORS_A_PEER = CONNECTIONS_A_PEER + 1
@@ -157,6 +159,7 @@ class NodeProcess:
         self._listener: Listener | None = None
         self._config_path = config_path.absolute()
         self._opened: OpenedData | None = None
+        self._delayed_start: DelayedStartHandler | None = None
         self.keys: NodeKeys | None = None  # None: the data is not encrypted
         self._node_created = False  # `node` exists
         self._daily = DailySnapshots(
@@ -416,7 +419,7 @@ class NodeProcess:
         clients = None if self.spec.journal_only else bind(address, self.spec.client_listener[1])
         try:
             self.transport.bind(address)
-            await retry(self._open)
+            await retry(self._open, on_delay=self._report_start_delay)
             if clients is not None:
                 self._listener = self._listen(clients)
                 self._listener.pause()  # until the network rules are current
@@ -424,7 +427,7 @@ class NodeProcess:
             if clients is not None:
                 clients.close()
             raise
-        await self.transport.start(AdminPort(self.data / "admin", register_admin))
+        await self.transport.start(AdminPort(self.data / ADMIN_DIRECTORY, register_admin))
         self.node.start()
         self._ticks.tick()
         if self._listener is not None:
@@ -450,6 +453,14 @@ class NodeProcess:
             native=native.core is not None,
             version=__version__,
         )
+
+    async def _report_start_delay(self, reason: str) -> None:
+        """Answer every administrative call with `reason` until the node has started."""
+        if self._delayed_start is not None:
+            self._delayed_start.reason = reason
+            return
+        self._delayed_start = DelayedStartHandler(reason)
+        await self.transport.listen(AdminPort(self.data / ADMIN_DIRECTORY, self._delayed_start.register))
 
     def _leads_first_shard(self) -> bool:
         return self.spec.shard == self.topology.shards[0].id and self.node.replica.serving is Serving.PRIMARY

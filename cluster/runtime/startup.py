@@ -23,8 +23,14 @@ BACKOFF_MAX_S: Final = 10.0
 T = TypeVar("T")
 
 
-async def retry_while_unavailable(step: Callable[[], Awaitable[T]], log: Log, stopped: asyncio.Event) -> T:
-    """Run `step` and return its result. Repeat it with backoff while it raises a transient ServiceError.
+async def retry_while_unavailable(
+    step: Callable[[], Awaitable[T]],
+    log: Log,
+    stopped: asyncio.Event,
+    on_delay: Callable[[str], Awaitable[None]] | None = None,
+) -> T:
+    """Run `step` and return its result. Repeat it with backoff while it raises a transient ServiceError,
+    whose text is logged and passed to `on_delay`.
 
     Raises the last error if `stopped` is set meanwhile.
     """
@@ -36,6 +42,8 @@ async def retry_while_unavailable(step: Callable[[], Awaitable[T]], log: Log, st
             if not error.is_transient:
                 raise
             log.warning("start_delayed", reason=str(error))
+            if on_delay is not None:
+                await on_delay(str(error))
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopped.wait(), backoff_s * random.uniform(0.75, 1.25))
             if stopped.is_set():

@@ -27,7 +27,8 @@ def test_node_waits_for_a_throttling_kms_and_can_be_stopped_meanwhile(make_clust
     with running_kms() as kms:
         for name, value in kms.environment.items():
             monkeypatch.setenv(name, value)
-        launcher = make_cluster(shards=1, encrypt="kms:one").launcher
+        cluster = make_cluster(shards=1, encrypt="kms:one")
+        launcher = cluster.launcher
         launcher.stop(launcher.node_ids())
         kms.throttle()
         logs = {node: launcher.directory / f"{node}.stderr" for node in launcher.node_ids()[:2]}
@@ -38,10 +39,13 @@ def test_node_waits_for_a_throttling_kms_and_can_be_stopped_meanwhile(make_clust
                     argv = [*AZIMUTH, "node", "run", "--config", launcher.config_path, "--node", node]
                     processes.append(subprocess.Popen(argv, stderr=log))
             wait_until(lambda: all("start_delayed" in written_text(it) for it in logs.values()), "both wait")
+            waiting = f"{', '.join(logs)}: it cannot start yet, and retries (KMS key one"
+            wait_until(lambda: waiting in cluster.overview()["reason"], "status asks the supervised nodes")
             processes[1].terminate()
             assert processes[1].wait(DEADLINE_S) == 0
             kms.error = None
-            wait_until(lambda: "node_started" in written_text(next(iter(logs.values()))), "the node starts")
+            wait_until(lambda: cluster.overview()["shards"][0]["nodes"][0]["role"], "the node starts")
+            assert "cannot start yet" not in cluster.overview()["reason"]
         finally:
             for process in processes:
                 process.kill()

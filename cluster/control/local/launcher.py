@@ -59,6 +59,7 @@ from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime import fork_server
 from azimuth.cluster.runtime.config import check_survives_a_zone
+from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.system.directory import make_directories
@@ -374,13 +375,13 @@ class Launcher(ClusterDirectory):
         return (plain or lines or ["it wrote nothing"])[-1].strip().removeprefix("azimuth: ")
 
     def why_start_is_delayed(self, node: NodeId) -> str:
-        """Describe the outside service for which a running node waits at its start, or return "". Such a node
-        answers no request, so the reason is read from its log (runtime/startup.py)."""
+        """Describe the outside service for which a running node waits at its start, or return "". The reason
+        is read from its log, because a node that cannot look up its name cannot listen."""
         for line in tail(self.log_path(node), 1):
             with suppress(ValueError):
                 match json.loads(line):
                     case {"event": "start_delayed", "reason": str(reason)}:
-                        return f"it cannot start yet, and retries ({reason})"
+                        return describe_delay(reason)
         return ""
 
     # -- stopping and pausing --------------------------------------------------------------------------------

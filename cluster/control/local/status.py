@@ -29,7 +29,7 @@ The result has the form of `azimuth status --json`:
   problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots. `reason` explains the
   verdict.
 
-A cluster that follows another server has the field `replication` (replication/report.py).
+A cluster that follows another server has the field `replication` (migration/report.py).
 A cluster with regions has further fields, which region_status.py describes.
 """
 
@@ -49,6 +49,7 @@ from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.control.migration.report import migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
+from azimuth.cluster.runtime.delayed_start import describe_delay
 from azimuth.cluster.runtime.node_status import SERVING_ROLES, NodeStatus, ServingState
 from azimuth.cluster.types import SLOT_COUNT, NodeId, Slot
 
@@ -63,6 +64,7 @@ class PolledStatus:
     running: dict[NodeId, ProcessRef]
     held: set[NodeId]  # paused
     answers: dict[NodeId, NodeStatus]
+    start_delays: dict[NodeId, str]  # why each node that waits for an outside service has not started
 
 
 def collect(launcher: Launcher, admin: AdminClient) -> dict[str, Any]:
@@ -85,7 +87,7 @@ def poll_status(launcher: Launcher, admin: AdminClient) -> PolledStatus:
         time.sleep(OFFSET_ANSWER_S)
     if lag or any(node in running and node not in answers for node in asked):
         answers = ask(topology, admin, [node for node in asked if node in answers or node in running])
-    return PolledStatus(topology, running, held, answers)
+    return PolledStatus(topology, running, held, answers, dict(admin.start_delays))
 
 
 def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
@@ -95,7 +97,9 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
     for spec, shard in zip(topology.shards, shards, strict=True):
         shard["problem"] = shard_problem(launcher, spec, seen.answers)
         for node in shard["nodes"]:
-            if node["state"] == "silent" and (delay := launcher.why_start_is_delayed(node["id"])):
+            if node["state"] != "paused" and (reason := seen.start_delays.get(node["id"])):
+                node |= {"alive": True, "state": "silent", "problems": [describe_delay(reason)]}
+            elif node["state"] == "silent" and (delay := launcher.why_start_is_delayed(node["id"])):
                 node["problems"].append(delay)
     add_module_status(shards, seen.answers)
     isolated = list(launcher.state().isolated)

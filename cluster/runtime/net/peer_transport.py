@@ -304,17 +304,26 @@ class PeerTransport:
         `administration` is an optional admin gRPC server that shares the port. This transport starts and
         closes that server.
         """
+        await self.listen(administration)
+        self._started = True
+        self._dial_peers()
+
+    async def listen(self, administration: AdminPort | None) -> None:
+        """Accept administrative calls, and pass them to `administration`, which replaces any earlier server.
+        Peers are refused until `start`. Binds the port first if necessary. Raises ConfigError."""
         if self._bound is None:
             self.bind()
         assert self._bound is not None
+        earlier, self._administration = self._administration, None
+        if earlier is not None:
+            await earlier.close()
         if administration is not None:
             await administration.start()
             self._administration = administration
-        own = self._identity
-        context = None if own is None else Reloaded(own, own.peer_port, self._log)
-        self._listener = Listener(self._bound, self._make_wire, self._crowded, context, self._log)
-        self._started = True
-        self._dial_peers()
+        if self._listener is None:
+            own = self._identity
+            context = None if own is None else Reloaded(own, own.peer_port, self._log)
+            self._listener = Listener(self._bound, self._make_wire, self._crowded, context, self._log)
 
     async def close(self) -> None:
         """Close all streams and stop listening. Afterwards no message is delivered and no task remains.
@@ -490,9 +499,9 @@ class PeerTransport:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 is_for_us = await wire.called()
-            if is_for_us:
+            if is_for_us and self._started:
                 await self._exchange(wire)
-            elif self._administration is not None:
+            elif not is_for_us and self._administration is not None:
                 await self._administration.pass_on(wire.transport, wire.received, names_of(wire.transport))
             else:
                 wire.abort()
