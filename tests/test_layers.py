@@ -247,6 +247,16 @@ def test_every_package_has_its_line_in_the_table() -> None:
     assert packages - set(LAYERS) == set()
 
 
+def test_the_manuals_table_names_every_layer() -> None:
+    page = (ROOT / "docs/internals/architecture.md").read_text(encoding="utf-8")
+    table = page.partition("# Layers\n")[2].partition("\n|")[2].partition("\n\n")[0]
+    first_column = " ".join(row.split("|")[1] for row in table.splitlines()[2:])
+    for layer in LAYERS:
+        path = layer.replace(".", "/")
+        if layer != "cluster" and ((ROOT / path).exists() or (ROOT / f"{path}.py").exists()):
+            assert f"`{path}" in first_column, f"{layer} is not in the layer table"
+
+
 def test_the_runtime_holds_only_what_a_node_process_loads() -> None:
     paths = [path for path in (ROOT / "cluster" / "runtime").rglob("*.py") if "pb" not in path.parts]
     imported = {

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from azimuth.cluster.front.protocol.resp import ReplySplitter, reply_end
 from azimuth.cluster.front.session.state_commands import STATE_COMMANDS, command_name
 from tests.compat.conversations import CONNECTIONS, Step, Words
-from tests.sim.model.test_differential import without_times
+from tests.support.command_templates import without_times
 
 EQUAL: Final = "equal"
 

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from azimuth.cluster.front.protocol.command_table import PUBSUB, Disposition, policy
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front.fuzz import an_input
-from tests.sim.model.test_differential import TEMPLATES, WORDS
+from tests.support.command_templates import TEMPLATES, WORDS
 
 Words = tuple[bytes, ...]
 

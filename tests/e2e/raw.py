@@ -16,7 +16,6 @@ from azimuth.cluster.control.slowness import slowness
 from tests.support.waiting import DEADLINE_S
 
 SILENT_S = 5.0 * slowness()  # timeout after which a command counts as lost
-DEFINITE = ("MOVED", "CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "CROSSSLOT")
 
 
 class InDoubtError(Exception):

@@ -15,7 +15,7 @@ from rq import Queue, SimpleWorker
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.types import NodeId
-from tests.control.snapshots.real_clusters import azimuth, port_of, refusal
+from tests.control.snapshots.real_clusters import port_of, refusal, snapshot_json
 from tests.e2e.plain_clients import plain_client
 from tests.e2e.raw import Connection
 from tests.e2e.small_logs import KIB, NODES, VALUE_BYTES, SmallLogs
@@ -156,15 +156,15 @@ def test_a_snapshot_has_all_databases(make_cluster: Callable[..., RunningCluster
         with plain_client(cluster, cluster.addresses[0], db=database) as client:
             client.mset({"k": database, f"only in {database}": "x" * 100})
     where, store = cluster.launcher.directory, tmp_path / "store"
-    azimuth("create", "all", "--dir", where, "--store", store)
-    assert azimuth("verify", "all", "--store", store)["shards"][0]["keys"] == 6
+    snapshot_json("create", "all", "--dir", where, "--store", store)
+    assert snapshot_json("verify", "all", "--store", store)["shards"][0]["keys"] == 6
     options = ("--store", store, "--replicas", "0", "--port", port_of(1))
     again = RunningCluster(Launcher(tmp_path / "again"))
     said = refusal("restore", "all", "--dir", again.launcher.directory, *options)
     assert "has keys in db3, db15" in said and "--plain" in said
     assert not again.launcher.exists()
     try:
-        done = azimuth("restore", "all", "--dir", again.launcher.directory, *options, "--plain")
+        done = snapshot_json("restore", "all", "--dir", again.launcher.directory, *options, "--plain")
         assert done["keys"] == 6
         digests = [
             {each.digest for each in one.admin.digests(one.launcher.node_ids()).values()}

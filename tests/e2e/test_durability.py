@@ -8,7 +8,7 @@ import pytest
 
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Connection, code
-from tests.e2e.writers import more_acked, writers
+from tests.support.checked_load import CheckedLoad
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -18,47 +18,37 @@ pytestmark = pytest.mark.e2e
 @pytest.mark.story
 def test_two_azs_killed_one_after_the_other_lose_nothing(cluster: RunningCluster) -> None:
     """The demo covers the same with three shards (test_lifecycle.py)."""
-    started = writers(cluster, 4)
-    more_acked(started)
-    for az in ("az-a", "az-b"):
-        cluster.kill_az(az)
-        more_acked(started)
-        cluster.start_az(az)
-        cluster.launcher.wait_serving()
-        more_acked(started)
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(cluster.addresses, clients=4) as load:
+        load.wait_for_progress()
+        for az in ("az-a", "az-b"):
+            cluster.kill_az(az)
+            load.wait_for_progress()
+            cluster.start_az(az)
+            cluster.launcher.wait_serving()
+            load.wait_for_progress()
     cluster.assert_replicas_agree()
-    client = cluster.raw_client()
-    for writer in started:
-        writer.check(client)
+    load.verify()
 
 
 def test_the_same_az_killed_twice_in_a_row_loses_nothing(cluster: RunningCluster) -> None:
-    started = writers(cluster, 3)
-    more_acked(started)
-    az = cluster.az_of(cluster.primary())
-    for _ in range(2):
-        cluster.kill_az(az)
-        cluster.start_az(az)
-        more_acked(started)
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(cluster.addresses, clients=3) as load:
+        load.wait_for_progress()
+        az = cluster.az_of(cluster.primary())
+        for _ in range(2):
+            cluster.kill_az(az)
+            cluster.start_az(az)
+            load.wait_for_progress()
     cluster.assert_replicas_agree()
-    for writer in started:
-        writer.check(cluster.raw_client())
+    load.verify()
 
 
 @pytest.mark.story
 def test_everything_killed_at_once_comes_back_with_every_acknowledged_write(cluster: RunningCluster) -> None:
-    started = writers(cluster, 3)
-    more_acked(started)
-    cluster.launcher.kill(cluster.launcher.node_ids())
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(cluster.addresses, clients=3) as load:
+        load.wait_for_progress()
+        cluster.launcher.kill(cluster.launcher.node_ids())
     cluster.again()
-    for writer in started:
-        writer.check(cluster.raw_client())
+    load.verify()
     cluster.assert_replicas_agree()
 
 
@@ -119,17 +109,15 @@ def test_engine_dies_when_its_node_is_killed(cluster: RunningCluster) -> None:
 
 @pytest.mark.feature("use/errors")
 def test_planned_failover_leaves_no_client_in_doubt(cluster: RunningCluster) -> None:
-    started = writers(cluster, 3)
-    more_acked(started)
-    primary = cluster.primary()
-    reply = cluster.admin.transfer(primary)
-    assert reply.accepted, reply.reason
-    assert cluster.primary(but=primary) != primary
-    more_acked(started)
-    for writer in started:
-        writer.finish()
-        assert writer.maybe_incremented == 0 and not writer.doubtful
-        writer.check(cluster.raw_client())
+    with CheckedLoad.to(cluster.addresses, clients=3) as load:
+        load.wait_for_progress()
+        primary = cluster.primary()
+        reply = cluster.admin.transfer(primary)
+        assert reply.accepted, reply.reason
+        assert cluster.primary(but=primary) != primary
+        load.wait_for_progress()
+    assert not load.in_doubt, load.errors
+    load.verify()
 
 
 def other_engine(cluster: RunningCluster, node: NodeId, engine: int) -> bool:

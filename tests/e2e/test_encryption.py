@@ -20,7 +20,7 @@ from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.security.master_keys import FileProvider
 from tests.e2e.small_logs import NODES, SmallLogs
-from tests.e2e.writers import Writer, more_acked
+from tests.support.checked_load import CheckedLoad
 from tests.support.running_cluster import Cluster, RunningCluster
 from tests.support.waiting import wait_until
 
@@ -147,20 +147,18 @@ def test_a_running_cluster_is_encrypted_and_its_key_changed_while_clients_write(
         search = Search(place)
         search.look()
         assert search.found, "a plain one shows it"
-        writers = [Writer(cluster.raw_client(), str(number)) for number in range(2)]
-        for writer in writers:
-            writer.start()
-        more_acked(writers)
-        assert set(enable(cluster.launcher, provider, quiet).restarted) == set(cluster.launcher.node_ids())
-        more_acked(writers)
-        pids = {node: ref.pid for node, ref in cluster.launcher.running().items()}
-        other = f"file:{tmp_path / 'b.keys'}"
-        for to in (None, other):
-            assert rotate(cluster.launcher, to, quiet).is_complete
-        Path(provider.removeprefix("file:")).unlink()
-        more_acked(writers)
-        for writer in writers:
-            writer.finish()
+        with CheckedLoad.to(cluster.addresses, clients=2) as load:
+            load.wait_for_progress()
+            restarted = enable(cluster.launcher, provider, quiet).restarted
+            assert set(restarted) == set(cluster.launcher.node_ids())
+            load.wait_for_progress()
+            pids = {node: ref.pid for node, ref in cluster.launcher.running().items()}
+            other = f"file:{tmp_path / 'b.keys'}"
+            for to in (None, other):
+                assert rotate(cluster.launcher, to, quiet).is_complete
+            Path(provider.removeprefix("file:")).unlink()
+            load.wait_for_progress()
+        load.verify()
         assert {node: ref.pid for node, ref in cluster.launcher.running().items()} == pids, "no node stopped"
         search = Search(place)
         search.look()

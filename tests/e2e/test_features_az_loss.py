@@ -4,7 +4,6 @@ The scenario `errands_az_loss` checks what workers, scripts, messages and transa
 loss. This test checks that no client hangs and that the other features recover by themselves.
 """
 
-import subprocess
 import threading
 import time
 from collections import Counter
@@ -15,7 +14,7 @@ import pytest
 import redis
 
 from azimuth.cluster.live.clients.redis_py import connect as connect_to
-from tests.support.programs import AZIMUTH
+from tests.support.programs import azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -119,11 +118,9 @@ def test_every_feature_recovers_from_a_zone_loss(make_cluster: MakeCluster) -> N
     cluster = make_cluster(shards=2, tls=True)
     launcher = cluster.launcher
     authority = str(launcher.directory / "tls" / "ca.crt")
-    subprocess.run(
-        [*AZIMUTH, "user", "create", "app", "--access", "~* &* +@all",
-         "--password-file", "-", "--dir", str(launcher.directory)],
-        input=f"{PASSWORD}\n", text=True, check=True, timeout=DEADLINE_S,
-    )  # fmt: skip
+    azimuth(
+        cluster, "user", "create", "app", "--access", "~* &* +@all", "--password-file", "-", stdin=PASSWORD
+    )
     addresses = [(node.host, node.port) for node in launcher.topology.nodes]
 
     def connect() -> Any:

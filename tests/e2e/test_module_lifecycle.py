@@ -4,7 +4,6 @@ import json
 import subprocess
 from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 import redis
@@ -15,25 +14,13 @@ from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.runtime.config import save
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, BLOOM, JSON, SEARCH, needs_modules
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth, refusal
 from tests.support.releases import install_release
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, needs_modules]
 SCRIPT = "return redis.call('JSON.SET', KEYS[1], '$', '1')"
-
-
-def succeed(directory: Path, *words: str) -> str:
-    done = run_azimuth(directory, *words)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
-
-
-def refusal(directory: Path, *words: str) -> str:
-    done = run_azimuth(directory, *words)
-    assert done.returncode == 1, done.stdout + done.stderr
-    return done.stderr
 
 
 def configure(cluster: RunningCluster, *modules: str) -> None:
@@ -62,9 +49,9 @@ def test_module_is_added_under_load_and_works_only_once_every_node_has_it(make_c
             for command in (("JSON.SET", "b", "$", "1"), ("EVAL", SCRIPT, 1, "b")):
                 with pytest.raises(redis.ResponseError, match=r"(?i)unknown|needs"):
                     primary.execute_command(*command)
-        text = " ".join(succeed(directory, "status").split())
+        text = " ".join(azimuth(directory, "status").split())
         assert text.startswith("ok") and f"ReJSON is not loaded until it is also on {last}" in text
-        assert json.loads(succeed(directory, "upgrade", "--json"))["restarted"] == [last]
+        assert json.loads(azimuth(directory, "upgrade", "--json"))["restarted"] == [last]
         load.wait_for_progress()
         load.verify()
     with cluster.client() as client:
@@ -78,10 +65,10 @@ def test_module_is_added_under_load_and_works_only_once_every_node_has_it(make_c
     wait_until(lambda: "lacks the module ReJSON" in cluster.overview()["reason"], "the status has the reason")
     configure(cluster, JSON)
     assert f"install it on {last} first" in refusal(directory, "slots", "move", "0-9", "--to", "0002")
-    succeed(directory, "upgrade")
+    azimuth(directory, "upgrade")
     cluster.assert_replicas_agree()
 
-    succeed(directory, "down")
+    azimuth(directory, "down")
     configure(cluster)
     assert "lacks the module ReJSON" in refusal(directory, "up")
     assert cluster.launcher.running() == {}
@@ -98,9 +85,9 @@ def test_snapshot_is_verified_and_restored_with_its_modules_or_names_them(make_c
         for number in range(20):
             client.json().set(f"doc:{number}", "$", {"n": number})
         client.bf().add("seen", "x")
-    made = json.loads(succeed(directory, "snapshot", "create", "s", "--store", store, "--json"))
+    made = json.loads(azimuth(directory, "snapshot", "create", "s", "--store", store, "--json"))
     assert made["modules"] == {"ReJSON": 20803, "bf": 20802}
-    succeed(directory, "snapshot", "verify", "s", "--store", store)
+    azimuth(directory, "snapshot", "verify", "s", "--store", store)
     assert "other arguments" in refusal(directory, "upgrade", "--module", f"{BLOOM} ERROR_RATE 0.1")
     cluster.close()
 
@@ -111,7 +98,7 @@ def test_snapshot_is_verified_and_restored_with_its_modules_or_names_them(make_c
     assert not target.launcher.directory.exists()
     try:
         port = str(free_base_port(2, 2, DEFAULT_AZS))
-        succeed(target.launcher.directory, *restore, "--port", port, *module_options(JSON, BLOOM))
+        azimuth(target.launcher.directory, *restore, "--port", port, *module_options(JSON, BLOOM))
         with target.client() as client:
             assert [client.json().get(f"doc:{number}")["n"] for number in range(20)] == list(range(20))
             assert client.execute_command("BF.EXISTS", "seen", "x")
@@ -130,8 +117,8 @@ def test_encrypted_engines_load_snapshots_without_writing_them_to_disk(make_clus
         for node in cluster.launcher.node_ids():
             cluster.admin.snapshot(node, lambda reply: None)
         three.bf().add("seen", "after")  # the log has no SELECT in front of this command
-    succeed(directory, "down")
-    succeed(directory, "up")
+    azimuth(directory, "down")
+    azimuth(directory, "up")
     cluster.assert_replicas_agree()
     with redis.Redis(host, port) as zero, redis.Redis(host, port, db=3) as three:
         assert three.bf().mexists("seen", "before", "after") == [1, 1] and zero.keys() == [b"doc"]
@@ -151,7 +138,7 @@ def test_node_of_the_last_release_stops_instead_of_ignoring_commands_of_modules(
         directory, port = cluster.launcher.directory, str(free_base_port(1, 2, DEFAULT_AZS))
         subprocess.run([*old, "up", "--shards", "1", "--port", port, "--dir", directory], check=True)
         with CheckedLoad.to(cluster.addresses) as load:
-            succeed(directory, "upgrade", "--module", JSON)
+            azimuth(directory, "upgrade", "--module", JSON)
             load.wait_for_progress()
             load.verify()
         cluster = RunningCluster(Launcher(directory))

@@ -1,6 +1,5 @@
 """Tests of slot moves between real shards, during which a stock client sees nothing but redirections."""
 
-import json
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -18,6 +17,7 @@ from azimuth.cluster.control.operations.move_slots import read_owners
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import NodeId
+from tests.support.programs import azimuth_json
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -26,15 +26,8 @@ pytestmark = pytest.mark.e2e
 MakeCluster = Callable[..., RunningCluster]
 
 
-def azimuth(cluster: RunningCluster, *words: str) -> Any:
-    """Run a command with --json and return the parsed output."""
-    done = CliRunner().invoke(cli, [*words, "--json", "--dir", str(cluster.launcher.directory)])
-    assert done.exit_code == 0, done.output
-    return json.loads(done.stdout)
-
-
 def counts(cluster: RunningCluster) -> dict[str, int]:
-    return {shard["id"]: shard["count"] for shard in azimuth(cluster, "slots", "list")["shards"]}
+    return {shard["id"]: shard["count"] for shard in azimuth_json(cluster, "slots", "list")["shards"]}
 
 
 @contextmanager
@@ -81,13 +74,13 @@ def test_shards_are_emptied_and_filled_again_while_a_client_counts(make_cluster:
         client.rpush("{a}list", "1", "2")
         client.xadd("{a}stream", {"field": "value"}, id="1-1")
     with counting(cluster) as counters:
-        moved = azimuth(cluster, "slots", "move", "0-999", "--to", "0002")
+        moved = azimuth_json(cluster, "slots", "move", "0-999", "--to", "0002")
         assert moved == {"moved": 1000, "to": "0002"}
-        assert azimuth(cluster, "slots", "move", "0-999", "--to", "0002")["moved"] == 0
+        assert azimuth_json(cluster, "slots", "move", "0-999", "--to", "0002")["moved"] == 0
         assert counts(cluster) == {"0001": 7192, "0002": 9192}
-        azimuth(cluster, "slots", "rebalance", "--without", "0001")
+        azimuth_json(cluster, "slots", "rebalance", "--without", "0001")
         assert counts(cluster) == {"0001": 0, "0002": 16384}
-        azimuth(cluster, "slots", "rebalance")
+        azimuth_json(cluster, "slots", "rebalance")
         assert counts(cluster) == {"0001": 8192, "0002": 8192}
 
     cluster.launcher.kill(cluster.launcher.node_ids())  # slot ownership must be recovered from the logs
@@ -130,7 +123,7 @@ def test_a_watch_a_blocked_client_and_a_subscription_follow_their_slot(make_clus
         watching = old.pipeline()
         watching.watch("{q}watched")
 
-        azimuth(cluster, "slots", "move", str(slot), "--to", to)
+        azimuth_json(cluster, "slots", "move", str(slot), "--to", to)
 
         assert channel.parse_response(timeout=DEADLINE_S) == ["sunsubscribe", "{q}news", 0]
         watching.multi()
@@ -147,7 +140,7 @@ def test_slots_of_nodes_that_a_supervisor_started_move(make_cluster: MakeCluster
     cluster = make_cluster(shards=2, replicas=1)
     # This file lists the nodes that the launcher started
     (cluster.launcher.directory / "state.json").unlink()
-    assert azimuth(cluster, "slots", "move", "0-9", "--to", "0002")["moved"] == 10
+    assert azimuth_json(cluster, "slots", "move", "0-9", "--to", "0002")["moved"] == 10
 
 
 def test_no_client_waits_for_a_shard_that_cannot_take_slots(

@@ -23,7 +23,7 @@ from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
 from azimuth.cluster.shard.snapshot.manifest import decode
 from azimuth.cluster.types import NodeId
 from tests.e2e.small_logs import KIB, LOG_BYTES, NODES, VALUE_BYTES, SmallLogs, working_in
-from tests.e2e.writers import Writer, more_acked
+from tests.support.checked_load import CheckedLoad
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
@@ -82,18 +82,14 @@ def test_a_restart_from_snapshot_and_log_has_all_data(cluster: SmallLogs) -> Non
 
 
 def test_everything_killed_at_once_comes_back_from_snapshots(cluster: SmallLogs) -> None:
-    writers = [Writer(cluster.raw_client(), str(number)) for number in range(2)]
-    for writer in writers:
-        writer.start()
-    for _ in range(2):
-        cluster.write_until_cut()
-        more_acked(writers)
-        cluster.launcher.kill(cluster.launcher.node_ids())
-        cluster.again()
-        more_acked(writers)
-    for writer in writers:
-        writer.finish()
-        writer.check(cluster.raw_client())
+    with CheckedLoad.to(cluster.addresses, clients=2) as load:
+        for _ in range(2):
+            cluster.write_until_cut()
+            load.wait_for_progress()
+            cluster.launcher.kill(cluster.launcher.node_ids())
+            cluster.again()
+            load.wait_for_progress()
+    load.verify()
     cluster.digest()
     cluster.assert_nothing_left_over()
 
@@ -155,15 +151,13 @@ def test_a_follower_that_was_left_behind_gets_a_snapshot_while_the_shard_serves(
     cluster.write(100 * KIB)
     cluster.launcher.kill([away])
     cluster.write_until_cut([node for node in NODES if node != away])
-    writer = Writer(cluster.raw_client(), "meanwhile")
-    writer.start()
-    more_acked([writer])
-    cluster.launcher.start([away])
-    wait_until(lambda: bool(cluster.events(away, "began_anew")), "it begins anew from a snapshot")
-    more_acked([writer])
-    writer.finish()
-    assert not writer.doubtful and not writer.maybe_incremented, "the shard served all the time"
-    writer.check(cluster.raw_client())
+    with CheckedLoad.to(cluster.addresses) as load:
+        load.wait_for_progress()
+        cluster.launcher.start([away])
+        wait_until(lambda: bool(cluster.events(away, "began_anew")), "it begins anew from a snapshot")
+        load.wait_for_progress()
+    assert not load.in_doubt, "the shard served all the time"
+    load.verify()
     cluster.digest()
     cluster.assert_nothing_left_over()
 

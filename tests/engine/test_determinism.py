@@ -9,20 +9,16 @@ import pytest
 
 from azimuth.cluster.front.commands import determinism
 from azimuth.cluster.front.commands.key_guard import guarded
-from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol import lua
-from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
-from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.protocol.command_table import Disposition
+from azimuth.cluster.front.protocol.resp import encode_command
 from tests.engine.random_writes import EXPIRE_FIELDS, GROUPS, KEYS, SETUP, expand
 from tests.engine.replica_pair import ReplicaPair, replica_pair, value_of
+from tests.engine.rewriting_front import LIBRARY, WAYS, Front
 from tests.support.seeds import seeds
 from tests.support.stock_engine import Connection, StockEngine, redis_binary, stock_engine, valkey_binary
 from tests.support.waiting import wait_until
 
-WAYS = ["direct", "script", "script in RESP3", "hidden call", "function"]
-LIBRARY = (
-    b"#!lua name=lib\nredis.register_function('f', function(keys, args) return redis.pcall(unpack(args)) end)"
-)
 # Each differs between a stock primary and its replica, if the field `a` is expired and not yet removed.
 DIVERGING = [
     "HDEL @h:a a b", "HGETDEL @h:a FIELDS 2 a b", "HPERSIST @h:a FIELDS 2 a b",
@@ -34,41 +30,6 @@ DIVERGING = [
     "ZRANGESTORE @out @zset (c (p BYLEX", "ZRANGESTORE @zset @zset (j (k BYLEX",
     "ZRANGESTORE @set @zset 9 0 BYSCORE REV LIMIT -1 1", "HSETEX @h:old KEEPTTL FIELDS 1 a 2",
 ]  # fmt: skip
-
-
-class Front:
-    """Sends commands to a stock engine as a node's front does."""
-
-    def __init__(self, engine: Connection) -> None:
-        self.engine = engine
-        self.table = CommandTable.from_engine(engine.call(b"COMMAND"))
-        self.scripts = Scripts(dict, lambda: self.table)
-        library = self.scripts.library_for_engine(LIBRARY)
-        assert engine.call(b"FUNCTION", b"LOAD", b"REPLACE", library) == b"lib"
-
-    def as_typed(self, way: str, words: list[bytes]) -> list[bytes]:
-        """Return what a client sends to run the command in this way."""
-        if way == "direct":
-            return words
-        if way == "function":
-            return [b"FCALL", b"f", b"0", *words]
-        call = {"hidden call": b"redis['pc' .. 'all']"}.get(way, b"redis.call")
-        script = b"return %b('%b', unpack(ARGV))" % (call, words[0])
-        return [b"EVAL", (b"redis.setresp(3) " if "RESP3" in way else b"") + script, b"0", *words[1:]]
-
-    def rewritten(self, way: str, words: list[bytes]) -> list[bytes]:
-        """Return what the front makes of `as_typed`."""
-        words = self.as_typed(way, words)
-        raw, spec = encode_command(words), self.table.lookup(words)
-        if spec.name == "eval":
-            raw = self.scripts.for_engine(Command(words, raw), spec, 0)[0]
-        reader = hiredis.Reader()
-        reader.feed(determinism.as_script(words, spec, self.table) or raw)
-        return reader.gets()
-
-    def __call__(self, way: str, command: str | list[bytes]) -> object:
-        words = command.encode().split() if isinstance(command, str) else command
-        return self.engine.call(*self.rewritten(way, words))
 
 
 def let_a_millisecond_expire(engine: Connection) -> None:

@@ -9,7 +9,7 @@ from azimuth.cluster.runtime.consistency import compare
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.value_types import json_numbers
 from tests.engine.module_writes import LOAD_MODULES, random_command, random_float
-from tests.engine.test_determinism import Front
+from tests.engine.rewriting_front import Front
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds

@@ -15,7 +15,7 @@ from azimuth.cluster.rdb.parser import Parser, Refused
 from azimuth.cluster.rdb.payload import convert_payload
 from tests.engine.module_inputs import COMMON, CRASHING, DEEP_PATHS, DOCUMENT, HUGE_INDEXES, OVERSIZED
 from tests.engine.module_writes import LOAD_MODULES
-from tests.engine.test_determinism import WAYS, Front
+from tests.engine.rewriting_front import WAYS, Front
 from tests.rdb.samples import rdb_file, record
 from tests.support.modules import needs_modules
 from tests.support.seeds import seeds

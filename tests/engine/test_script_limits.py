@@ -6,7 +6,7 @@ import hiredis
 import pytest
 
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
-from tests.engine.test_determinism import WAYS, Front
+from tests.engine.rewriting_front import WAYS, Front
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 IN_LUA = [way for way in WAYS if way != "direct"]

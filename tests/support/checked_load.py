@@ -1,6 +1,7 @@
 """Background writes to a real cluster, with a check that no acknowledged write is lost.
 
 The load never repeats a write whose outcome is unknown, so a value that appears twice is the cluster's fault.
+So is a value whose write got a definite error.
 """
 
 import itertools
@@ -26,38 +27,57 @@ PAUSE_S = 0.005
 REDIRECTS_MAX = 5
 
 
+class NotExecutedError(redis.RedisError):
+    """The client could not connect, or got only redirects."""
+
+
+DEFINITE_ERRORS = (
+    NotExecutedError,
+    redis.exceptions.BusyLoadingError,
+    redis.exceptions.ClusterDownError,
+    redis.exceptions.ReadOnlyError,
+    redis.exceptions.TryAgainError,
+)
+
+
 def list_keys(count: int) -> list[str]:
     return [f"load:{number}" for number in range(count)]
 
 
 class CheckedLoad:
-    """A client thread that appends increasing numbers to lists in many slots, while the `with` block runs.
+    """Client threads that append increasing numbers to lists in many slots, while the `with` block runs.
 
     `to` makes a load that continues through failures, and `through` one in which no write may fail.
     """
 
-    def __init__(self, client: Any, *, lists: int, may_fail: bool) -> None:
-        self.client = client
+    def __init__(self, clients: Sequence[Any], *, lists: int, may_fail: bool) -> None:
+        self._clients = clients
+        self.client = clients[0]
         self._may_fail = may_fail
         self._acknowledged: dict[str, list[int]] = {key: [] for key in list_keys(lists)}
-        self._unknown: set[int] = set()
+        self.in_doubt: set[int] = set()  # the values of writes whose outcome is unknown
         self._violations: list[str] = []
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
+        self._threads = [threading.Thread(target=self._run, args=(index,)) for index in range(len(clients))]
         self.errors: Counter[str] = Counter()  # failed writes, by error text
 
     @classmethod
-    def to(cls, addresses: Sequence[Address], **options: Any) -> "CheckedLoad":
+    def to(
+        cls, addresses: Sequence[Address], *, clients: int = 1, lists: int = LISTS, **options: Any
+    ) -> "CheckedLoad":
         """Return a load on the cluster at `addresses`. `options` are those of `RedirectedClient`."""
-        return cls(RedirectedClient(addresses, **options), lists=LISTS, may_fail=True)
+        return cls(
+            [RedirectedClient(addresses, **options) for _ in range(clients)], lists=lists, may_fail=True
+        )
 
     @classmethod
     def through(cls, client: Any) -> "CheckedLoad":
         """Return a load that uses a stock client without pauses. The caller closes the client."""
-        return cls(client, lists=LISTS_OF_STOCK_CLIENT, may_fail=False)
+        return cls([client], lists=LISTS_OF_STOCK_CLIENT, may_fail=False)
 
     def __enter__(self) -> "CheckedLoad":
-        self._thread.start()
+        for thread in self._threads:
+            thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -67,13 +87,16 @@ class CheckedLoad:
     def acknowledged(self) -> int:
         return sum(map(len, self._acknowledged.values()))
 
+    def acknowledged_in(self, key: str) -> int:
+        return len(self._acknowledged[key])
+
     def wait_for_progress(self) -> None:
         """Wait until every list, and so every shard that has slots, has acknowledged another write."""
         before = {key: len(values) for key, values in self._acknowledged.items()}
 
         def has_grown() -> bool:
             assert not self._violations, self._violations
-            assert self._thread.is_alive(), "the load has ended"
+            assert all(thread.is_alive() for thread in self._threads), "the load has ended"
             return all(len(self._acknowledged[key]) > count for key, count in before.items())
 
         wait_until(has_grown, "every list has a new write")
@@ -87,29 +110,34 @@ class CheckedLoad:
             for key, acknowledged in self._acknowledged.items():
                 found = [int(value) for value in self._read(reader or self.client, key)]
                 assert len(found) == len(set(found)), f"{key} has a value twice"
-                certain = [value for value in found if value not in self._unknown]
+                certain = [value for value in found if value not in self.in_doubt]
                 assert certain == acknowledged, f"{key} differs in {sorted({*certain} ^ {*acknowledged})}"
         finally:
             self._close()
 
     def _finish(self) -> None:
         self._stop.set()
-        self._thread.join()
+        for thread in self._threads:
+            thread.join()
         self._close()
         assert not self._violations, self._violations
 
-    def _run(self) -> None:
-        for value, key in enumerate(itertools.cycle(self._acknowledged)):
+    def _run(self, index: int) -> None:
+        """Write with one client. No two clients share a list or a value."""
+        client, step = self._clients[index], len(self._clients)
+        keys = list(self._acknowledged)[index::step]
+        for value, key in zip(itertools.count(index, step), itertools.cycle(keys)):
             if self._stop.wait(PAUSE_S if self._may_fail else 0):
                 return
             try:
-                length = self.client.execute_command("RPUSH", key, value)
+                length = client.execute_command("RPUSH", key, value)
             except Exception as error:
                 description = f"{type(error).__name__}: {error}"
                 if not (self._may_fail and isinstance(error, redis.RedisError)):
                     self._violations.append(description)
                     return
-                self._unknown.add(value)
+                if not isinstance(error, DEFINITE_ERRORS):
+                    self.in_doubt.add(value)
                 self.errors[description] += 1
                 continue
             least = len(self._acknowledged[key]) + 1
@@ -126,8 +154,9 @@ class CheckedLoad:
         return client.execute_command("LRANGE", key, 0, -1)
 
     def _close(self) -> None:
-        if isinstance(self.client, RedirectedClient):
-            self.client.close()
+        for client in self._clients:
+            if isinstance(client, RedirectedClient):
+                client.close()
 
 
 class RedirectedClient:
@@ -158,12 +187,12 @@ class RedirectedClient:
         for _ in range(REDIRECTS_MAX):
             address = self._owners.get(key) or self._addresses[next(self._turn) % len(self._addresses)]
             try:
-                reply = self._client(address).execute_command(command, key, *arguments)
+                reply = self._connected(address).execute_command(command, key, *arguments)
             except redis.exceptions.MovedError as moved:
                 self.redirected_to.add((moved.host, moved.port))
                 self._owners[key] = self._translate((moved.host, moved.port))
                 continue
-            except (redis.ConnectionError, redis.TimeoutError):
+            except (NotExecutedError, redis.ConnectionError, redis.TimeoutError):
                 self._avoid(address)
                 raise
             except redis.RedisError:
@@ -174,7 +203,7 @@ class RedirectedClient:
                 self._addresses.append(address)
             return reply
         del self._owners[key]
-        raise redis.ResponseError("too many redirects")
+        raise NotExecutedError("too many redirects")
 
     def _avoid(self, address: Address) -> None:
         """Send the keys of a failed node to other nodes, so that not each of them times out there."""
@@ -183,7 +212,8 @@ class RedirectedClient:
             if self._owners.get(key, address) == address:
                 self._owners[key] = others[next(self._turn) % len(others)]
 
-    def _client(self, address: Address) -> redis.Redis:
+    def _connected(self, address: Address) -> redis.Redis:
+        """Return a client that is connected to `address`. Raises NotExecutedError."""
         if address not in self._clients:
             self._clients[address] = redis.Redis(
                 *address,
@@ -192,6 +222,11 @@ class RedirectedClient:
                 socket_connect_timeout=slowness(),
                 **self._options,
             )
+        pool = self._clients[address].connection_pool
+        try:
+            pool.release(pool.get_connection())
+        except redis.RedisError as error:
+            raise NotExecutedError(f"{type(error).__name__}: {error}") from error
         return self._clients[address]
 
     def close(self) -> None:

@@ -1,12 +1,10 @@
 """A real cluster as the target of a live migration."""
 
-import json
-
 import redis
 
 from azimuth.cluster.control.migration.report import describe
 from azimuth.cluster.control.migration.target import Target
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth_json, run_azimuth
 from tests.support.running_cluster import NO_RETRY
 from tests.support.source_servers import assert_equal_data
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -23,9 +21,7 @@ class Migration:
         return run_azimuth(self.directory, "replication", *words, stdin=stdin)
 
     def succeed(self, *words, stdin=""):
-        done = self.run(*words, "--json", stdin=stdin)
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)
+        return azimuth_json(self.directory, "replication", *words, stdin=stdin)
 
     def fail(self, *words, stdin=""):
         done = self.run(*words, stdin=stdin)

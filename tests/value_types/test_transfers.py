@@ -3,7 +3,6 @@
 The quick tests use stock servers in place of nodes, and low limits. The others share one real cluster.
 """
 
-import json
 import tempfile
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -30,7 +29,7 @@ from azimuth.cluster.value_types.table import VALUE_TYPES
 from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support import modules
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth_json
 from tests.support.running_cluster import RunningCluster
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import Connection, valkey_binary
@@ -206,41 +205,33 @@ def standing_cluster():
 
 @pytest.fixture
 def cluster(standing_cluster):
-    """The empty cluster, with a function that sends it a command and one that runs `azimuth`."""
-
-    def azimuth(*words):
-        done = run_azimuth(standing_cluster.launcher.directory, *map(str, words), "--json")
-        assert done.returncode == 0, done.stdout + done.stderr
-        return json.loads(done.stdout)
-
+    """The empty cluster, with its directory and a function that sends it a command."""
     address = standing_cluster.address(standing_cluster.primary())
     with redis.Redis(*address, protocol=2, socket_timeout=DEADLINE_S) as client:
         client.flushall()
-        yield SimpleNamespace(
-            call=raw_caller(client), azimuth=azimuth, directory=standing_cluster.launcher.directory
-        )
+        yield SimpleNamespace(call=raw_caller(client), directory=standing_cluster.launcher.directory)
 
 
 def assert_all_nodes_hold(cluster, source):
     assert differing_keys(read_all(cluster.call), source.data) == []
-    cluster.azimuth("check")
+    azimuth_json(cluster, "check")
 
 
 @pytest.mark.e2e
 def test_cluster_receives_every_value_by_live_migration(cluster, large_source):
-    cluster.azimuth("replication", "start", large_source.url, "--wait")
-    assert cluster.azimuth("replication", "promote")["verified"]
+    azimuth_json(cluster, "replication", "start", large_source.url, "--wait")
+    assert azimuth_json(cluster, "replication", "promote")["verified"]
     assert_all_nodes_hold(cluster, large_source)
 
 
 @pytest.mark.e2e
 @pytest.mark.parametrize("options", [(), ("--no-pause",)], ids=["as files", "key by key"])
 def test_cluster_imports_saves_and_restores_every_value(cluster, large_source, options):
-    cluster.azimuth("snapshot", "import", large_source.file, *options)
+    azimuth_json(cluster, "snapshot", "import", large_source.file, *options)
     assert_all_nodes_hold(cluster, large_source)
     name = f"snapshot-{len(options)}"
-    cluster.azimuth("snapshot", "create", name)
-    cluster.azimuth("snapshot", "verify", name)
+    azimuth_json(cluster, "snapshot", "create", name)
+    azimuth_json(cluster, "snapshot", "verify", name)
     cluster.call("FLUSHALL")
-    cluster.azimuth("snapshot", "restore", name, "--dir", cluster.directory, *options)
+    azimuth_json(cluster, "snapshot", "restore", name, *options)
     assert_all_nodes_hold(cluster, large_source)

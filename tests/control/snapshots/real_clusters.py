@@ -18,8 +18,9 @@ from tests.support.waiting import wait_until
 KEYS = 2013  # written by fill_with_everything
 
 
-def azimuth(*arguments: str | Path) -> Any:
-    """Run `azimuth snapshot … --json` and return the parsed output. Errors propagate as exceptions."""
+def snapshot_json(*arguments: str | Path) -> Any:
+    """Run `azimuth snapshot … --json` in this process, where tests can patch it, and return the parsed
+    output. Errors propagate as exceptions."""
     words = [str(word) for word in arguments]
     result = CliRunner().invoke(cli, ["snapshot", *words, "--json"], catch_exceptions=False)
     assert result.exit_code == 0, result.output
@@ -29,7 +30,7 @@ def azimuth(*arguments: str | Path) -> Any:
 def refusal(*arguments: str | Path) -> str:
     """Run a snapshot command that must fail, and return its one-line error."""
     with pytest.raises(AzimuthError) as caught:
-        azimuth(*arguments)
+        snapshot_json(*arguments)
     assert "\n" not in str(caught.value)
     return str(caught.value)
 

@@ -14,7 +14,7 @@ from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import Offset
 from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
 from tests.control.snapshots.random_data import random_commands
-from tests.control.snapshots.real_clusters import azimuth
+from tests.control.snapshots.real_clusters import snapshot_json
 from tests.control.snapshots.stock_server import connect
 from tests.support.engine_driver import KINDS, digest_of, dumped, engines, feed_empty, pack, until_offset
 
@@ -146,8 +146,8 @@ def test_cluster_with_random_data_is_saved_verified_and_restored(seed, make_clus
         execute(client, [*random_commands(seed, keys=100), *NEGATIVE_ZERO])
         saved = contents(client)
         assert len(saved) > 80
-        azimuth("create", "it", "--dir", directory)
-        azimuth("verify", "it", "--dir", directory)
+        snapshot_json("create", "it", "--dir", directory)
+        snapshot_json("verify", "it", "--dir", directory)
         client.flushall()
-        azimuth("restore", "it", "--dir", directory, "--store", directory / "snapshots")
+        snapshot_json("restore", "it", "--dir", directory, "--store", directory / "snapshots")
         assert contents(client) == saved

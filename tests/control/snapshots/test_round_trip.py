@@ -13,7 +13,14 @@ from click.testing import CliRunner
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, down, free_base_port, up
-from tests.control.snapshots.real_clusters import KEYS, azimuth, check_holds, cluster_client, port_of, refusal
+from tests.control.snapshots.real_clusters import (
+    KEYS,
+    check_holds,
+    cluster_client,
+    port_of,
+    refusal,
+    snapshot_json,
+)
 from tests.control.snapshots.stock_server import Valkey
 from tests.support.running_cluster import RunningCluster
 
@@ -36,7 +43,7 @@ def check_filled_again(launcher: Launcher, foreign: Valkey, store: str, tmp_path
         refusal("import", tmp_path / name, "--dir", launcher.directory)
         assert client.dbsize() == 0, name
     client.close()
-    assert azimuth("restore", "story", "--store", store, "--dir", launcher.directory)["keys"] == KEYS
+    assert snapshot_json("restore", "story", "--store", store, "--dir", launcher.directory)["keys"] == KEYS
     check_holds(launcher, foreign.client)
 
 
@@ -47,7 +54,7 @@ def test_imported_file_is_snapshotted_and_restored_into_other_clusters(
     launchers = [Launcher(tmp_path / name) for name in ("seeded", "same", "more")]
     seeded, same, more = launchers
     try:
-        done = azimuth("import", rdb, "--dir", seeded.directory, "--shards", "1", "--replicas", "0",
+        done = snapshot_json("import", rdb, "--dir", seeded.directory, "--shards", "1", "--replicas", "0",
                        "--port", port_of(1))  # fmt: skip
         assert (done["keys"], done["functions"], done["expired"]) == (KEYS, 1, 0)
         check_holds(seeded, foreign.client)
@@ -56,32 +63,32 @@ def test_imported_file_is_snapshotted_and_restored_into_other_clusters(
             f"the cluster is not empty: shard 0001 holds {KEYS} keys and 1 function library"
         )
 
-        made = azimuth("create", "story", "--dir", seeded.directory, "--store", store)
+        made = snapshot_json("create", "story", "--dir", seeded.directory, "--store", store)
         assert (made["shards"], made["made"]) == (1, True)
         assert "snapshot story is there already" in refusal(
             "create", "story", "--dir", seeded.directory, "--store", store
         )
-        assert [each["name"] for each in azimuth("list", "--store", store)["snapshots"]] == ["story"]
-        checked = azimuth("verify", "story", "--store", store)
+        assert [each["name"] for each in snapshot_json("list", "--store", store)["snapshots"]] == ["story"]
+        checked = snapshot_json("verify", "story", "--store", store)
         assert [shard["keys"] for shard in checked["shards"]] == [KEYS]
         assert checked["shards"][0]["digest"] == foreign.client.execute_command("DEBUG", "DIGEST").decode()
 
         said = refusal("restore", "story", "--store", store, "--dir", seeded.directory)
         assert said.startswith("the cluster is not empty")
-        done = azimuth("restore", "story", "--store", store, "--dir", same.directory, "--replicas", "0",
+        done = snapshot_json("restore", "story", "--store", store, "--dir", same.directory, "--replicas", "0",
                        "--port", port_of(1))  # fmt: skip
         assert (done["keys"], len(same.topology.shards)) == (KEYS, 1)
         check_holds(same, foreign.client)
         check_filled_again(same, foreign, store, tmp_path)
         down(same)
-        done = azimuth("restore", "story", "--store", store, "--dir", more.directory, "--replicas", "0",
+        done = snapshot_json("restore", "story", "--store", store, "--dir", more.directory, "--replicas", "0",
                        "--shards", "3", "--port", port_of(3))  # fmt: skip
         assert (done["keys"], len(more.topology.shards)) == (KEYS, 3)
         check_holds(more, foreign.client)
         down(seeded)
         assert "no node of shard 0001 answers" in refusal("import", rdb, "--dir", seeded.directory)
-        assert azimuth("delete", "story", "--store", store)["unfinished"] is False
-        assert azimuth("list", "--store", store)["snapshots"] == []
+        assert snapshot_json("delete", "story", "--store", store)["unfinished"] is False
+        assert snapshot_json("list", "--store", store)["snapshots"] == []
     finally:
         for launcher in launchers:
             if launcher.exists():
@@ -93,7 +100,7 @@ def test_a_seeded_cluster_keeps_its_data_through_a_lost_disk_and_a_restart(
 ) -> None:
     """The seeded data is in no log. A later write must reach the replicas too."""
     launcher, port = Launcher(tmp_path / "new"), free_base_port(1, 1, DEFAULT_AZS)
-    azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
+    snapshot_json("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
             "--replicas", "1", "--port", str(port))  # fmt: skip
     try:
         with cluster_client(launcher) as client:
@@ -114,7 +121,7 @@ def test_import_falls_back_to_writes_if_the_engine_cannot_be_seeded(
 ) -> None:
     monkeypatch.setattr("azimuth.cluster.control.snapshots.restore.new_cluster.ENGINES", "another")
     launcher = Launcher(tmp_path / "new")
-    azimuth("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
+    snapshot_json("import", foreign.directory / "dump.rdb", "--dir", launcher.directory, "--shards", "1",
             "--replicas", "0", "--port", port_of(1))  # fmt: skip
     try:
         check_holds(launcher, foreign.client)
@@ -150,4 +157,4 @@ def test_import_into_a_cluster_with_users_needs_a_user_with_permissions(
     assert "user admin cannot log in" in refusal(*as_admin, wrong)
     as_reader = ("import", rdb, "--dir", directory, "--user", "reader", "--password-file", right)
     assert "has no permissions" in refusal(*as_reader)
-    assert azimuth(*as_admin, right)["keys"] == KEYS
+    assert snapshot_json(*as_admin, right)["keys"] == KEYS

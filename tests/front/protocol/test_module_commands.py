@@ -20,8 +20,7 @@ from azimuth.cluster.runtime.settings.commands import allowed_commands
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.engine.module_inputs import COMMON, CRASHING, DEEP_PATHS, HUGE_INDEXES, OVERSIZED
 from tests.engine.module_writes import random_command
-from tests.engine.test_determinism import WAYS, Front
-from tests.engine.test_module_determinism import raw_reply
+from tests.engine.rewriting_front import WAYS, Front, raw_reply
 from tests.native.translation import SERVED_SLOT, run_in_c, run_in_python
 from tests.support.modules import ALL, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary

@@ -457,8 +457,8 @@ def test_dead_proxy_is_detected_by_the_next_command(peers: Peers) -> None:
 PARENT = """
 import time
 from azimuth.cluster.live.faults.links import ProxyLinks
-from tests.live.faults.test_links import a_topology
-links = ProxyLinks(a_topology())
+from tests.support.topologies import make_topology
+links = ProxyLinks(make_topology(base_port=20_000))
 links.start()
 print(links.pid, flush=True)
 time.sleep(600)

@@ -27,8 +27,8 @@ from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, l
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
-from tests.e2e.writers import more_acked, writers
 from tests.live.faults.worst_case import NothingSurvives
+from tests.support.checked_load import LISTS, CheckedLoad, list_keys
 from tests.support.running_cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -330,71 +330,64 @@ def nodes(tmp_path: Path) -> Iterator[ShimCluster]:
 @pytest.mark.e2e
 @pytest.mark.story  # any change to how a node writes files can break or bypass the shim
 def test_a_primary_whose_disk_is_full_stops_and_others_serve(nodes: ShimCluster) -> None:
-    started = writers(nodes, 3)
-    more_acked(started)
-    old = nodes.primary()
-    with nodes.control(old) as control:
-        control.disk_full()
-        wait_until(lambda: nodes.ended(old), "the node with the full disk has ended")
-        assert nodes.logged(old, "disk_failed") and control.seen.refused
-        assert nodes.primary(but=old) != old
-        more_acked(started)
-        argv = [*COMMAND, "--config", str(nodes.launcher.config_path), "--node", old]
-        again = subprocess.run(
-            [*argv, "--data", str(nodes.launcher.node_directory(old))],
-            capture_output=True,
-            timeout=DEADLINE_S,
-        )
-        assert again.returncode == 74, again.stderr
-        assert b"No space left on device" in again.stderr
-        control.disk_free()
-    nodes.launcher.start([old])
-    nodes.launcher.wait_serving()
-    more_acked(started)
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(nodes.addresses, clients=3) as load:
+        load.wait_for_progress()
+        old = nodes.primary()
+        with nodes.control(old) as control:
+            control.disk_full()
+            wait_until(lambda: nodes.ended(old), "the node with the full disk has ended")
+            assert nodes.logged(old, "disk_failed") and control.seen.refused
+            assert nodes.primary(but=old) != old
+            load.wait_for_progress()
+            argv = [*COMMAND, "--config", str(nodes.launcher.config_path), "--node", old]
+            again = subprocess.run(
+                [*argv, "--data", str(nodes.launcher.node_directory(old))],
+                capture_output=True,
+                timeout=DEADLINE_S,
+            )
+            assert again.returncode == 74, again.stderr
+            assert b"No space left on device" in again.stderr
+            control.disk_free()
+        nodes.launcher.start([old])
+        nodes.launcher.wait_serving()
+        load.wait_for_progress()
     nodes.assert_replicas_agree()
-    for writer in started:
-        writer.check(nodes.raw_client())
+    load.verify()
 
 
 @pytest.mark.e2e
 def test_write_is_acknowledged_with_one_stalled_disk_but_not_with_two(nodes: ShimCluster) -> None:
-    started = writers(nodes, 3)
-    more_acked(started)
-    primary = nodes.primary()
-    replica = next(node for node in nodes.launcher.node_ids() if node != primary)
-    with nodes.control(primary) as own, nodes.control(replica) as other:
-        own.disk_stall(HOUR_MS)  # the other two disks still work, so the shard keeps serving
-        more_acked(started)
-        assert own.seen.stalled
-        assert nodes.primary() == primary
-        other.disk_stall(HOUR_MS)
-        connection = Connection(nodes.address(primary), timeout_s=DEADLINE_S)
-        connection.send("SET", "one copy", "durable")
-        wait_until(lambda: other.seen.stalled > 0, "a second disk stands")
-        answer = connection.read()  # the leader steps down without a majority of working disks
-        assert isinstance(answer, hiredis.ReplyError) and str(answer).startswith("INDOUBT"), (
-            "one durable copy"
-        )
-        other.disk_free()
-        assert nodes.raw_client().until_answered("two copies", "SET", "two copies", "durable") == b"OK"
-        more_acked(started)
-        lost = nodes.cut_the_power(NothingSurvives())  # the primary's disk is still stalled
-        assert "un-synced sectors lost" in lost[nodes.launcher.node_ids().index(primary)]
-        own.disk_free()
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(nodes.addresses, clients=3) as load:
+        load.wait_for_progress()
+        primary = nodes.primary()
+        replica = next(node for node in nodes.launcher.node_ids() if node != primary)
+        with nodes.control(primary) as own, nodes.control(replica) as other:
+            own.disk_stall(HOUR_MS)  # the other two disks still work, so the shard keeps serving
+            load.wait_for_progress()
+            assert own.seen.stalled
+            assert nodes.primary() == primary
+            other.disk_stall(HOUR_MS)
+            connection = Connection(nodes.address(primary), timeout_s=DEADLINE_S)
+            connection.send("SET", "one copy", "durable")
+            wait_until(lambda: other.seen.stalled > 0, "a second disk stands")
+            answer = connection.read()  # the leader steps down without a majority of working disks
+            assert isinstance(answer, hiredis.ReplyError) and str(answer).startswith("INDOUBT"), (
+                "one durable copy"
+            )
+            other.disk_free()
+            assert nodes.raw_client().until_answered("two copies", "SET", "two copies", "durable") == b"OK"
+            load.wait_for_progress()
+            lost = nodes.cut_the_power(NothingSurvives())  # the primary's disk is still stalled
+            assert "un-synced sectors lost" in lost[nodes.launcher.node_ids().index(primary)]
+            own.disk_free()
     nodes.again()
-    client = nodes.raw_client()
-    assert client.until_answered("two copies", "GET", "two copies") == b"durable"
-    for writer in started:
-        writer.check(client)
+    assert nodes.raw_client().until_answered("two copies", "GET", "two copies") == b"durable"
+    load.verify()
     nodes.assert_replicas_agree()
 
 
 class Reader(threading.Thread):
-    """A thread that reads a counter and records replies that miss increments acknowledged before the read."""
+    """A thread that reads a list's length and records replies that miss an acknowledged write."""
 
     def __init__(self, client: Client, key: str, acked: Callable[[], int]) -> None:
         super().__init__(daemon=True)
@@ -407,42 +400,40 @@ class Reader(threading.Thread):
         while not self.stopping.is_set():
             least = self.acked()
             try:
-                reply = self.client.call(self.key, "GET", self.key)
+                reply = self.client.call(self.key, "LLEN", self.key)
             except (InDoubtError, NotSentError):
                 continue
-            if isinstance(reply, bytes):
+            if isinstance(reply, int):
                 self.reads += 1
-                if int(reply) < least:
-                    self.stale.append((int(reply), least))
+                if reply < least:
+                    self.stale.append((reply, least))
 
 
 @pytest.mark.e2e
 def test_a_clock_that_jumps_ends_the_lease_and_no_read_is_stale(nodes: ShimCluster) -> None:
-    started = writers(nodes, 2)
-    more_acked(started)
-    reader = Reader(nodes.raw_client(), started[0].counter, lambda: started[0].incremented)
-    reader.start()
-    rng = random.Random(8)
-    for _ in range(6):
-        jumping = nodes.primary()
-        before = len(nodes.logged(jumping, "tick_late"))
-        with nodes.control(jumping) as control:
-            control.clock_jump(rng.choice((700, 5_000, 60_000)))
-        wait_until(
-            lambda node=jumping, had=before: len(nodes.logged(node, "tick_late")) > had,  # type: ignore[misc]
-            "the node has seen its clock jump",
-        )
-        more_acked(started, by=5)
-    read = reader.reads
-    wait_until(lambda: reader.reads > read, "reads go on")
-    reader.stopping.set()
-    reader.join(DEADLINE_S)
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(nodes.addresses, clients=2, lists=2) as load:
+        load.wait_for_progress()
+        (key,) = list_keys(1)
+        reader = Reader(nodes.raw_client(), key, lambda: load.acknowledged_in(key))
+        reader.start()
+        rng = random.Random(8)
+        for _ in range(6):
+            jumping = nodes.primary()
+            before = len(nodes.logged(jumping, "tick_late"))
+            with nodes.control(jumping) as control:
+                control.clock_jump(rng.choice((700, 5_000, 60_000)))
+            wait_until(
+                lambda node=jumping, had=before: len(nodes.logged(node, "tick_late")) > had,  # type: ignore[misc]
+                "the node has seen its clock jump",
+            )
+            load.wait_for_progress()
+        read = reader.reads
+        wait_until(lambda: reader.reads > read, "reads go on")
+        reader.stopping.set()
+        reader.join(DEADLINE_S)
     assert not reader.stale
     nodes.assert_replicas_agree()
-    for writer in started:
-        writer.check(nodes.raw_client())
+    load.verify()
 
 
 @pytest.mark.e2e
@@ -466,20 +457,17 @@ def test_isolated_primary_serves_no_read_after_a_clock_jump(nodes: ShimCluster) 
 @pytest.mark.e2e
 def test_power_cut_of_all_nodes_loses_no_acknowledged_write(nodes: ShimCluster) -> None:
     for rng in (random.Random(1), NothingSurvives()):
-        started = writers(nodes, 3)
-        more_acked(started)
-        lost = nodes.cut_the_power(rng)
-        for writer in started:
-            writer.finish()
+        with CheckedLoad.to(nodes.addresses, clients=3) as load:
+            load.wait_for_progress()
+            lost = nodes.cut_the_power(rng)
         nodes.again()
+        try:
+            load.verify()
+        except AssertionError as error:
+            raise AssertionError(f"{error} after a power cut that took {lost}") from None
         client = nodes.raw_client()
-        for writer in started:
-            try:
-                writer.check(client)
-            except AssertionError as error:
-                raise AssertionError(f"{error} after a power cut that took {lost}") from None
-            for key in (writer.list, writer.counter):
-                assert client.until_answered(key, "DEL", key) == 1
+        for key in list_keys(LISTS):
+            assert client.until_answered(key, "DEL", key) == 1
     nodes.assert_replicas_agree()
 
 
@@ -489,19 +477,13 @@ def test_with_disks_that_lie_a_power_cut_loses_acknowledged_writes(nodes: ShimCl
     for node in nodes.launcher.node_ids():
         with nodes.control(node) as control:
             control.syncs_lie()
-    started = writers(nodes, 3)
-    more_acked(started)
-    lost = nodes.cut_the_power(NothingSurvives())
-    for writer in started:
-        writer.finish()
+    with CheckedLoad.to(nodes.addresses, clients=3) as load:
+        load.wait_for_progress()
+        lost = nodes.cut_the_power(NothingSurvives())
     assert all("un-synced sectors lost" in text for text in lost), lost
     nodes.again()
-    client = nodes.raw_client()
-    for writer in started:
-        assert writer.acked
-        kept = client.until_answered(writer.list, "LRANGE", writer.list, 0, -1)
-        assert isinstance(kept, list)
-        assert not {value.encode() for value in writer.acked} <= set(kept)
+    with pytest.raises(AssertionError, match="differs in"):
+        load.verify()
 
 
 @pytest.mark.e2e

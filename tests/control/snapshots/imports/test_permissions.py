@@ -98,10 +98,10 @@ def test_dry_run_and_import_agree_for_users_with_few_permissions(make_cluster, t
     cluster = make_cluster(shards=2, tls=True, modules=(JSON, SEARCH))
     directory = cluster.launcher.directory
 
-    def azimuth(*words):
+    def with_password(*words):
         return run_azimuth(directory, *words, "--password-file", "-", stdin=PASSWORD)
 
-    assert azimuth("user", "create", "app").returncode == 0
+    assert with_password("user", "create", "app").returncode == 0
     command = ("snapshot", "import", str(file), "--user", "app")
     for access, refusal in (
         ("~* +@all -ft.create", "'ft.create' command"),
@@ -112,8 +112,8 @@ def test_dry_run_and_import_agree_for_users_with_few_permissions(make_cluster, t
         ("~* +@all -@dangerous", "'restore' command"),
         ("~app:* %R~person:* +@all -@admin -info", ""),
     ):
-        assert azimuth("user", "update", "app", "--access", access).returncode == 0
-        dry, real = azimuth(*command, "--dry-run"), azimuth(*command)
+        assert with_password("user", "update", "app", "--access", access).returncode == 0
+        dry, real = with_password(*command, "--dry-run"), with_password(*command)
         if refusal:
             assert dry.returncode == real.returncode != 0 and dry.stderr == real.stderr, access
             assert refusal in " ".join(real.stderr.split()), access

@@ -1,6 +1,5 @@
 """Imports of real servers' files into real clusters, through the command line."""
 
-import json
 import os
 
 import boto3
@@ -8,16 +7,10 @@ import pytest
 import redis
 
 from tests.rdb import samples
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth_json, run_azimuth
 from tests.support.running_cluster import Cluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
-
-
-def snapshot(directory, *words):
-    done = run_azimuth(directory, "snapshot", *map(str, words), "--json")
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
 
 
 def contents(cluster):
@@ -42,21 +35,21 @@ def test_backup_of_several_servers_is_imported_exported_and_imported_again(tmp_p
     expected[b"k"] = (-1, samples.ENCODED["list ziplist"][1])
 
     with Cluster(home, shards=2, replicas=0) as cluster:
-        assert snapshot(home, "import", backup, "--dry-run")["keys"] == len(expected)
+        assert azimuth_json(home, "snapshot", "import", backup, "--dry-run")["keys"] == len(expected)
         assert contents(cluster) == {}
-        done = snapshot(home, "import", backup)  # large enough for whole files
+        done = azimuth_json(home, "snapshot", "import", backup)  # large enough for whole files
         assert (done["keys"], done["functions"], len(done["files"])) == (len(expected), 1, 3)
         assert "idempotent" in done["warnings"][0]
         assert contents(cluster) == expected
         refused = run_azimuth(home, "snapshot", "import", str(backup), "--dry-run")
         assert refused.returncode and "not empty" in refused.stderr
 
-        snapshot(home, "create", "copy")
+        azimuth_json(home, "snapshot", "create", "copy")
         s3 = boto3.client("s3")
-        for path in snapshot(home, "export", "copy", "--to", tmp_path / "export")["files"]:
+        for path in azimuth_json(home, "snapshot", "export", "copy", "--to", tmp_path / "export")["files"]:
             s3.upload_file(path, bucket, f"export/{os.path.basename(path)}")
         for words in (["import", f"s3://{bucket}/export", "--no-pause"], ["restore", "copy"]):
             with cluster.client() as client:
                 client.flushall()
-            assert snapshot(home, *words)["keys"] == len(expected)
+            assert azimuth_json(home, "snapshot", *words)["keys"] == len(expected)
             assert contents(cluster).keys() == expected.keys()

@@ -28,7 +28,7 @@ from azimuth.cluster.control.snapshots.restore.run import restore_set
 from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.types import NodeId
-from tests.control.snapshots.real_clusters import KEYS, azimuth, check_holds, cluster_client
+from tests.control.snapshots.real_clusters import KEYS, check_holds, cluster_client, snapshot_json
 from tests.control.snapshots.sample_snapshots import make_set
 from tests.control.snapshots.stock_server import Valkey, connect
 from tests.support.importing import import_file
@@ -89,8 +89,8 @@ def test_loaded_files_survive_a_kill_of_all_nodes(foreign: Valkey, make_cluster:
         cluster.kill_az(az)
     cluster.again()
     check_holds(cluster.launcher, foreign.client)
-    azimuth("create", "after", "--dir", cluster.launcher.directory)
-    azimuth("verify", "after", "--dir", cluster.launcher.directory)
+    snapshot_json("create", "after", "--dir", cluster.launcher.directory)
+    snapshot_json("verify", "after", "--dir", cluster.launcher.directory)
 
 
 @pytest.mark.nightly
@@ -174,7 +174,7 @@ def test_no_pause_option_writes_keys_instead_of_loading_files(
     foreign.client.save()
     for words, count in ((["--no-pause"], 0), ([], 1)):
         cluster.client().flushall()
-        azimuth("import", foreign.directory / "dump.rdb", "--dir", cluster.launcher.directory, *words)
+        snapshot_json("import", foreign.directory / "dump.rdb", "--dir", cluster.launcher.directory, *words)
         assert loads(cluster.launcher) == {"0001": count}
         assert cluster.client().dbsize() == KEYS + 17
         cluster.client().function_flush()

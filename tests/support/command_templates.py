@@ -1,0 +1,55 @@
+"""Templates of the commands that the model engine has, for tests that compare replies with Valkey's."""
+
+import re
+
+# The values for each placeholder in a template.
+WORDS: dict[str, list[str]] = {
+    "K": ["k1", "k2", "k3"],
+    "V": ["a", "", "1", "-7", "10", "01", " 1", "9223372036854775807", "\r\n*1\r\n", "x" * 40],
+    "M": ["a", "b", "c", "d"],
+    "I": ["0", "1", "-1", "2", "-3", "100", "9223372036854775807", "-9223372036854775808", "a", "1.5", ""],
+    "F": ["0", "1", "-2.5", "3.0", "1e3", "inf", "-inf", "+inf", "nan", "a", "0.1", ".5", "7."],
+    "T": ["100", "5000", "0", "-1", "a", "9223372036854775807"],
+    "Q": ["100000", "0", "-1", "a", "9223372036854775807"],
+    "P": ["4102444800000", "1", "0", "-1", "x"],
+    "O": ["NX", "XX", "GT", "LT", "nx", "FOO"],
+    "X": ["1-1", "5", "5-*", "0-*", "0-0", "7-3", "*", "-", "18446744073709551615-1", "a-1"],
+    "R": ["-", "+", "5", "(5-1", "1-1", "(7", "7-3", "x"],
+    "C": ["NX", "XX", "GT", "LT", "CH", "INCR"],
+    "LON": ["13.361389", "15.087269", "-180", "180", "180.1", "0", "a", "1e2"],
+    "LAT": ["38.115556", "37.502669", "-85.05112878", "85.05112878", "86", "0", "a"],
+    "KM": ["0", "200", "9000", "30000", "-1", "a"],
+    "U": ["km", "KM", "m", "mi", "ft", "x"],
+    "G": ["NX", "XX", "CH", "nx", "GT"],
+    "W": ["WITHCOORD", "ASC", "desc", "FOO"],
+    "B": ["*", "k*", "k?", "[a-k]1", "[^z]2", "k\\1", "nothing"],
+}
+
+TEMPLATES = """
+GET K|SET K V|SET K V O|SET K V GET|SET K V O GET|SET K V EX T|SET K V PX Q O|SET K V PXAT P
+SET K V EXAT T GET|SET K V KEEPTTL|SET K V KEEPTTL GET|set K V ex 100|SET K V EX|SET K V EX T PX Q|SETNX K V
+MSET K V K V|MSET K V K|GETSET K V|GETDEL K|DEL K|DEL K K K|UNLINK K|EXISTS K K|EXPIRE K T|EXPIRE K T O
+EXPIRE K T O O|PEXPIRE K Q|PEXPIREAT K P|PEXPIREAT K P O|pexpireat K P|EXPIREAT K T|TTL K|PERSIST K
+INCR K|DECR K|INCRBY K I|DECRBY K I|APPEND K V|STRLEN K
+RPUSH K V V|LPUSH K M|LPOP K|RPOP K|LPOP K I|RPOP K I|LPOP K I I|LRANGE K I I|LLEN K
+SADD K M M|SREM K M M|SMEMBERS K|SISMEMBER K M|SCARD K|SPOP K 9|SPOP K 0|SPOP K -1|SPOP K a|SPOP K 1 1
+HSET K M V|HSET K M V M V|HSET K M V M|HGET K M|HGETALL K|HDEL K M M|HINCRBY K M I|HLEN K
+ZADD K F M|ZADD K F M F M|ZADD K C F M|ZADD K C C F M|ZADD K C F M F M|ZADD K F|ZADD K C F|ZSCORE K M
+ZRANGE K I I|ZRANGE K I I WITHSCORES|ZRANGE K I I REV|ZRANGE K I I REV WITHSCORES|ZRANGE K I I FOO
+ZREM K M M|ZCARD K|ZINCRBY K F M|ZINCRBY K F|ZINCRBY K 1 M
+GEOADD K LON LAT M|GEOADD K LON LAT M LON LAT M|GEOADD K G LON LAT M|GEOADD K G G LON LAT M|GEOADD K LON LAT
+GEOADD K 15.087269 37.502669 M|GEOPOS K M M|GEOPOS K|GEOSEARCH K FROMLONLAT LON LAT BYRADIUS KM U
+GEOSEARCH K FROMLONLAT 15 37 BYRADIUS KM km W|GEOSEARCH K FROMLONLAT 15 37 BYRADIUS KM U W WITHCOORD
+GEOSEARCH K FROMLONLAT LON LAT BYRADIUS 30000 km WITHCOORD|XADD K X M V|XADD K X M|XADD K NOMKSTREAM X M V
+XLEN K|XRANGE K R R|XRANGE K R R COUNT I|XRANGE K R R FOO|XREVRANGE K R R|XREVRANGE K R R COUNT I
+XREVRANGE K + -|XREVRANGE K + - COUNT 2
+DBSIZE|FLUSHALL|FLUSHALL ASYNC|FLUSHDB SYNC|FLUSHALL FOO|TYPE K|KEYS B|SELECT 0|SELECT 1|SELECT a
+PING|PING V|PING V V|ECHO V|ECHO|GET|GET K K|NOSUCH K V|CLIENT SETNAME M|CLIENT GETNAME|CLIENT NOSUCH|CLIENT
+CLIENT SETINFO LIB-NAME M|CLIENT SETINFO M M|COMMAND NOSUCH|HELLO a|HELLO 9|HELLO 2 FOO|UNWATCH|WATCH K
+WATCH K K|MULTI|MULTI|MULTI|EXEC|EXEC|EXEC|DISCARD|MULTI a|EXEC a
+"""
+
+
+def without_times(data: bytes) -> bytes:
+    """Replace current Unix times in milliseconds, and stream ids made from them, with T."""
+    return re.sub(rb"\b1[0-9]{12}(-[0-9]+)?\b", b"T", data)
