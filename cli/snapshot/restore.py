@@ -20,6 +20,11 @@ from azimuth.cli.options import (
 )
 from azimuth.cli.output import print_json
 from azimuth.cli.password_file import read_first_password
+from azimuth.cli.snapshot.master_key import (
+    key_providers,
+    suggesting_key_option,
+    warn_if_target_is_unencrypted,
+)
 from azimuth.cli.snapshot.stores import bar, size_text, store_with, vars_of, warn_if_incomplete
 from azimuth.cli.snapshot.to_time import check_source, prepare, time_options
 from azimuth.cluster.control.local.launcher import Launcher
@@ -131,6 +136,7 @@ def restore(
     import os
 
     from azimuth.cluster.control.snapshots.catalog import check_complete, check_present, load_set
+    from azimuth.cluster.control.snapshots.data_files import open_key
     from azimuth.cluster.control.snapshots.needed_modules import check_target_has, modules_in, needed_by
     from azimuth.cluster.control.snapshots.restore.run import restore_set
 
@@ -166,6 +172,11 @@ def restore(
     if not allow_incomplete:
         check_complete(found)
     warn_if_incomplete(f"snapshot {name}", found.incomplete)
+    providers = key_providers(wanted.encrypt if wanted else None, current, directory)
+    if found.key is not None:
+        with suggesting_key_option("--encrypt", needs_new_directory=wanted is None):
+            open_key(name, found.key, *providers)
+        warn_if_target_is_unencrypted(f"snapshot {name}", launcher, wanted)
     fields = {"incomplete_data": found.incomplete or None}
     if wanted is not None and wanted.shards is None:
         wanted = replace(wanted, shards=1 if wanted.plain else len(found.pieces))
@@ -188,6 +199,7 @@ def restore(
             login,
             may_pause=not no_pause,
             allow_incomplete=allow_incomplete,
+            key_providers=providers,
         )
     print_restored(f"restored {name}", launcher, done, as_json, **fields)
 

@@ -8,10 +8,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import click
 
 from azimuth.cli.snapshot.histories import ask_for_history
+from azimuth.cli.snapshot.master_key import (
+    key_providers,
+    suggesting_key_option,
+    warn_if_target_is_unencrypted,
+)
 from azimuth.cli.snapshot.stores import bar, warn_if_incomplete
 from azimuth.cluster.control.archive.times import EXAMPLE, parse_time, time_text
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.local.up import NEW_KEY_FILE, UpOptions, provider_for
+from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 
@@ -196,41 +201,26 @@ def prepare(
         check_complete(choice)
     warn_if_incomplete(choice.label, choice.plan.incomplete)
     prepared = _prepare_choice(choice, current, target, options)
-    is_encrypted = options.encrypt if options else target.config.encryption
-    if not is_encrypted and read_key(choice.catalog.store, choice.cluster.cluster_id):
-        click.echo(
-            "azimuth: warning: the archive is encrypted, but the restored cluster is not. A new cluster "
-            "needs --encrypt for that, and --tls for TLS. Users are not restored",
-            err=True,
-        )
+    if read_key(choice.catalog.store, choice.cluster.cluster_id):
+        warn_if_target_is_unencrypted("the archive", target, options)
     return prepared
 
 
 def _prepare_choice(
     choice: "Choice", current: Launcher, target: Launcher, options: UpOptions | None
 ) -> Prepared:
-    from azimuth.cluster.control.archive.keys import MasterKeyUnavailable
     from azimuth.cluster.control.archive.restore import TimeRestore
     from azimuth.cluster.control.snapshots.needed_modules import modules_in
 
-    plan, info, known = choice.plan, choice.cluster, current.config if current.exists() else None
-    provider = known.encryption if known and known.topology.cluster_id == info.cluster_id else ""
-    if options is None:
-        provider = provider or target.config.encryption
-    else:
-        if options.encrypt not in (None, NEW_KEY_FILE):
-            provider = provider or provider_for(str(options.encrypt), info.cluster_id)
+    plan, info = choice.plan, choice.cluster
+    providers = key_providers(options.encrypt if options else None, current.directory, target.directory)
+    if options is not None:
         options = replace(
             options,
             shards=options.shards or (1 if options.plain else len({it.shard for it in plan.replays})),
             plain=options.plain or (info.plain and options.shards in (None, 1)) or None,
             modules=options.modules or (modules_in(current.directory) if plan.modules else ()),
         )
-    try:
-        restore = TimeRestore(choice, target, options, provider)
-    except MasterKeyUnavailable as error:
-        where = "" if options else ", and restore into a new --dir"
-        raise MasterKeyUnavailable(
-            f"{error}; name its master key with --encrypt, as in --encrypt file:PATH{where}"
-        ) from None
+    with suggesting_key_option("--encrypt", needs_new_directory=options is None):
+        restore = TimeRestore(choice, target, options, providers)
     return Prepared(restore, options, *describe_choice(choice))

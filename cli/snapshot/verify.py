@@ -8,7 +8,8 @@ import click
 
 from azimuth.cli.options import dir_option, json_option, module_option
 from azimuth.cli.output import print_json
-from azimuth.cli.snapshot.stores import bar, key_provider, open_store, size_text, store_option, vars_of
+from azimuth.cli.snapshot.master_key import key_providers, suggesting_key_option
+from azimuth.cli.snapshot.stores import bar, open_store, size_text, store_option, vars_of
 from azimuth.cli.snapshot.to_time import check_source, choose_time, cluster_option, describe_choice
 from azimuth.cluster.control.archive.times import EXAMPLE
 from azimuth.cluster.control.local.launcher import Launcher
@@ -30,6 +31,12 @@ if TYPE_CHECKING:
 )
 @cluster_option
 @click.option("--engine", help="Load with another server program.  [default: the bundled Valkey]")
+@click.option(
+    "--key",
+    metavar="KEY",
+    help="The master key, if it has moved or is a command: file:PATH, kms:KEY or command:PROGRAM.  "
+    "[default: that of the backup, or of the cluster in --dir]",
+)
 @module_option
 @dir_option
 @store_option
@@ -39,6 +46,7 @@ def verify(
     to_time: str | None,
     cluster: str | None,
     engine: str | None,
+    key: str | None,
     modules: tuple[str, ...],
     directory: Path,
     store: str | None,
@@ -62,22 +70,22 @@ def verify(
 
     check_source(name, to_time, cluster, shift_expiry=False)
     source, modules = open_store(store, directory), modules or modules_in(directory)
-    provider = key_provider(directory)
+    providers = key_providers(key, directory)
 
     def open_replayer(choice: "Choice") -> Replayer:
         files = find_modules(modules if choice.plan.modules else ())
-        return Replayer(choice, find_engine(engine), files, provider)
+        return Replayer(choice, find_engine(engine), files, providers)
 
     fields: dict[str, object]
     if name is not None:
-        with bar() as report:
-            checked = verify_set(source, name, engine, report, provider, modules)
+        with suggesting_key_option("--key"), bar() as report:
+            checked = verify_set(source, name, engine, report, providers, modules)
         what, fields, incomplete = f"snapshot {name}", {"name": name}, load_set(source, name).incomplete
     else:
         choice = choose_time(
             source, str(to_time), cluster, Launcher(directory), open_replayer, is_rehearsal=True
         )
-        with bar() as report:
+        with suggesting_key_option("--key"), bar() as report:
             checked = open_replayer(choice).rehearse(report)
         (what, fields), incomplete = describe_choice(choice), choice.plan.incomplete
     _print_shards(checked, fields, incomplete, as_json=as_json)

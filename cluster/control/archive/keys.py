@@ -10,9 +10,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import asdict
 
-from azimuth.cluster.control.snapshots.data_files import WrappedKey
-from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.runtime.security.master_keys import provider_of, wrap_verified
+from azimuth.cluster.control.snapshots.data_files import (
+    MasterKeyUnavailable,
+    WrappedKey,
+    unwrap_key,
+    without_other_commands,
+)
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.runtime.security.master_keys import wrap_verified
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.shard.archive.catalog import list_shards
 from azimuth.cluster.shard.archive.layout import key_object
@@ -52,35 +57,30 @@ def check_needs_no_key(store: ArchiveStore, cluster_id: str) -> None:
                 )
 
 
-class MasterKeyUnavailable(SnapshotInvalid):
-    """No key provider can decrypt the key of a log archive."""
+def _read_id(store: ArchiveStore, cluster_id: str) -> str:
+    """Return the id that is stored with an archive's key, or "" if an earlier release has stored the key."""
+    return str(read_fields(store, key_object(cluster_id)).get("id", ""))
 
 
-def unwrap(key: WrappedKey, trusted: Collection[str]) -> bytes:
-    """Decrypt an archive's key. Raises MasterKeyUnavailable if no provider can.
-
-    The providers in `trusted` are tried first, because a key file may have moved. The provider that the
-    archive names is tried next, unless it is a command: an archive must not be able to run a program.
-    """
-    for provider in trusted:
-        if provider not in ("", key.provider):
-            with suppress(ConfigError):
-                return provider_of(provider).unwrap(key.key)
-    try:
-        if key.provider.startswith("command:") and key.provider not in trusted:
-            raise ConfigError(f"its key comes from {key.provider!r}, which is run only if you name it")
-        return provider_of(key.provider).unwrap(key.key)
-    except ConfigError as error:
-        raise MasterKeyUnavailable(f"the log archive is encrypted: {error}") from None
+def _unwrap(key: WrappedKey, key_id: str, trusted: Collection[str]) -> bytes:
+    """Decrypt an archive's key, and check that it has the id `key_id` unless that is empty. Raises
+    MasterKeyUnavailable."""
+    plain = unwrap_key("the log archive", key, trusted)
+    if key_id not in ("", _id_of(plain)):
+        raise MasterKeyUnavailable(
+            f"the log archive is encrypted: its key comes from {key.provider!r}, and the key command has "
+            "returned another key"
+        )
+    return plain
 
 
-def open_keys(store: ArchiveStore, cluster_id: str, trusted: str) -> FileKeys | None:
+def open_keys(store: ArchiveStore, cluster_id: str, *trusted: str) -> FileKeys | None:
     """Return the keys that decrypt a cluster's archive, or None if it has no key. Raises SnapshotInvalid."""
     key = read_key(store, cluster_id)
     if key is None:
         return None
     leave_no_core()
-    return FileKeys(unwrap(key, [trusted]), os.urandom)
+    return FileKeys(_unwrap(key, _read_id(store, cluster_id), trusted), os.urandom)
 
 
 class StoredKey:
@@ -104,7 +104,7 @@ class StoredKey:
             return None, ""
         if stored != self._wrapped:
             leave_no_core()
-            self._key, self._wrapped = unwrap(stored, [self._provider]), stored
+            self._key, self._wrapped = self._unwrap(stored), stored
         return FileKeys(self._key, os.urandom), _id_of(self._key)
 
     def maybe_repair(self, *, rewrite: bool) -> bool:
@@ -115,12 +115,15 @@ class StoredKey:
             stored = self._read()
         if stored is None:
             raise ArchiveObjectMissing(f"{self._name} is missing")
-        if stored != self._wrapped and unwrap(stored, [self._provider]) != self._key:
+        if stored != self._wrapped and self._unwrap(stored) != self._key:
             raise ArchiveDamaged(f"{self._name} was replaced by another key")
         if rewrite:
             self._store.touch(self._name)  # writing `stored` could undo a concurrent key rotation
         self._wrapped = stored
         return was_missing
+
+    def _unwrap(self, stored: WrappedKey) -> bytes:
+        return _unwrap(stored, _read_id(self._store, self._cluster_id), [self._provider])
 
     def _read(self) -> WrappedKey | None:
         """Return the stored key, or None if there is none. Deletes a damaged one if this object can replace
@@ -146,7 +149,8 @@ def rewrap_key(
 ) -> WrappedKey:
     """Wrap an archive's `key` with the current master key of `provider`, store it and verify the result.
     Raises AzimuthError."""
-    name, plain = key_object(cluster_id), unwrap(key, trusted)
+    name, key_id = key_object(cluster_id), _read_id(store, cluster_id)
+    plain = _unwrap(key, key_id, trusted if key_id else without_other_commands(key, trusted))
     changed = WrappedKey(wrap_verified(provider, plain), provider)
     store.write(name, _encode(name, changed, plain))
     if read_key(store, cluster_id) != changed:

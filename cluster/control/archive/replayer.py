@@ -49,10 +49,10 @@ class Replayer:
     """The replays of one plan. Its methods raise AzimuthError."""
 
     def __init__(
-        self, choice: Choice, binary: Path, modules: Sequence[ModuleFile], key_provider: str
+        self, choice: Choice, binary: Path, modules: Sequence[ModuleFile], key_providers: Sequence[str]
     ) -> None:
-        """Check the engine `binary`, its modules and the archive's key. `key_provider` is tried for that
-        key."""
+        """Check the engine `binary`, its modules and the archive's key. `key_providers` are tried for
+        that key."""
         self._choice = choice
         self._binary = binary
         self._modules = modules
@@ -63,7 +63,7 @@ class Replayer:
                 choice.label, choice.plan.modules, installed, "give it with --module and the same arguments"
             )
         catalog = choice.catalog
-        keys = open_keys(catalog.store, catalog.cluster_id, key_provider)
+        keys = open_keys(catalog.store, catalog.cluster_id, *key_providers)
         self._readers = {
             it: ReplayReader(catalog, it, keys, self._engine_version) for it in choice.plan.replays
         }

@@ -5,6 +5,7 @@ The plan is replayed into data files (replayer.py). From there on this is the re
 """
 
 import time
+from collections.abc import Sequence
 
 from azimuth.cluster.control.archive.choose import Choice
 from azimuth.cluster.control.archive.replayer import Replayer
@@ -24,9 +25,9 @@ class TimeRestore:
     is None. Its methods raise AzimuthError."""
 
     def __init__(
-        self, choice: Choice, launcher: Launcher, options: UpOptions | None, key_provider: str
+        self, choice: Choice, launcher: Launcher, options: UpOptions | None, key_providers: Sequence[str]
     ) -> None:
-        """Check the target, the archive's key and the engine. `key_provider` is tried for that key."""
+        """Check the target, the archive's key and the engine. `key_providers` are tried for that key."""
         self._choice = choice
         self._launcher = launcher
         self._options = options
@@ -40,7 +41,7 @@ class TimeRestore:
             check_vacant(launcher)
             engine, modules = options.engine, find_modules(options.modules)
         check_target_has(choice.label, without_arguments(choice.plan.modules), launcher, options)
-        self.replayer = Replayer(choice, find_engine(engine), modules, key_provider)
+        self.replayer = Replayer(choice, find_engine(engine), modules, key_providers)
 
     def run(self, report: Report, login: Login | None, *, shift_expiry: bool, may_pause: bool) -> Restored:
         """Restore the data. With `shift_expiry`, keys get the time to live that they had at that time."""

@@ -7,7 +7,7 @@ names the provider. So a snapshot stays readable without its cluster, but not wi
 import os
 import secrets
 import tempfile
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from azimuth.cluster.control.snapshots.store import open_new, write_all
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of
+from azimuth.cluster.runtime.security.master_keys import is_command, provider_of
 from azimuth.cluster.runtime.system.directory import RealFile
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
@@ -23,6 +23,10 @@ from azimuth.cluster.wal.encrypted_files import EncryptedFile, encrypted_size
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 
 PIECE_BYTES = 1 << 20
+
+
+class MasterKeyUnavailable(SnapshotInvalid):
+    """No key provider can decrypt the key of a snapshot or a log archive."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,27 +97,35 @@ def make_key(provider: str) -> tuple[FileKeys, WrappedKey]:
     return _keys(key), WrappedKey(provider_of(provider).wrap(key), provider)
 
 
-def open_key(name: str, key: WrappedKey | None, trusted: str = "") -> FileKeys | None:
-    """Return the keys that decrypt the files of snapshot `name`, or None if it is not encrypted.
+def open_key(name: str, key: WrappedKey | None, *trusted: str) -> FileKeys | None:
+    """Return the keys that decrypt the files of snapshot `name`, or None if it is not encrypted. Raises
+    MasterKeyUnavailable. `trusted` is as for `unwrap_key`."""
+    return None if key is None else _keys(unwrap_key(f"snapshot {name}", key, trusted))
 
-    Raises SnapshotInvalid if the snapshot's key cannot be decrypted. `trusted` is the key provider in the
-    cluster's configuration. For security, no other key command is run.
+
+def unwrap_key(what: str, key: WrappedKey, trusted: Collection[str]) -> bytes:
+    """Decrypt the data key of the snapshot or log archive `what`. Raises MasterKeyUnavailable.
+
+    The provider that has wrapped `key` is tried first. If that is a command, it must be in `trusted`, because
+    a store must not be able to run a program. The other trusted providers of the same kind are tried next,
+    because a key file or a program may have moved.
     """
-    return None if key is None else _keys(unwrap_key(name, key, [trusted]))
+    kind, failures = key.provider.partition(":")[0], []
+    for provider in dict.fromkeys([key.provider, *(it for it in trusted if it.startswith(f"{kind}:"))]):
+        if is_command(provider) and provider not in trusted:
+            failures.append(f"its key comes from {provider!r}, which is run only if you name it")
+            continue
+        try:
+            return provider_of(provider).unwrap(key.key)
+        except ConfigError as error:
+            failures.append(str(error))
+    raise MasterKeyUnavailable(f"{what} is encrypted: {'; '.join(dict.fromkeys(failures))}")
 
 
-def unwrap_key(name: str, key: WrappedKey, trusted: Container[str]) -> bytes:
-    """Decrypt and return the data key of snapshot `name`. Raises SnapshotInvalid if that fails.
-
-    `trusted` lists the external key commands that may be run. Any other command is refused, because a
-    malicious snapshot could otherwise execute arbitrary code.
-    """
-    try:
-        if key.provider not in trusted and key.provider.startswith("command:"):
-            raise KeyUnavailable(f"its key comes from {key.provider!r}, which cluster.toml does not name")
-        return provider_of(key.provider).unwrap(key.key)
-    except ConfigError as error:
-        raise SnapshotInvalid(f"snapshot {name} is encrypted: {error}") from None
+def without_other_commands(key: WrappedKey, providers: Collection[str]) -> list[str]:
+    """Return `providers` without the commands that have not wrapped `key`. Such a command may unwrap it to
+    wrong bytes without an error, and storing those would destroy the key."""
+    return [it for it in providers if it == key.provider or not is_command(it)]
 
 
 def _keys(key: bytes) -> FileKeys:

@@ -4,13 +4,13 @@ A snapshot's data key is in its manifest, wrapped by a master key. Wrapping it a
 manifest, in one step. The data files stay as they are.
 """
 
-from collections.abc import Container
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from azimuth.cluster.control.snapshots.catalog import MANIFEST, SnapshotSet, load_set
-from azimuth.cluster.control.snapshots.data_files import WrappedKey, unwrap_key
+from azimuth.cluster.control.snapshots.data_files import WrappedKey, unwrap_key, without_other_commands
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, SnapshotInvalid
 from azimuth.cluster.runtime.security.master_keys import provider_of, why_outdated, wrap_verified
@@ -40,14 +40,14 @@ def check_wrapped_key(name: str, key: WrappedKey, provider: str) -> str:
     if key.provider != provider:
         return f"still needs {key.provider}"
     try:
-        unwrap_key(name, key, [provider])
+        unwrap_key(f"snapshot {name}", key, [provider])
         return why_outdated(provider, key.key)
     except AzimuthError as error:
         return str(error)
 
 
 def rewrap_set(
-    store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Container[str]
+    store: SnapshotRepository, found: SnapshotSet, provider: str, trusted: Collection[str]
 ) -> SnapshotSet:
     """Re-encrypt a snapshot's data key with the current master key of `provider`.
 
@@ -55,7 +55,7 @@ def rewrap_set(
     decrypt the data key. Raises AzimuthError on failure.
     """
     assert found.key is not None
-    key = unwrap_key(found.name, found.key, trusted)
+    key = unwrap_key(f"snapshot {found.name}", found.key, without_other_commands(found.key, trusted))
     changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))
     with TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
         path = Path(directory, MANIFEST)

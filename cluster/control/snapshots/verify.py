@@ -27,7 +27,7 @@ def verify_set(
     name: str,
     engine: str | None,
     report: Report,
-    provider: str = "",
+    key_providers: Sequence[str] = (),
     modules: Sequence[str] = (),
 ) -> list[Verified]:
     """Verify every data file of snapshot `name` against the manifest. Raises SnapshotInvalid at the first
@@ -37,11 +37,10 @@ def verify_set(
     binary that loads the data, or None for the bundled one. It loads `modules`, the values of `--module`, if
     the snapshot needs any.
 
-    `provider` is the trusted key provider for decrypting the snapshot. For security, no other key command is
-    run.
+    `key_providers` are tried for the key of an encrypted snapshot.
     """
     found = load_set(store, name)
-    keys = open_key(name, found.key, provider)
+    keys = open_key(name, found.key, *key_providers)
     check_present(store, found)
     binary = find_engine(engine)
     check_engine(binary)

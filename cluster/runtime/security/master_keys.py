@@ -98,6 +98,12 @@ def checked_provider(text: str) -> str:
     return text
 
 
+def is_command(provider: str) -> bool:
+    """Return whether `provider` is a key command. Unlike the other kinds, a command need not notice that
+    another master key has wrapped its input, and may then print a wrong key."""
+    return provider.startswith("command:")
+
+
 def provider_of(text: str) -> KeyProvider:
     kind, _, rest = checked_provider(text).partition(":")
     match kind:

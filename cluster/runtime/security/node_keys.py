@@ -18,6 +18,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.security.master_keys import (
     KeyServiceError,
     KeyUnavailable,
+    is_command,
     provider_of,
     why_outdated,
     wrap_verified,
@@ -146,15 +147,18 @@ def _unwrapped(wrapped: str, provider: str, wrapped_by: str) -> tuple[bytes, str
     """Decrypt the key `wrapped`, and return the plaintext key and the name of the key provider used.
 
     The configured `provider` is tried first. The fallback is `wrapped_by`, the provider that encrypted the
-    key. The two can differ after an interrupted key rotation.
+    key. The two can differ after an interrupted key rotation. Two commands are tried in the opposite order,
+    because the configured one may return a wrong key without an error.
     """
+    are_commands = is_command(provider) and is_command(wrapped_by)
+    first, second = (wrapped_by, provider) if are_commands else (provider, wrapped_by)
     try:
-        return provider_of(provider).unwrap(wrapped), provider
+        return provider_of(first).unwrap(wrapped), first
     except KeyUnavailable:
-        if wrapped_by == provider:
+        if first == second:
             raise
         try:
-            return provider_of(wrapped_by).unwrap(wrapped), wrapped_by
+            return provider_of(second).unwrap(wrapped), second
         except KeyServiceError:  # this provider may still have the key
             raise
         except ConfigError:

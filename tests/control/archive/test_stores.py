@@ -1,19 +1,24 @@
 """The archive in a directory and in a bucket: listing, choosing a cluster, and its key."""
 
+from dataclasses import asdict
+
 import pytest
 
 from azimuth.cluster.control.archive.choose import choose_cluster, choose_plan
-from azimuth.cluster.control.archive.keys import StoredKey, open_keys
+from azimuth.cluster.control.archive.keys import StoredKey, open_keys, read_key, rewrap_key
 from azimuth.cluster.control.archive.listing import list_archives
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.snapshots.catalog import list_sets, no_report
+from azimuth.cluster.control.snapshots.store import DirectoryRepository
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.security.master_keys import FileProvider
-from azimuth.cluster.shard.archive.layout import ClusterInfo
+from azimuth.cluster.shard.archive.layout import ClusterInfo, key_object
 from azimuth.cluster.shard.archive.metadata import FixedKey
+from azimuth.cluster.shard.archive.objects import encode_object
 from azimuth.cluster.shard.archive.plan import NotRestorable
 from azimuth.cluster.shard.archive.writer import ShardWriter
 from tests.shard.archive.support import POLICY, ShardLog, keys_at
+from tests.support.key_commands import unauthenticated_command
 
 
 @pytest.fixture
@@ -90,3 +95,25 @@ def test_an_archive_cannot_make_the_command_run_a_program(store, tmp_path) -> No
     with pytest.raises(SnapshotInvalid, match="is run only if you name it"):
         open_keys(store, "c1", "")
     assert not (tmp_path / "calls").exists()
+
+
+@pytest.mark.parametrize("has_id", [True, False], ids=["current", "0.3.0"])
+def test_change_of_the_key_command_keeps_the_key_of_the_archive(tmp_path, has_id) -> None:
+    store, name = RepositoryStore(DirectoryRepository(tmp_path)), key_object("c1")
+    old, new = unauthenticated_command(1), unauthenticated_command(2)
+    cipher, wrapped = StoredKey(store, "c1", old).open()[0].make()
+    key = read_key(store, "c1")
+    if not has_id:
+        store.write(name, encode_object(name, asdict(key)))
+    with pytest.raises(SnapshotInvalid, match="is encrypted"):
+        rewrap_key(store, "c1", key, new, [new])
+    assert read_key(store, "c1") == key
+    rewrap_key(store, "c1", key, new, [old, new])
+    assert open_keys(store, "c1", new).open(wrapped).key == cipher.key
+
+
+def test_primary_with_another_key_command_does_not_archive_with_a_wrong_key(tmp_path) -> None:
+    store = RepositoryStore(DirectoryRepository(tmp_path))
+    StoredKey(store, "c1", unauthenticated_command(1)).open()
+    with pytest.raises(SnapshotInvalid, match="has returned another key"):
+        StoredKey(store, "c1", unauthenticated_command(2)).open()

@@ -131,7 +131,7 @@ def test_key_command_named_only_by_a_manifest_is_not_run(tmp_path: Path) -> None
     program = f"command:{sys.executable} -c \"open('{trap}','w').write('x')\""
     _, key = make_key(f"file:{_key_file(tmp_path)}")
     forged = replace(key, provider=program)
-    with pytest.raises(SnapshotInvalid, match=r"which cluster\.toml does not name"):
+    with pytest.raises(SnapshotInvalid, match="is run only if you name it"):
         open_key("one", forged)
     assert not trap.exists()
     with pytest.raises(SnapshotInvalid, match="wrapped by a provider of kind 'file'"):

@@ -3,7 +3,6 @@
 The KMS is a local stand-in. The nodes are their real key files behind a fake Admin service."""
 
 import json
-import sys
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -12,12 +11,13 @@ from click.testing import CliRunner
 
 from azimuth.cli.commands import cli
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.snapshots.catalog import export_set, no_report
+from azimuth.cluster.control.snapshots.catalog import export_set, load_set, no_report
 from azimuth.cluster.control.snapshots.create import create_set
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from tests.control.snapshots.fake_nodes import NOW, FakeNodes, make_launcher
+from tests.support.key_commands import unauthenticated_command
 from tests.support.unreadable import make_unreadable
 
 DOWN = "0001-003"
@@ -245,8 +245,16 @@ def test_rotation_covers_damaged_snapshots_or_reports_them(cluster_with_key_file
 
 
 def test_snapshots_follow_a_change_from_one_key_command_to_another(tmp_path, monkeypatch):
-    old, new = (f"command:{sys.executable} -c 'print(input())' {name}" for name in ("old", "new"))
+    old, new = unauthenticated_command(1), unauthenticated_command(2)
     cluster = Cluster(tmp_path / "cluster", old, monkeypatch)
     cluster.snapshot("it")
     assert cluster.keys("rotate", "--to", new) == {}
     assert cluster.read("it") == b"data of shard 0001"
+
+
+def test_rotation_leaves_a_snapshot_of_an_unknown_key_command_unchanged(tmp_path, monkeypatch):
+    cluster = Cluster(tmp_path / "cluster", unauthenticated_command(1), monkeypatch)
+    launcher, earlier = cluster.launcher, unauthenticated_command(2)
+    made = create_set(cluster.store(), "it", launcher, FakeNodes(launcher), no_report, NOW, earlier)
+    assert list(cluster.keys("rotate")) == ["it"]
+    assert load_set(cluster.store(), "it") == made

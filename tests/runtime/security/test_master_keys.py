@@ -21,6 +21,7 @@ from azimuth.cluster.runtime.storage import data_directory
 from azimuth.cluster.runtime.storage.data_directory import OpenedData, open_data
 from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.types import Index, Log, NodeId, NullLog, Term
+from tests.support.key_commands import unauthenticated_command
 
 KEY = bytes(range(32))
 MARK = b"a marked value"
@@ -190,6 +191,11 @@ def test_key_opens_at_every_stage_of_a_provider_change(tmp_path: Path, provider:
     assert last is not None and last._key == first._key
     assert "no such file" in first.rewrap(provider), "and it stays as it was"
     assert first.trouble() == ""
+
+
+def test_node_that_missed_a_change_of_the_key_command_gets_its_own_key(tmp_path: Path) -> None:
+    before = open_keys(tmp_path, unauthenticated_command(1), needed=False)
+    assert open_keys(tmp_path, unauthenticated_command(2), needed=True)._key == before._key
 
 
 class RecordingLog(NullLog):

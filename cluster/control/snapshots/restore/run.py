@@ -256,12 +256,14 @@ def restore_set(
     *,
     may_pause: bool = True,
     allow_incomplete: bool = False,
+    key_providers: Sequence[str] = (),
 ) -> Restored:
     """Restore snapshot `name` into a new or an existing cluster.
 
     With `options`, a new cluster is created. Without, the launcher's running cluster is used and must be
     empty. `may_pause` allows a bulk load of whole files, which is faster but makes clients wait. A
-    snapshot whose data are marked as incomplete needs `allow_incomplete`.
+    snapshot whose data are marked as incomplete needs `allow_incomplete`. `key_providers` are tried for the
+    key of an encrypted snapshot, besides that of the target.
 
     Raises AzimuthError on failure. The restore is then rolled back, unless a client has already written to
     the cluster.
@@ -273,8 +275,8 @@ def restore_set(
         check_vacant(launcher)
     if not allow_incomplete:
         check_complete(load_set(store, name))
-    trusted = launcher.config.encryption if options is None else options.encrypt
-    sources = _sources_of(store, name, trusted or "", report)
+    own = launcher.config.encryption if options is None else options.encrypt
+    sources = _sources_of(store, name, [own or "", *key_providers], report)
     return restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
 
 
@@ -285,15 +287,15 @@ def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: R
         raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
     check_complete(load_set(store, name))
     done = Restored()
-    sources = _sources_of(store, name, launcher.config.encryption, report)
+    sources = _sources_of(store, name, [launcher.config.encryption], report)
     check_planned_has(f"snapshot {name}", needed_by(source.manifest for source in sources), launcher)
     _seed(sources, launcher, done, report)
     return done
 
 
-def _sources_of(store: SnapshotRepository, name: str, trusted: str, report: Report) -> list[Source]:
+def _sources_of(store: SnapshotRepository, name: str, trusted: Sequence[str], report: Report) -> list[Source]:
     found = load_set(store, name)
-    keys = open_key(name, found.key, trusted)
+    keys = open_key(name, found.key, *trusted)
     check_present(store, found)
     check_here(store, found, report, keys)
     return [
