@@ -15,7 +15,8 @@
    marker stays until recovery has finished.
 4. The marker `new` of version 0.2.0 has no effect, and is removed.
 5. In a shard of one or two voters, a corrupt WAL is not set aside: the node does not start (WalCorrupt).
-6. An encrypted node without its key does not start, and no data is read, moved or created.
+6. An encrypted node without its key, or with a wrong one, does not start, and no data is read, moved or
+   created.
 7. When encryption has been turned on, a node first rewrites its WAL and snapshots encrypted and removes the
    unencrypted files. `wal.unencrypted` exists only once its replacement, `wal.new`, is complete.
 
@@ -30,6 +31,7 @@ from pathlib import Path
 
 from azimuth.cluster.errors import AzimuthError, ConfigError, WalCorrupt, WalFailed
 from azimuth.cluster.raft.recovery import VOTERS_MIN
+from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, is_command
 from azimuth.cluster.runtime.security.node_keys import NodeKeys, open_keys
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories, sync_directory
@@ -38,11 +40,12 @@ from azimuth.cluster.shard.snapshot.store import Opened, open_store
 from azimuth.cluster.types import Log
 from azimuth.cluster.wal.copy import copy_log
 from azimuth.cluster.wal.encrypted_files import EncryptedDirectory, encrypt_files
-from azimuth.cluster.wal.encryption import FileKeys
+from azimuth.cluster.wal.encryption import Altered, FileKeys
 from azimuth.cluster.wal.format import (
     SEGMENT_BYTES_MIN,
     UNENCRYPTED_VERSION,
     Directory,
+    SegmentHeader,
     decode_header,
 )
 from azimuth.cluster.wal.storage import DurableLog
@@ -88,6 +91,8 @@ def open_data(
         keys = open_keys(data, key_provider, needed=has_encrypted_log(data / WAL_NAME))
     except OSError as error:
         raise WalFailed(f"{data} cannot be opened: {error}") from error
+    if keys is not None and is_command(keys.provider):
+        _check_key_opens_log(data, keys)
     opening = _Opening(data, f"{cluster_id}/{node}", segment_bytes, voters >= VOTERS_MIN, log, keys)
     try:
         return opening.run(cluster_id, shard)
@@ -97,6 +102,20 @@ def open_data(
     except BaseException:
         opening.let_go()
         raise
+
+
+def _check_key_opens_log(data: Path, keys: NodeKeys) -> None:
+    """Raise KeyUnavailable if a key command has returned another key than that of the WAL. The WAL would
+    otherwise count as corrupt, and all nodes that use the command would set theirs aside."""
+    header = _newest_header(data / WAL_NAME)
+    try:
+        if header is not None and header.key:
+            keys.files.open(header.key)
+    except Altered:
+        raise KeyUnavailable(
+            f"{data}: the key from {keys.provider} does not open the log: check that this command uses the "
+            "right master key"
+        ) from None
 
 
 class _Opening:
@@ -249,14 +268,20 @@ def has_unencrypted_log(directory: Path) -> bool:
 
 def _log_version(directory: Path) -> int:
     """Return the format version of the newest readable segment in `directory`, or 0 if there is none."""
+    header = _newest_header(directory)
+    return 0 if header is None else header.version
+
+
+def _newest_header(directory: Path) -> SegmentHeader | None:
+    """Return the header of the newest readable segment in `directory`, or None if there is none."""
     try:
         names = sorted(name for name in os.listdir(directory) if name.endswith(".wal"))
         for name in reversed(names):
             with open(directory / name, "rb") as file, suppress(AzimuthError):
-                return decode_header(name, file.read(SEGMENT_BYTES_MIN)).version
+                return decode_header(name, file.read(SEGMENT_BYTES_MIN))
     except OSError:
         pass  # opening the WAL reports the error
-    return 0
+    return None
 
 
 def finish_encryption(data: Path) -> None:

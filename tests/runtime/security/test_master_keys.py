@@ -198,6 +198,29 @@ def test_node_that_missed_a_change_of_the_key_command_gets_its_own_key(tmp_path:
     assert open_keys(tmp_path, unauthenticated_command(2), needed=True)._key == before._key
 
 
+def test_wrong_key_from_a_command_stops_the_start_and_changes_nothing(tmp_path: Path) -> None:
+    data, program = tmp_path / "data", tmp_path / "key.sh"
+    provider = f"command:sh {program}"
+
+    def use_master_key(number: int) -> None:
+        program.write_text(unauthenticated_command(number).removeprefix("command:"))
+
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in data.rglob("*") if path.is_file()}
+
+    use_master_key(1)
+    filled(data, provider)
+    before = files()
+    use_master_key(2)
+    with pytest.raises(KeyUnavailable, match="does not open the log"):
+        opened(data, provider)
+    assert files() == before
+    use_master_key(1)
+    found = opened(data, provider)
+    assert found.wal.entries(Index(1), Index(1), 1 << 20)[0].payload == MARK
+    closed(found)
+
+
 class RecordingLog(NullLog):
     def __init__(self) -> None:
         self.events: list[str] = []
