@@ -34,7 +34,9 @@ from azimuth.cluster.control.migration.target import POLL_S, Target
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.migration.server_info import ServerInfo
+from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.types import ShardId
 
 QUIET_S: Final = 1.0  # a source without writes for this long counts as no longer in use
 QUIET_TRIES: Final = 3
@@ -74,17 +76,17 @@ def promote(target: Target, *, pause_s: int, timeout_s: float, on_progress: Prog
             _catch_up(target, waiter, PAUSE_LAG_MS)
         elif report["state"] != "following":
             _catch_up(target, waiter, 0)
-    cutover = _Cutover(target, waiter, pause_s)
+    cutover = _Cutover(target, waiter, pause_s, earlier)
     goals = cutover.stop_writes_and_catch_up(on_progress)
     behind = [it for it in earlier if not has_reached(primaries[it].replication.sources, goals)]
     omitted = omission_warnings(describe(target.primaries()))
     try:
         after = _promote_shards(target, report["id"], on_progress, force=False)
+        primaries = _wait_for_promoted(target)
     except BaseException as error:
         if pause_s:
             error.add_note(f"The source stays paused for up to {pause_s} s.")
         raise
-    primaries = target.wait_for_primaries()
     result = Promotion(describe(primaries), paused_until=cutover.paused_until)
     if problem := source_problem(after):
         result.warnings.append(f"the source could not be checked for writes during the promotion: {problem}")
@@ -140,6 +142,15 @@ def _catch_up(target: Target, waiter: CatchUpWaiter, lag_ms_max: int) -> None:
         raise
 
 
+def _wait_for_promoted(target: Target) -> dict[ShardId, NodeStatus]:
+    """Return the primaries after the last shard was promoted. Raises AzimuthError, which says that it was."""
+    try:
+        return target.wait_for_primaries()
+    except AzimuthError as error:
+        error.add_note("All shards are promoted, but were not compared with the source afterwards.")
+        raise
+
+
 def _sources(primaries: Primaries, states: Sequence[str] = ()) -> list[admin_pb2.SourceProgress]:
     """Return the sources of all shards, or of those whose state is in `states`."""
     known = [status.replication for status in primaries.values() if status is not None]
@@ -161,16 +172,18 @@ def _has_changed(before: ServerInfo, after: ServerInfo) -> bool:
 class _Cutover:
     """The steps that end the writes on the source and wait for the last of them."""
 
-    def __init__(self, target: Target, waiter: CatchUpWaiter, pause_s: int) -> None:
+    def __init__(self, target: Target, waiter: CatchUpWaiter, pause_s: int, promoted: Sequence[str]) -> None:
+        """`promoted` lists the shards that an interrupted command has already promoted."""
         self.paused_until: float | None = None
         self._target = target
         self._waiter = waiter
         self._pause_s = pause_s
+        self._promoted = promoted
         self._may_be_paused = False
 
     def stop_writes_and_catch_up(self, on_progress: Progress) -> Goals:
         """Return the state of the source once it takes no writes and all shards have reached it. Raises
-        AzimuthError otherwise, after ending the source's pause."""
+        AzimuthError otherwise, after ending the source's pause unless a shard is already promoted."""
         try:
             for _ in range(QUIET_TRIES):
                 on_progress("pausing the source" if self._pause_s else "checking that the source is quiet")
@@ -188,7 +201,13 @@ class _Cutover:
                 else "the source took writes although it was paused: stop its clients first"
             )
         except (AzimuthError, KeyboardInterrupt, SystemExit) as error:
-            error.add_note(f"Nothing was promoted{self._unpause()}")
+            if self._promoted:  # these shards would never get a write that the source takes from now on
+                error.add_note(
+                    f"Shard {', '.join(self._promoted)} was promoted by an earlier command: keep the "
+                    "source's clients stopped, and repeat the command"
+                )
+            else:
+                error.add_note(f"Nothing was promoted{self._unpause()}")
             raise
 
     def _read_source(self, pause_s: int) -> Goals:

@@ -67,6 +67,8 @@ class Target:
                 if not reply.may_retry:
                     raise ConfigError(reply.reason)
                 failure = reply.reason
+                # A request to a lost host takes longer than the timeout, so each new primary gets its own.
+                waiter.deadline.extend_if_advanced(primary.term)
             waiter.sleep_or_raise(f"shard {shard} to confirm the change", failure)
 
     def source(self, request: admin_pb2.SourceRequest | None = None) -> admin_pb2.SourceReply:

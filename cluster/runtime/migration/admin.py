@@ -62,6 +62,9 @@ class MigrationAdmin:
         migration = self._node.migration
         discovery = None if request.force else self._running_discovery()
         await _committed(lambda done: migration.promote(request.id, CATCH_UP_US, done, force=request.force))
+        if discovery is None and not request.force:
+            reason = "the node that has promoted the last shard did not answer, and the login is erased"
+            return admin_pb2.ReplicationReply(accepted=True, source=admin_pb2.SourceReply(reason=reason))
         source = await _survey(discovery, admin_pb2.SourceRequest(), self._lineage())
         return admin_pb2.ReplicationReply(accepted=True, source=source)
 

@@ -160,6 +160,28 @@ def test_interrupted_promotion_is_finished_and_names_a_shard_that_is_behind(targ
     assert ["shard 0001" in warning for warning in result.warnings] == [True] * is_written
 
 
+def test_failed_second_attempt_leaves_the_source_paused_for_the_promoted_shard(target):
+    target.states["0001"], target.is_stuck = "promoted", True
+    target.write()
+    with pytest.raises(AzimuthError, match="no progress") as caught:
+        run(target, pause_s=600)
+    assert target.is_paused
+    assert caught.value.__notes__[0].startswith("Shard 0001 was promoted by an earlier command")
+
+
+def test_failure_after_the_last_shard_says_that_the_cluster_is_promoted(target):
+    def wait_for_primaries():
+        if "following" not in target.states.values():
+            raise AzimuthError("it has no primary")
+        return target.primaries()
+
+    target.wait_for_primaries = wait_for_primaries
+    with pytest.raises(AzimuthError) as caught:
+        run(target, pause_s=600)
+    assert "All shards are promoted" in caught.value.__notes__[0]
+    assert "The source stays paused" in caught.value.__notes__[1]
+
+
 def test_force_does_not_promote_a_partial_copy(target):
     target.has_copy = False
     with pytest.raises(AzimuthError, match="copy is incomplete"):
