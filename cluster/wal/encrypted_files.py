@@ -39,6 +39,18 @@ def opened_size(size: int, block_bytes: int = BLOCK_BYTES) -> int:
     return max(0, size - ENCRYPTION_OVERHEAD_BYTES * -(-size // (block_bytes + ENCRYPTION_OVERHEAD_BYTES)))
 
 
+def has_other_key(head: bytes, keys: FileKeys) -> bool:
+    """Return whether `head`, the first HEAD_BYTES of a file, is an intact header that `keys` do not open."""
+    if len(head) != HEAD_BYTES:
+        return False
+    mark, _, _, wrapped, crc = _HEAD.unpack(head)
+    try:
+        keys.open(wrapped)
+    except Altered:
+        return bool(mark == MARK and google_crc32c.value(head[:-8]) == crc)
+    return False
+
+
 class EncryptedFile:
     """A `File` that encrypts its content. Does not support concurrent writers."""
 

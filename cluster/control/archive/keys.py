@@ -62,15 +62,14 @@ def _read_id(store: ArchiveStore, cluster_id: str) -> str:
     return str(read_fields(store, key_object(cluster_id)).get("id", ""))
 
 
-def _unwrap(key: WrappedKey, key_id: str, trusted: Collection[str]) -> bytes:
-    """Decrypt an archive's key, and check that it has the id `key_id` unless that is empty. Raises
-    MasterKeyUnavailable."""
+def unwrap_archive_key(
+    store: ArchiveStore, cluster_id: str, key: WrappedKey, trusted: Collection[str]
+) -> bytes:
+    """Decrypt the `key` of a cluster's archive, and check it against the id that is stored with it. Raises
+    MasterKeyUnavailable or ArchiveDamaged."""
     plain = unwrap_key("the log archive", key, trusted)
-    if key_id not in ("", _id_of(plain)):
-        raise MasterKeyUnavailable(
-            f"the log archive is encrypted: its key comes from {key.provider!r}, and the key command has "
-            "returned another key"
-        )
+    if _read_id(store, cluster_id) not in ("", _id_of(plain)):
+        raise MasterKeyUnavailable("the log archive is encrypted: the key command has returned another key")
     return plain
 
 
@@ -80,7 +79,7 @@ def open_keys(store: ArchiveStore, cluster_id: str, *trusted: str) -> FileKeys |
     if key is None:
         return None
     leave_no_core()
-    return FileKeys(_unwrap(key, _read_id(store, cluster_id), trusted), os.urandom)
+    return FileKeys(unwrap_archive_key(store, cluster_id, key, trusted), os.urandom)
 
 
 class StoredKey:
@@ -123,7 +122,7 @@ class StoredKey:
         return was_missing
 
     def _unwrap(self, stored: WrappedKey) -> bytes:
-        return _unwrap(stored, _read_id(self._store, self._cluster_id), [self._provider])
+        return unwrap_archive_key(self._store, self._cluster_id, stored, [self._provider])
 
     def _read(self) -> WrappedKey | None:
         """Return the stored key, or None if there is none. Deletes a damaged one if this object can replace
@@ -149,8 +148,9 @@ def rewrap_key(
 ) -> WrappedKey:
     """Wrap an archive's `key` with the current master key of `provider`, store it and verify the result.
     Raises AzimuthError."""
-    name, key_id = key_object(cluster_id), _read_id(store, cluster_id)
-    plain = _unwrap(key, key_id, trusted if key_id else without_other_commands(key, trusted))
+    if not _read_id(store, cluster_id):
+        trusted = without_other_commands(key, trusted)
+    name, plain = key_object(cluster_id), unwrap_archive_key(store, cluster_id, key, trusted)
     changed = WrappedKey(wrap_verified(provider, plain), provider)
     store.write(name, _encode(name, changed, plain))
     if read_key(store, cluster_id) != changed:

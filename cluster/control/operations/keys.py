@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from azimuth import __version__
-from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, rewrap_key
+from azimuth.cluster.control.archive.keys import check_needs_no_key, read_key, rewrap_key, unwrap_archive_key
 from azimuth.cluster.control.archive.store import RepositoryStore
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, Progress
 from azimuth.cluster.control.local.status import ask
@@ -23,7 +23,14 @@ from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.snapshots.catalog import SnapshotSet, list_sets, load_set
 from azimuth.cluster.control.snapshots.data_files import WrappedKey
 from azimuth.cluster.control.snapshots.locations import open_repository
-from azimuth.cluster.control.snapshots.rewrap import SnapshotKey, check_wrapped_key, master_key_of, rewrap_set
+from azimuth.cluster.control.snapshots.rewrap import (
+    SnapshotKey,
+    Unwrap,
+    check_wrapped_key,
+    master_key_of,
+    rewrap_set,
+    unwrap_set_key,
+)
 from azimuth.cluster.control.snapshots.store import SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.config import ClusterConfig
@@ -217,6 +224,7 @@ class _KeyOwner(NamedTuple):
     name: str
     cluster_id: str
     key: WrappedKey
+    unwrap: Unwrap
     rewrap: Callable[[str, Collection[str]], WrappedKey | None]
 
 
@@ -226,13 +234,20 @@ def _snapshot_owner(store: SnapshotRepository, found: SnapshotSet) -> _KeyOwner:
         found.name,
         found.cluster_id,
         found.key,
+        partial(unwrap_set_key, store, found),
         lambda provider, trusted: rewrap_set(store, found, provider, trusted).key,
     )
 
 
 def _archive_keys(store: RepositoryStore) -> list[_KeyOwner]:
     return [
-        _KeyOwner(ARCHIVE_PREFIX + cluster_id, cluster_id, key, partial(rewrap_key, store, cluster_id, key))
+        _KeyOwner(
+            ARCHIVE_PREFIX + cluster_id,
+            cluster_id,
+            key,
+            partial(unwrap_archive_key, store, cluster_id),
+            partial(rewrap_key, store, cluster_id, key),
+        )
         for cluster_id in list_cluster_ids(store)
         if (key := read_key(store, cluster_id)) is not None
     ]
@@ -258,7 +273,7 @@ def _check_owner(
             key = owner.rewrap(config.encryption, [rotation.old_provider, config.encryption]) or key
         except (AzimuthError, OSError) as error:
             trouble = str(error)
-    problems = [check_wrapped_key(owner.name, key, config.encryption), trouble]
+    problems = [check_wrapped_key(key, config.encryption, owner.unwrap), trouble]
     trouble = "; ".join(dict.fromkeys(filter(None, problems)))
     if trouble and other_cluster and rotation is not None and rotation.retires(key):
         other_cluster, trouble = False, f"{trouble}; another cluster made it, so give --all-snapshots"

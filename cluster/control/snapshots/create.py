@@ -138,7 +138,7 @@ def create_set(
         if key is not None and not encryption:
             # A key rotation that began before this point has not seen the snapshot.
             current = load(source.config_path).encryption
-            if check_key(found, current):
+            if check_key(store, found, current):
                 found = rewrap_set(store, found, current, [provider])
     remove_other_attempts(store, name, attempt)
     return found

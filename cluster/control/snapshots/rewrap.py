@@ -4,16 +4,28 @@ A snapshot's data key is in its manifest, wrapped by a master key. Wrapping it a
 manifest, in one step. The data files stay as they are.
 """
 
-from collections.abc import Collection
+import os
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from azimuth.cluster.control.snapshots.catalog import MANIFEST, SnapshotSet, load_set
-from azimuth.cluster.control.snapshots.data_files import WrappedKey, unwrap_key, without_other_commands
-from azimuth.cluster.control.snapshots.store import SnapshotRepository
+from azimuth.cluster.control.snapshots.data_files import (
+    MasterKeyUnavailable,
+    WrappedKey,
+    unwrap_key,
+    without_other_commands,
+)
+from azimuth.cluster.control.snapshots.store import ObjectMissing, SnapshotRepository
 from azimuth.cluster.errors import AzimuthError, SnapshotInvalid
-from azimuth.cluster.runtime.security.master_keys import provider_of, why_outdated, wrap_verified
+from azimuth.cluster.runtime.security.master_keys import is_command, provider_of, why_outdated, wrap_verified
+from azimuth.cluster.wal.encrypted_files import HEAD_BYTES, has_other_key
+from azimuth.cluster.wal.encryption import FileKeys
+
+Unwrap = Callable[[WrappedKey, Collection[str]], bytes]  # gets the key and the trusted providers
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,20 +39,35 @@ class SnapshotKey:
     other_cluster: bool = False  # another cluster made it, so it may use another key
 
 
-def check_key(found: SnapshotSet, provider: str) -> str:
+def unwrap_set_key(
+    store: SnapshotRepository, found: SnapshotSet, key: WrappedKey, trusted: Collection[str]
+) -> bytes:
+    """Decrypt the data key of the snapshot `found`. A key from a command is checked against the headers of
+    the data files that exist. Raises MasterKeyUnavailable or StoreError."""
+    what = f"snapshot {found.name}"
+    plain = unwrap_key(what, key, without_other_commands(key, trusted))
+    for piece in found.pieces if is_command(key.provider) else ():
+        with suppress(ObjectMissing):
+            head = store.read_start(f"{found.name}/{piece.file}", HEAD_BYTES)
+            if has_other_key(head, FileKeys(plain, os.urandom)):
+                raise MasterKeyUnavailable(f"{what} is encrypted: the key command has returned another key")
+    return plain
+
+
+def check_key(store: SnapshotRepository, found: SnapshotSet, provider: str) -> str:
     """Check that the current master key of `provider` can decrypt the snapshot `found`. Returns "" if it can,
     and the reason otherwise."""
     assert found.key is not None
-    return check_wrapped_key(found.name, found.key, provider)
+    return check_wrapped_key(found.key, provider, partial(unwrap_set_key, store, found))
 
 
-def check_wrapped_key(name: str, key: WrappedKey, provider: str) -> str:
-    """Check that the current master key of `provider` unwraps the `key` of the snapshot or log archive
-    `name`. Returns "" if it does, and the reason otherwise."""
+def check_wrapped_key(key: WrappedKey, provider: str, unwrap: Unwrap) -> str:
+    """Check that the current master key of `provider` unwraps the `key` of a snapshot or log archive. Returns
+    "" if it does, and the reason otherwise."""
     if key.provider != provider:
         return f"still needs {key.provider}"
     try:
-        unwrap_key(f"snapshot {name}", key, [provider])
+        unwrap(key, [provider])
         return why_outdated(provider, key.key)
     except AzimuthError as error:
         return str(error)
@@ -55,7 +82,7 @@ def rewrap_set(
     decrypt the data key. Raises AzimuthError on failure.
     """
     assert found.key is not None
-    key = unwrap_key(f"snapshot {found.name}", found.key, without_other_commands(found.key, trusted))
+    key = unwrap_set_key(store, found, found.key, trusted)
     changed = replace(found, key=WrappedKey(wrap_verified(provider, key), provider))
     with TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
         path = Path(directory, MANIFEST)

@@ -258,3 +258,15 @@ def test_rotation_leaves_a_snapshot_of_an_unknown_key_command_unchanged(tmp_path
     made = create_set(cluster.store(), "it", launcher, FakeNodes(launcher), no_report, NOW, earlier)
     assert list(cluster.keys("rotate")) == ["it"]
     assert load_set(cluster.store(), "it") == made
+
+
+def test_rotation_leaves_a_snapshot_unchanged_whose_key_the_command_no_longer_has(tmp_path, monkeypatch):
+    program = tmp_path / "key.sh"
+    program.write_text(unauthenticated_command(1).removeprefix("command:"))
+    cluster = Cluster(tmp_path / "cluster", f"command:sh {program}", monkeypatch)
+    cluster.snapshot("it")
+    before = load_set(cluster.store(), "it")
+    program.write_text(unauthenticated_command(2).removeprefix("command:"))
+    for command in ("rotate", "status"):
+        assert "has returned another key" in cluster.keys(command)["it"]
+    assert load_set(cluster.store(), "it") == before
