@@ -9,9 +9,10 @@ from typing import Final
 import click
 
 from azimuth import __version__
-from azimuth.cli.audit import audit_commands
-from azimuth.cli.pod_guard import guard_commands
-from azimuth.cli.supervised import use_current_layout
+from azimuth.cli.audit import audited
+from azimuth.cli.pod_guard import refused_in_pods
+from azimuth.cli.policies import POLICIES, Support
+from azimuth.cli.supervised import with_current_layout
 
 PLACES: Final = {  # "module:attribute"; for a group, the last module that adds commands to it
     "acl": "security.users:acl_group",
@@ -61,6 +62,27 @@ SECTIONS: Final = {  # of `azimuth --help`; every command that is not hidden is 
 }
 
 
+def leaves(name: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    """Yield each command in or below `command` that is not a group, with its full name."""
+    if isinstance(command, click.Group):
+        for word, part in command.commands.items():
+            yield from leaves(f"{name} {word}".strip(), part)
+    else:
+        yield name, command
+
+
+def apply_policy(full_name: str, command: click.Command) -> None:
+    """Wrap the callback of `command` as its row in `POLICIES` requires."""
+    assert full_name in POLICIES, f"`azimuth {full_name}` needs a row in cli/policies.py"
+    policy = POLICIES[full_name]
+    if policy.support is Support.WORKS:
+        command.callback = with_current_layout(full_name, command.callback)
+    if policy.pod_alternatives:
+        command.callback = refused_in_pods(full_name, policy.pod_alternatives, command.callback)
+    if policy.is_audited:  # outermost, so that a refusal is logged too
+        command.callback = audited(full_name, command.callback)
+
+
 def keep_summaries_whole(command: click.Command) -> None:
     """Make help pages wrap the summaries of `command` and its subcommands. Click would cut them off."""
     command.short_help = command.get_short_help_str(limit=sys.maxsize)
@@ -77,9 +99,8 @@ class Commands(Mapping[str, click.Command]):
         if name not in self._loaded:
             module, _, what = PLACES[name].partition(":")
             command: click.Command = getattr(importlib.import_module(f"azimuth.cli.{module}"), what)
-            use_current_layout(name, command)
-            guard_commands(name, command)
-            audit_commands(name, command)
+            for full_name, leaf in leaves(name, command):
+                apply_policy(full_name, leaf)
             keep_summaries_whole(command)
             self._loaded[name] = command
         return self._loaded[name]

@@ -1,20 +1,17 @@
-"""What each command does when a supervisor, such as systemd, runs the nodes.
+"""Makes the commands that contact nodes work when a supervisor, such as systemd, runs the nodes.
 
-Every command must be listed in `SUPPORT`; a test fails otherwise, and a nightly test runs the commands
-against supervised nodes. Commands that contact the nodes are wrapped here, so that they use the cluster's
-current shards and members even if cluster.toml is older.
+Such commands (`Support.WORKS` in policies.py) use the cluster's current shards and members, even if
+cluster.toml is older.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from enum import Enum
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import click
 
-from azimuth.cli.audit import leaves
 from azimuth.cluster.control.layout import current_topology
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
@@ -22,45 +19,9 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.runtime.security.tls import caller
 
 
-class Support(Enum):
-    WORKS = "contacts the nodes, wherever they run"
-    REFUSES = "would start, stop or signal a node, so it fails and says how to do that on the host"
-    OFFLINE = "does not act on the cluster's running nodes"
+def with_current_layout(name: str, callback: Any) -> Any:
+    """Wrap the callback of the command `name`, so that it uses the cluster's current layout."""
 
-
-_COMMANDS: Final = {
-    Support.WORKS: """
-        acl apply, acl create, acl delete, acl list, acl update, az drain, az heal, az isolate, az undrain,
-        commands allow, commands deny, commands list,
-        certs, check, cost, events, failover, iam key create, iam key delete, iam key list, keys enable,
-        keys rotate, keys status, logs, metrics, network allow, network deny, network list, network reset,
-        node replace, node sync, parameters list, parameters set, region prefer, replica add, replica remove,
-        replication cancel, replication promote, replication start, replication status,
-        shard accept-loss, shard add, shard remove, slots list, slots move, slots rebalance, snapshot create,
-        snapshot import, snapshot restore, snapshot salvage,
-        snapshot schedule, status, upgrade, user create, user delete,
-        user list, user update""",
-    Support.REFUSES: """
-        az kill, az pause, az resume, az start, down, node kill, node pause, node resume, node start,
-        region kill, region pause, region resume, region start, up""",
-    Support.OFFLINE: """
-        bench, chaos, compile, demo, example list, example run, node plan, node ready, node run,
-        kubernetes finish, kubernetes prepare, kubernetes renew, kubernetes rollout,
-        scenario check, scenario list, scenario run, scenario show, serve, sim determinism, sim run,
-        sim shrink, sim sweep, snapshot copy, snapshot delete, snapshot describe, snapshot export,
-        snapshot list, snapshot verify""",
-}
-SUPPORT: Final = {name.strip(): kind for kind, names in _COMMANDS.items() for name in names.split(",")}
-
-
-def use_current_layout(name: str, command: click.Command) -> None:
-    """Make the commands in the group `command` that contact nodes use the cluster's current layout."""
-    for full_name, leaf in leaves(name, command):
-        if SUPPORT.get(full_name) is Support.WORKS and leaf.callback is not None:
-            leaf.callback = _with_current_layout(full_name, leaf.callback)
-
-
-def _with_current_layout(name: str, callback: Any) -> Any:
     @wraps(callback)
     def call(*args: Any, **options: Any) -> Any:
         if options.get("config") is not None:  # `certs --config` is about that file, perhaps before any start

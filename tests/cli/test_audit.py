@@ -13,8 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
-from azimuth.cli.audit import is_audited, leaves
-from azimuth.cli.commands import cli
+from azimuth.cli.policies import POLICIES, Policy, Support
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
 from azimuth.cluster.runtime.config import save
@@ -60,10 +59,10 @@ def test_password_in_an_access_string_is_not_logged(directory: Path) -> None:
 
 
 def test_commands_are_audited_unless_listed_as_read_only() -> None:
-    names = {name for name, _ in leaves("", cli) if is_audited(name)}
+    names = {name for name, policy in POLICIES.items() if policy.is_audited}
     assert {"up", "down", "user create", "keys rotate", "snapshot delete", "az kill", "certs"} <= names
     assert not names & {"status", "logs", "keys status", "user list", "snapshot list", "sim run", "node run"}
-    assert is_audited("something new")
+    assert Policy(Support.WORKS).is_audited
 
 
 class Answering(admin_pb2_grpc.AdminServicer):

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from azimuth.cli.supervised import SUPPORT, Support
+from azimuth.cli.policies import POLICIES, Support
 from tests.e2e.loopback_hosts import LoopbackHosts
 from tests.support.checked_load import CheckedLoad
 from tests.support.running_cluster import NO_RETRY
@@ -180,7 +180,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         tried.add(name)
 
     arguments = {"az": "az-a", "node": "0001-001", "region": "east"}
-    for name in (name for name, support in SUPPORT.items() if support is Support.REFUSES):
+    for name in (name for name, policy in POLICIES.items() if policy.support is Support.REFUSES):
         run(name, arguments.get(name.split()[0], ""), error="start and stop nodes there")
     run("region prefer", "west")
     run("region prefer", "--none")
@@ -251,7 +251,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
     run("certs", error="has no TLS")  # tests/deploy/test_hosts_manual.py renews certificates
     run("keys rotate", error="is not encrypted")
     assert "then restart one node after the other" in run("keys enable", f"--key file:{tmp_path / 'keys'}")
-    assert tried == {name for name, support in SUPPORT.items() if support is not Support.OFFLINE}
+    assert tried == {name for name, policy in POLICIES.items() if policy.support is not Support.OFFLINE}
 
     hosts.kill(hosts.processes)
     for name in ("events", "az isolate az-a", "az heal az-a", "node sync", "slots list", "user list"):

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from azimuth import __version__
 from azimuth.cli import pod_guard
-from azimuth.cli.audit import leaves
 from azimuth.cli.commands import cli
+from azimuth.cli.policies import MANAGERS, POLICIES
 from azimuth.cluster.control.kubernetes.release import Release
 from azimuth.cluster.errors import ConfigError
 from tests.deploy.kubernetes.pod import expand
@@ -187,12 +187,11 @@ def test_release_name_must_fit_into_host_names() -> None:
     assert "part of host names" in template({}, "my.db").stderr
 
 
-@pytest.mark.parametrize("manager", pod_guard.ALTERNATIVES)
+@pytest.mark.parametrize("manager", MANAGERS)
 def test_commands_that_cannot_work_in_a_pod_name_the_alternative(manager, tmp_path: Path) -> None:
-    table = pod_guard.ALTERNATIVES[manager]
-    groups = {name.split()[0] for name in table}
-    assert table.keys() <= {name for group in groups for name, _ in leaves(group, cli.commands[group])}
+    assert all(manager in policy.pod_alternatives for policy in POLICIES.values() if policy.in_pod)
+    alternative = POLICIES["shard remove"].pod_alternatives[manager]
     words = ["shard", "remove", "0002", "--dir", str(tmp_path)]
     refused = CliRunner().invoke(cli, words, env={pod_guard.VARIABLE: manager}).exception
-    assert isinstance(refused, ConfigError) and table["shard remove"] in str(refused)
+    assert isinstance(refused, ConfigError) and alternative in str(refused)
     assert "no cluster in" in str(CliRunner().invoke(cli, words).exception)
