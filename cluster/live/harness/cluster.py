@@ -49,13 +49,15 @@ from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
 from azimuth.cluster.runtime.config import RETURN_AFTER_S, ClusterConfig, Durability, bus_port, load
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
-from azimuth.cluster.sim.scenario.effects import Applied
-from azimuth.cluster.sim.scenario.schema import Action, Scenario, Step
+from azimuth.cluster.sim.scenario.effects import REPAIRS, Applied
+from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, Scenario, Step
 from azimuth.cluster.types import NodeId, ShardId
 
 Undo = Callable[[], None]
 
-LINK_ACTIONS: frozenset[Action] = frozenset({"isolate", "cut", "slow", "lossy"})
+LINK_ACTIONS: frozenset[Action] = frozenset(REPAIRS["heal"])
+# Network namespaces can cut a link, but only the proxy can impair one.
+PROXY_ONLY: frozenset[Action] = frozenset(each for each in LINK_ACTIONS if ACTIONS[each].impact == "impaired")
 SHIM_ACTIONS: frozenset[Action] = frozenset(
     {"power_cut", "disk_stall", "disk_slow", "clock_jump", "clock_drift"}
 )
@@ -144,9 +146,9 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
         return "disk and clock faults cannot be injected into stock Valkey without persistence"
     if step.options.clients and not netns:
         return "clients can only be cut off with --netns"
-    if netns and step.action in ("slow", "lossy"):
+    if netns and step.action in PROXY_ONLY:
         return "is not possible with network namespaces; leave --netns out"
-    if netns and step.action in ("cut", "isolate"):
+    if netns and step.action in LINK_ACTIONS:
         ends = [step.target, step.options.link_from, step.options.link_to]
         kinds = {end.kind for end in ends if end is not None}
         if kinds & {"node", "primary", "replica", "random_node"}:

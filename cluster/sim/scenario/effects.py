@@ -113,7 +113,7 @@ def _repairs(step: Step, nodes: Sequence[NodeId], fault: StepDone) -> bool:
     if fault.step.action not in REPAIRS[step.action] or fault.until_us is not None:
         return False
     # The other end of a faulty link may be any node.
-    is_on_border = fault.step.action in ("isolate", "slow", "lossy")
+    is_on_border = step.action == "heal" and fault.step.action != "cut"
     return is_on_border or not set(nodes).isdisjoint(fault.nodes)
 
 
