@@ -9,9 +9,10 @@ MINUTES ?= 10
 FUZZ_SECONDS ?= 120
 BATCH := 1000
 C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git ls-files '*.c' '*.h'))
+STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-features tools test-python test-in-venv nightly nightly-pure nightly-nodes check docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
+.PHONY: demo test test-features tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -72,14 +73,19 @@ test-in-venv: $(VENV)/.installed-test
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m story
 
 # What `make test` leaves out, to stay quick.
-nightly: nightly-pure mutants fuzz nightly-nodes
+nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
 	AZIMUTH_NATIVE=0 $(MAKE) test
 
 # What comes out the same on any machine. CI runs this, too.
 nightly-pure: $(VENV)/.installed-dev
-	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e"
-	AZIMUTH_EXAMPLES=150 $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
-	$(BIN)/python -m tests.mutants --simulator --seeds 0
+	$(BIN)/pytest -n 2 --dist loadgroup -m "nightly and not e2e and not extended"
+	AZIMUTH_EXAMPLES=30 $(STATEFUL_TESTS)
+	$(BIN)/python -m tests.mutants --simulator --one-per-test --seeds 0
+
+# The same random tests with further seeds and examples. Too long for CI.
+nightly-extended: $(VENV)/.installed-dev
+	$(BIN)/pytest -n 2 --dist loadgroup -m "extended and not e2e"
+	AZIMUTH_EXAMPLES=150 $(STATEFUL_TESTS)
 
 # The tests on real nodes that `make test` leaves out. Run them before a release.
 nightly-nodes: tools

@@ -103,7 +103,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if inspect.iscoroutinefunction(getattr(item, "obj", None)):
             item.fixturenames.append("runner")
-        if item.get_closest_marker("e2e") and not item.get_closest_marker("story"):
+        is_slow_e2e = item.get_closest_marker("e2e") and not item.get_closest_marker("story")
+        if is_slow_e2e or item.get_closest_marker("extended"):
             item.add_marker("nightly")
         params = item.callspec.params.values() if hasattr(item, "callspec") else ()
         if item.path.parent in ENGINE_FOLDERS and any(value == "redis" for value in params):

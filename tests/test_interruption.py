@@ -32,7 +32,11 @@ def test_endless(child):
 """
 
 
-@pytest.mark.parametrize(("workers", "to_all"), [([], False), (["-n", "1"], True)], ids=["alone", "xdist"])
+@pytest.mark.parametrize(
+    ("workers", "to_all"),
+    [([], False), pytest.param(["-n", "1"], True, marks=pytest.mark.nightly)],
+    ids=["alone", "xdist"],
+)
 def test_sigterm_tears_fixtures_down(tmp_path: Path, workers: list[str], to_all: bool) -> None:
     (tmp_path / "test_endless.py").write_text(ENDLESS)
     argv = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "-p", "no:cacheprovider", *workers]

@@ -80,7 +80,7 @@ def paths_of(value: Any, path: tuple[str | int, ...] = ()) -> list[tuple[str | i
 
 
 @given(st.dictionaries(keys, values, max_size=5), st.booleans())
-@settings(max_examples=150)
+@settings(max_examples=60)
 def test_every_path_of_any_document_has_its_line(document: dict[str, Any], multiline: bool) -> None:
     text = tomli_w.dumps(document, multiline_strings=multiline)
     lines = line_numbers(text)

@@ -322,6 +322,7 @@ def test_invalid_arguments_give_a_one_line_usage_error(words: tuple[str, ...]) -
     assert len(caught.value.format_message().splitlines()) == 1
 
 
+@pytest.mark.nightly
 def test_the_same_file_runs_in_the_simulator(short_path: Path) -> None:
     path = write(short_path, SHORT)
     done = run(short_path, "scenario", "run", str(path), "--on", "sim", "--seed", "7", "--json")

@@ -81,6 +81,9 @@ def main() -> int:
     parser.add_argument("areas", nargs="*", help=f"default: all ({', '.join(areas)})")
     parser.add_argument("-k", dest="words", default="", help="only mutants whose `why` contains this text")
     parser.add_argument("--simulator", action="store_true", help="only simulator mutants")
+    parser.add_argument(
+        "--one-per-test", action="store_true", help="only one of the mutants that name a test"
+    )
     parser.add_argument("--pure", action="store_true", help="skip mutants whose test starts real nodes")
     parser.add_argument("--seeds", type=int, default=500, help="length of the sweep (500); 0 for no sweep")
     parser.add_argument("--jobs", type=int, default=2, help="simulator mutants that run at the same time (2)")
@@ -93,6 +96,8 @@ def main() -> int:
         for mutant in areas[area]
         if options.words in mutant.why and (mutant.is_simulated or not options.simulator)
     ]
+    if options.one_per_test:
+        chosen = list({mutant.test: (area, mutant) for area, mutant in chosen}.values())
     if not chosen:
         parser.error("no mutant matches")
     signal.signal(signal.SIGTERM, signal.default_int_handler)

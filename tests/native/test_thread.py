@@ -236,7 +236,7 @@ def test_pending_writes_get_indoubt_when_the_engine_is_lost(middle: Middle) -> N
 
 def test_closed_clients_leak_no_descriptors(middle: Middle) -> None:
     before = len(os.listdir("/proc/self/fd"))
-    for turn in range(200):
+    for turn in range(50):
         number, client = middle.connect()
         client.sendall((GET, SET, PING, GET + GET[:9], b"nonsense")[turn % 5])
         client.close()

@@ -16,6 +16,7 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.sim.workloads.kinds import KINDS
 from tests.native.rebuild import json_of
+from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.skipif(core is None, reason="the native path is not built")
 
@@ -76,7 +77,7 @@ class InSteps(Simulation):
         return f"{ending.value}: {[(stream.offset, stream.crc) for stream in streams]}"
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(2, 40))])
+@pytest.mark.parametrize("seed", seeds(1, 40))
 def test_the_same_steps_give_the_same_replies_and_logs(seed):
     plain, native = InSteps(seed, native=False), InSteps(seed, native=True)
     assert list(plain.lines()) == list(native.lines())

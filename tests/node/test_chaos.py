@@ -456,7 +456,7 @@ def run_seed(seed: int) -> Chaos:
     return chaos
 
 
-@pytest.mark.parametrize("seed", seeds(5, 20))
+@pytest.mark.parametrize("seed", seeds(2, 20))
 def test_nothing_acknowledged_is_lost_and_no_client_waits_for_ever(seed: int) -> None:
     chaos = run_seed(seed)
     assert sum(op.acked for op in chaos.ops) > 30

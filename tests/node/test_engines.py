@@ -13,6 +13,7 @@ from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.sim.model.replies import Refused
 from azimuth.cluster.types import NodeId
 from tests.support.node_world import Member, World, text_code
+from tests.support.seeds import seeds
 
 
 def test_an_engine_that_dies_alone_is_rebuilt_and_never_answers_meanwhile() -> None:
@@ -206,7 +207,7 @@ def moves_of_leadership(
     return len(leaders) - 1
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(2, 8))
 @pytest.mark.parametrize("apart_us", [0, 30_000], ids=["at once", "the first gossip is lost"])
 def test_leaders_whose_engines_all_load_do_not_hand_over_in_circles(seed: int, apart_us: int) -> None:
     loading_us = {"0001-001": 9_000_000, "0001-002": 8_000_000, "0001-003": 10_000_000}

@@ -21,7 +21,7 @@ from tests.support.seeds import seeds
 NATIVE = pytest.mark.parametrize("native", [False, True])
 
 
-@pytest.mark.parametrize("seed", seeds(2, 20))
+@pytest.mark.parametrize("seed", seeds(1, 20))
 def test_restored_data_are_the_committed_history_under_all_faults(seed: int) -> None:
     config = swarm.draw_config(seed)
     outcome = Simulation(replace(config, archive=True, snapshot_bytes=config.snapshot_bytes or 1_000)).run()

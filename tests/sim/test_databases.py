@@ -9,6 +9,7 @@ from azimuth.cluster.front.engine.native_path import greeting
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.simulation import Simulation
+from tests.support.seeds import seeds
 
 SNAPSHOTS = [seed for seed in range(300) if 0 < swarm.draw_config(seed).snapshot_bytes <= 1_000][:60]
 # Pipelines select databases themselves. Forcing their two databases into one would show each value twice.
@@ -16,9 +17,7 @@ SNAPSHOTS = [seed for seed in SNAPSHOTS if swarm.draw_config(seed).plot != "pipe
 
 
 @pytest.mark.apart
-@pytest.mark.parametrize(
-    "seed", [*SNAPSHOTS[:6], *(pytest.param(seed, marks=pytest.mark.nightly) for seed in SNAPSHOTS[6:])]
-)
+@pytest.mark.parametrize("seed", seeds(2, SNAPSHOTS))
 def test_writes_stay_in_their_database(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The log has one SELECT per term. Restarts, new members and snapshots start after it."""
     begin, build = ClientLane.__init__, ShardReplica.__init__

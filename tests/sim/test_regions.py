@@ -19,6 +19,7 @@ from azimuth.cluster.sim.scenario.parser import parse_scenario
 from azimuth.cluster.sim.scenario_run import ScenarioSimulation, config_of
 from azimuth.cluster.sim.sweep import run_config, run_seed
 from azimuth.cluster.sim.workloads.history import Result
+from tests.support.seeds import seeds
 
 PYTHON_SEED, NATIVE_SEED = 4, 3
 
@@ -145,8 +146,7 @@ def test_slots_move_over_the_longest_round_trip():
     assert len(run.seconds_of("move_started")) == 8192 // SLOTS_MAX, "a move was aborted and repeated"
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", seeds(0, 24))
 def test_random_faults_lose_nothing_when_each_zone_is_a_distant_region(seed):
     drawn = draw_config(seed)
     derived = RaftConfig.for_round_trip(40)

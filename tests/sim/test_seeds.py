@@ -1,6 +1,7 @@
 """Seeds and scenario files that must pass.
 
-`make test` runs 30 seeds and ten files. `make nightly-pure` extends that to 300 seeds and all files.
+`make test` runs a few short seeds that have every kind of fault and workload, and three files.
+`make nightly-pure` adds a quarter of the other seeds and all files, and `make nightly-extended` the rest.
 """
 
 from dataclasses import replace
@@ -16,36 +17,29 @@ from tests.support.seeds import seeds
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 SCENARIOS = sorted((ROOT / "scenarios").glob("*.toml"))
-QUICK = {
-    "az_loss",
-    "az_flapping",
-    "az_partition_symmetric",
-    "paused_primary",
-    "power_cut_all",
-    "lossy_network",
-}
-QUICK |= {"engine_death", "planned_failover", "az_drain", "uses_az_loss"}
+QUICK = {"az_loss", "power_cut_all", "uses_az_loss"}
 
 
-def quick_first() -> list[object]:
-    """Return 300 seeds, all marked nightly except 30 short ones that cover every fault and workload kind."""
+def covering_seeds_first() -> list[object]:
+    """Return 300 seeds. The quick ones have every kind of fault and workload, with little work in all."""
     runs = {seed: swarm.draw_config(seed) for seed in range(300)}
+    kinds = {seed: {part.kind for part in (*run.faults, *run.workloads)} for seed, run in runs.items()}
+    missing = set().union(*kinds.values())
 
-    def work(seed: int) -> float:
+    def work_per_missing_kind(seed: int) -> float:
         run = runs[seed]
-        return sum(kind.ops_per_second for kind in run.workloads) * run.duration_us * (run.replicas + 1)
+        work = sum(kind.ops_per_second for kind in run.workloads) * run.duration_us * (run.replicas + 1)
+        return work / len(kinds[seed] & missing)
 
-    shortest = sorted(runs, key=work)
-    having: dict[str, int] = {}
-    for seed in shortest:
-        for part in (*runs[seed].faults, *runs[seed].workloads):
-            having.setdefault(part.kind, seed)
-    quick = set(list(dict.fromkeys([*having.values(), *shortest]))[:30])
-    return [seed if seed in quick else pytest.param(seed, marks=pytest.mark.nightly) for seed in runs]
+    quick: list[int] = []
+    while missing:
+        quick.append(min((seed for seed in runs if kinds[seed] & missing), key=work_per_missing_kind))
+        missing -= kinds[quick[-1]]
+    return seeds(len(quick), [*quick, *(seed for seed in runs if seed not in quick)])
 
 
 @pytest.mark.apart
-@pytest.mark.parametrize("seed", quick_first())
+@pytest.mark.parametrize("seed", covering_seeds_first())
 def test_random_run_has_no_violations(seed: int) -> None:
     config = swarm.draw_config(seed)
     outcome = Simulation(config).run()
@@ -58,13 +52,14 @@ def test_random_run_has_no_violations(seed: int) -> None:
     assert outcome.acked > 0, "a run without acknowledged operations proves nothing"
 
 
+@pytest.mark.nightly
 def test_plain_cluster_survives_client_connections_after_a_replacement() -> None:
     """The new node takes the position of the node that it replaces, which must not decide client ids."""
     assert Simulation(swarm.draw_config(7320482)).run().violations == []
 
 
 @pytest.mark.apart
-@pytest.mark.parametrize("seed", seeds(1, 2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize(
     "path",
     [pytest.param(path, marks=[pytest.mark.nightly] * (path.stem not in QUICK)) for path in SCENARIOS],

@@ -77,7 +77,7 @@ class Administered(Simulation):
         return super()._settled() and len({settings_of(it).record.digest for it in self.running()}) == 1
 
 
-@pytest.mark.parametrize("seed", seeds(4, 80))
+@pytest.mark.parametrize("seed", seeds(1, 80))
 def test_no_confirmed_change_is_lost_under_all_faults(seed: int) -> None:
     sim = Administered(seed)
     assert sim.run().violations == []

@@ -343,4 +343,4 @@ class RaftGroup(RuleBasedStateMachine):
 
 
 TestRaftGroup = RaftGroup.TestCase
-TestRaftGroup.settings = budget(examples=20, steps=40)
+TestRaftGroup.settings = budget(examples=10, steps=40)

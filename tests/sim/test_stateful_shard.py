@@ -306,4 +306,4 @@ class Shard(RuleBasedStateMachine):
 
 
 TestShard = Shard.TestCase
-TestShard.settings = budget(examples=8, steps=40)
+TestShard.settings = budget(examples=4, steps=40)

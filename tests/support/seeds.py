@@ -1,8 +1,20 @@
-"""Seeds for randomized tests: the first few run in `make test`, the rest in `make nightly-pure`."""
+"""Divides the seeds or cases of a test among `make test`, `make nightly-pure` and `make nightly-extended`."""
+
+from collections.abc import Iterable, Sequence
 
 import pytest
 
 
-def seeds(quick: int, total: int) -> list[object]:
-    """Return `total` seeds for `parametrize`. All but the first `quick` are marked as nightly."""
-    return [*range(quick), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(quick, total))]
+def seeds(quick: int, total: int | Sequence[int]) -> list[object]:
+    """Return seeds for `parametrize`: `total` itself, or that many. The first `quick` have no marker.
+    A quarter of the others are marked `nightly`, and the rest `extended`."""
+    values = range(total) if isinstance(total, int) else total
+    in_ci = quick + (len(values) - quick + 3) // 4
+    extended = [pytest.param(seed, marks=pytest.mark.extended) for seed in values[in_ci:]]
+    return [*first_quick(values[:in_ci], quick), *extended]
+
+
+def first_quick(cases: Iterable[object], quick: int = 1) -> list[object]:
+    """Return the values of one parameter, all but the first `quick` marked `nightly`."""
+    cases = list(cases)
+    return [*cases[:quick], *(pytest.param(case, marks=pytest.mark.nightly) for case in cases[quick:])]

@@ -4,6 +4,7 @@
 |-----------------------------|-----------------------------------------|
 | none, or `e2e` and `story`  | `make test`                             |
 | `nightly`                   | `make nightly-pure`                     |
+| `extended`                  | `make nightly-extended`                 |
 | `e2e` and `feature`         | `make test-features`, with the stories  |
 | `e2e`                       | `make nightly-nodes`                    |
 
@@ -18,6 +19,7 @@ import pytest
 DEV_PACKAGES = {"celery", "glide", "moto", "numpy", "playwright", "redisvl", "requests", "rq"}
 TARGETS = {
     "nightly-pure": "take long",
+    "nightly-extended": "repeat a test with further seeds",
     "test-features": "check a feature on real nodes",
     "nightly-nodes": "run on real nodes",
 }
@@ -34,7 +36,9 @@ def target_of(item: pytest.Item) -> str:
         return "test"
     if item.get_closest_marker("feature"):
         return "test-features"
-    return "nightly-nodes" if item.get_closest_marker("e2e") else "nightly-pure"
+    if item.get_closest_marker("e2e"):
+        return "nightly-nodes"
+    return "nightly-extended" if item.get_closest_marker("extended") else "nightly-pure"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -11,7 +11,10 @@ SMALL = strategies.topologies(max_shards=1)
 CRASHES = ("power_cut", "kill", "lose_disk")
 
 
-@pytest.mark.parametrize("examples", [4, pytest.param(100, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(
+    "examples",
+    [2, pytest.param(15, marks=pytest.mark.nightly), pytest.param(100, marks=pytest.mark.extended)],
+)
 @pytest.mark.parametrize("faults", [strategies.FAULTS, CRASHES], ids=["all faults", "crashes"])
 def test_no_schedule_loses_an_acknowledged_write(faults, examples):
     topologies = SMALL if examples < 10 else strategies.topologies()
@@ -25,6 +28,7 @@ def test_no_schedule_loses_an_acknowledged_write(faults, examples):
     holds()
 
 
+@pytest.mark.nightly
 def test_the_generated_schedules_make_asynchronous_replication_lose_writes():
     @settings(max_examples=50, phases=[Phase.generate], report_multiple_bugs=False)
     @given(strategies.scenarios(topologies=SMALL), SEEDS)

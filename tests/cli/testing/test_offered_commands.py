@@ -12,6 +12,7 @@ from azimuth.cli.commands import cli
 from azimuth.cli.testing import scenario_run
 from azimuth.cluster.live.report.summary import summary
 from azimuth.cluster.live.report.text import repeat_commands
+from tests.support.seeds import first_quick
 
 TEXT = """
 title = "my own file"
@@ -20,7 +21,7 @@ duration_ms = 1000
 cluster = {shards = 1}
 workloads = [{kind = "counter", clients = 1, ops_per_second = 20, keys = 1}]
 """
-NAMES = ["az_loss.toml", "-x.toml", "it's a :smile: [b]file[b] $HOME\tx.toml", "no suffix"]
+NAMES = ["it's a :smile: [b]file[b] $HOME\tx.toml", "az_loss.toml", "-x.toml", "no suffix"]
 
 
 def azimuth(*words, code=0):
@@ -37,7 +38,7 @@ def run_elsewhere(command, tmp_path, monkeypatch):
     return azimuth(*words)
 
 
-@pytest.fixture(params=NAMES)
+@pytest.fixture(params=first_quick(NAMES, 2))
 def file(request, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / request.param).write_text(TEXT)

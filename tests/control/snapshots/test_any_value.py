@@ -17,8 +17,9 @@ from tests.control.snapshots.random_data import random_commands
 from tests.control.snapshots.real_clusters import snapshot_json
 from tests.control.snapshots.stock_server import connect
 from tests.support.engine_driver import KINDS, digest_of, dumped, engines, feed_empty, pack, until_offset
+from tests.support.seeds import seeds
 
-SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 8))]
+SEEDS = seeds(1, range(1, 8))
 NEGATIVE_ZERO = [
     ("ZADD", "shrunk", 1, "x" * 100, "-0", "zero"), ("ZREM", "shrunk", "x" * 100),
     ("ZADD", "long member", 1, "x" * 100, "-0", "zero"),
@@ -135,7 +136,7 @@ def test_import_by_key_accepts_any_value(seed, command_bytes_max, expired, valke
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in (2, 3, 4))])
+@pytest.mark.parametrize("seed", seeds(1, range(1, 5)))
 def test_cluster_with_random_data_is_saved_verified_and_restored(seed, make_cluster, tmp_path):
     encrypt = None if seed % 2 else f"file:{tmp_path / 'master.keys'}"
     cluster = make_cluster(plain=True, encrypt=encrypt)

@@ -27,6 +27,7 @@ from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from tests.control.snapshots.restore.seeding import options, seed
 from tests.control.snapshots.sample_snapshots import make_set, write_piece
 from tests.control.snapshots.stock_server import Valkey, connect, fill_with_everything
+from tests.support.seeds import first_quick
 from tests.support.waiting import wait_until
 
 AT_MS = 1 << 45
@@ -60,7 +61,7 @@ def read(data: bytes, size: int) -> tuple[Reader, dict[tuple[int, bytes], bytes]
     }
 
 
-@pytest.mark.parametrize("policy", ["noeviction", "allkeys-lru", "allkeys-lfu"])
+@pytest.mark.parametrize("policy", first_quick(["allkeys-lru", "allkeys-lfu", "noeviction"], 2))
 def test_every_key_is_found_with_its_value_wherever_the_file_is_cut(
     policy: str, valkey: Callable[..., Valkey]
 ) -> None:

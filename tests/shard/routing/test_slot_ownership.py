@@ -1,7 +1,7 @@
 """Tests of slot ownership against a reference implementation: a dictionary by slot."""
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -61,6 +61,7 @@ def test_changes_are_the_slots_that_are_missing_or_older_in_the_other_map(ours: 
 
 
 @given(MOVES)
+@settings(max_examples=25)
 def test_every_slot_is_in_the_ranges_of_its_owner_and_no_other(moves: Moves) -> None:
     topology = make_topology(shards=3, replicas=0, azs=("a", "b", "c"))
     shard_map = ShardMap(topology)

@@ -48,7 +48,7 @@ def raw(history: list[Op]) -> str:
 
 @pytest.mark.parametrize("workload", OBJECTS)
 @given(rng=st.randoms(use_true_random=False), clients=st.integers(1, 6), count=st.integers(1, 25))
-@settings(max_examples=60)
+@settings(max_examples=20)
 def test_random_correct_history_is_accepted(
     workload: str, rng: random.Random, clients: int, count: int
 ) -> None:

@@ -78,7 +78,7 @@ class Maintained(Simulation):
         return (is_over or refuses) and super()._settled()
 
 
-@pytest.mark.parametrize("seed", seeds(3, 45))
+@pytest.mark.parametrize("seed", seeds(1, 45))
 def test_nothing_is_lost_in_maintenance_under_all_faults(seed: int) -> None:
     outcome = Maintained(seed).run()
     assert outcome.violations == []

@@ -35,6 +35,7 @@ from tests.rdb import samples
 from tests.rdb.samples import AT_MS, MODULE_ITEMS, lengths, module_id, rdb_file, record, strings
 from tests.search.engines import search_engine
 from tests.support.modules import JSON, SEARCH, needs_modules
+from tests.support.seeds import first_quick
 
 OPTIONS = UpOptions(shards=1)
 
@@ -189,16 +190,18 @@ def test_only_values_of_the_clusters_modules_pass(backup):
         ([f"FT.DICTADD {'d' * 121} term"], "the dictionary .* is longer than 120 bytes"),
     ],
 )
-def test_index_definitions_are_refused_before_a_cluster_is_created(backup, monkeypatch, commands, message):
+@pytest.mark.parametrize("dry_run", first_quick([False, True]))
+def test_index_definitions_are_refused_before_a_cluster_is_created(
+    backup, monkeypatch, commands, message, dry_run
+):
     monkeypatch.setattr(
         "azimuth.cluster.control.snapshots.imports.run.restore_sources",
         lambda *args, **options: pytest.fail("the restore has begun"),
     )
     first = file_with_indexes("FT.CREATE i SCHEMA a TAG", "FT.ALIASADD al i")
     files = {"a.rdb": first, "b.rdb": file_with_indexes(*commands)}
-    for dry_run in (True, False):
-        with pytest.raises(AzimuthError, match=message):
-            run(backup, files, dry_run=dry_run, options=replace(OPTIONS, modules=(JSON, SEARCH)))
+    with pytest.raises(AzimuthError, match=message):
+        run(backup, files, dry_run=dry_run, options=replace(OPTIONS, modules=(JSON, SEARCH)))
 
 
 @needs_modules
