@@ -100,6 +100,7 @@ BANNED_IN_PURE = {
     "uvloop": "the shell drives, the core decides",
 }
 FOREIGN = "somebody else's "  # with Azimuth installed, `cluster` is a package of the user's own
+LUA_LOADERS = ("load_lua", "LuaTemplate")
 BANNED_CALLS = {"open", "input", "print", "id", "hash"}  # hash() and id() differ from run to run
 
 
@@ -200,7 +201,7 @@ def late_load_breaches(where: str, tree: ast.Module) -> Iterator[str]:
     """In a pure package: Lua files that a function loads. They may be read only during the import."""
     functions = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.Lambda))
     for node in (inner for function in functions for inner in ast.walk(function)):
-        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in ("load_lua", "LuaTemplate"):
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") in LUA_LOADERS:
             yield f"{where}:{node.lineno}: a pure package loads Lua files only at module level"
 
 
@@ -224,12 +225,14 @@ def breaches(root: Path) -> list[str]:
                 continue
             module = module_name(path, root)
             where = str(path.relative_to(root))
-            tree = ast.parse(path.read_text(encoding="utf-8"), where)
+            source = path.read_text(encoding="utf-8")
+            tree = ast.parse(source, where)
             package = path.name == "__init__.py"
             found += import_breaches(module, where, tree, package=package)
             if is_pure(module):
                 found += call_breaches(where, tree)
-                found += late_load_breaches(where, tree)
+                if any(name in source for name in LUA_LOADERS):  # the walk is slow
+                    found += late_load_breaches(where, tree)
             imported[module] = {name for _, name in imports(tree, module, package=package)}
     return [*found, *cycle_breaches(imported)]
 

@@ -18,6 +18,7 @@ from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from tests.control.snapshots.fake_nodes import NOW, FakeNodes, make_launcher
 from tests.support.key_commands import unauthenticated_command
+from tests.support.seeds import first_quick
 from tests.support.unreadable import make_unreadable
 
 DOWN = "0001-003"
@@ -92,7 +93,7 @@ def kms(amazon, monkeypatch):
     return boto3.client("kms")
 
 
-@pytest.fixture(params=["KeyId", pytest.param("Arn", marks=pytest.mark.nightly), "moved alias", "file"])
+@pytest.fixture(params=first_quick(["file", "KeyId", "Arn", "moved alias"], 2))
 def change(request, kms, tmp_path):
     """Return the old provider, the name of its key, and functions that start the change and delete the old
     key."""
