@@ -26,8 +26,13 @@ local functions = {
 }
 local hashes = {}
 for kind, name in ('__TYPES__'):gmatch('(%S+)=(%a+)') do hashes[kind] = functions[name] end
-local function has(command) return (pcall(redis.acl_check_cmd, command, 'key', 'item')) end
+local function has(command, ...) return (pcall(redis.acl_check_cmd, command, 'key', 'item', ...)) end
 if not (has('json.get') or has('bf.add')) then return '0' end
+local reloads_documents = ARGV[1] == 'as saved' and not has('json.numpowby', 1) -- only RedisJSON has it
+local function reload(key)
+  local expiry = ('%.0f'):format(math.max(0, redis.call('pexpiretime', key)))
+  redis.call('restore', key, expiry, redis.call('dump', key), 'replace', 'absttl')
+end
 local sum = {0, 0, 0, 0, 0}
 for database in redis.call('info', 'keyspace'):gmatch('db(%d+):') do
   redis.call('select', database)
@@ -37,6 +42,7 @@ for database in redis.call('info', 'keyspace'):gmatch('db(%d+):') do
     cursor = page[1]
     for _, key in ipairs(page[2]) do
       local hash = hashes[redis.call('type', key).ok]
+      if reloads_documents and hash == functions.document then reload(key) end
       if hash and not seen[key] and redis.call('pexpiretime', key) == -1 then
         seen[key], hash = true, redis.sha1hex(database .. ' ' .. hash(key) .. key)
         for at = 1, 5 do sum[at] = bit.bxor(sum[at], tonumber(hash:sub(8 * at - 7, 8 * at), 16)) end

@@ -8,6 +8,10 @@ RedisJSON does not parse every float exactly. Loading a file can change the last
 loading it again can change it further. So an engine that is about to save can hash each document as the next
 engine will load it, and the two digests are then exactly equal.
 
+valkey-json's documents are part of the engine's own digest, which depends on the type of each number. The
+result of 0.5 + 0.5 is a float, but is saved as 1 and loaded as an integer. So an engine that is about to save
+reloads each of these documents in place, and DEBUG DIGEST must follow the script.
+
 The commands are for engines without clients. Left out: the values of other modules, and values with an expiry
 time. Redis shows no command a key that has expired since, so a file's digest would change with time.
 """
