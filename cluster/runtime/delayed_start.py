@@ -8,7 +8,7 @@ import grpc
 DETAILS_PREFIX: Final = "start delayed: "
 
 
-class DelayedStartHandler(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpcio has no annotations
+class DelayedStartHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic only in the stubs
     """A handler that fails every gRPC call with the reason why the node has not started."""
 
     def __init__(self, reason: str) -> None:
