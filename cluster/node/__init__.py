@@ -3,6 +3,7 @@
 | module | owns |
 |---|---|
 | `node` | the loop around the Raft core, membership, and applying committed entries |
+| `part` | the lifecycle hooks that `node` calls on its parts |
 | `clients` | sessions, routing, waiting, forwarding and lanes |
 | `auto_replace` | detecting members that should be replaced |
 | `balancing` | moving primaries back to a recovered zone |
@@ -14,8 +15,10 @@
 | `legacy` | the encodings of releases without feature lists |
 | `native_handoff` | handing the log to the native path and reclaiming it |
 | `parameters` | engine settings, including CONFIG SET |
+| `psync` | PSYNC clients, such as outside replicas |
 | `records` | log records in envelopes |
 | `script_replication` | replication of the script cache |
+| `search` | search across shards |
 | `shard_memory` | the automatic `maxmemory` of the shard's members |
 | `users` | logins |
 | `shard_host` | the node's services for functions and slot migration |

@@ -7,18 +7,19 @@ since that needs I/O. A new primary restarts the timer.
 
 from azimuth.cluster.az.auto_replace import node_to_replace
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.types import NodeId
 
 
-class AutoReplace:
+class AutoReplace(Part):
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._away: NodeId | None = None
         self._since_us = 0
         self.lost: NodeId | None = None  # the member that is due for replacement
 
-    def poll(self, now_us: int) -> None:
+    def on_slow_tick(self, now_us: int) -> None:
         """Check whether a member of this shard has been unreachable long enough to be replaced. Stores that
         member, or None, in `self.lost`. Called twice a second."""
         context, after_us = self._context, self._context.settings.auto_replace_after_us

@@ -15,19 +15,20 @@ from contextlib import suppress
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.preferred_region import PreferredRegion, known_primaries
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId, Term
 
 
-class Balancing:
+class Balancing(Part):
     def __init__(
         self,
         context: NodeContext,
         rng: random.Random,
         transfer: Callable[[NodeId, str], object],
-        settings: Callable[[], Values] = dict,
+        settings: Callable[[], Values],
     ) -> None:
         self._context = context
         self._rng = rng
@@ -36,7 +37,7 @@ class Balancing:
         self._healthy_since_us = 0
         self._preferred_region = PreferredRegion(context, transfer, settings)
 
-    def poll(self, now_us: int) -> None:
+    def on_slow_tick(self, now_us: int) -> None:
         """Transfer leadership if that spreads the cluster's primaries more evenly over the zones. The shard
         must have been healthy for some time first. Called twice a second."""
         self._preferred_region.poll(now_us)

@@ -21,10 +21,16 @@ WITNESS_RETRY_US = 100_000
 
 
 class ShardBootstrap:
-    def __init__(self, context: NodeContext, gossip: Gossiping, store: HistoryStore | None) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        gossip: Gossiping,
+        store: HistoryStore | None,
+        on_loss_accepted: Callable[[], None],
+    ) -> None:
         self._context = context
         self._gossip = gossip
-        self.on_loss_accepted: Callable[[], None] = lambda: None
+        self._on_loss_accepted = on_loss_accepted
         self._store = store
         self.history: ShardHistory | None = None if store is None else store.history
         self._unanswered = _witnesses(context)
@@ -88,7 +94,7 @@ class ShardBootstrap:
         lasts until this process ends. Does nothing if this node has a log."""
         if self.history is not None and self.phase is not BootstrapPhase.NONE:
             if not self.history.loss_accepted:
-                self.on_loss_accepted()
+                self._on_loss_accepted()
             self.history.loss_accepted = True
             self._context.log.warning("data_loss_accepted")
 

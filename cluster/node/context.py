@@ -7,6 +7,7 @@ from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.commands.script_cache import ScriptCache
+from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
 from azimuth.cluster.node.features import PeerFeatures
 from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
@@ -40,24 +41,32 @@ class NodeContext(ABC):
     functions: ClusterFunctions
 
     def __init__(
-        self, node_id: NodeId, topology: Topology, settings: NodeSettings, host: Host, log: Log
+        self,
+        node_id: NodeId,
+        topology: Topology,
+        settings: NodeSettings,
+        host: Host,
+        log: Log,
+        *,
+        cluster_enabled: bool,
     ) -> None:
         self.node_id = node_id
         self.settings = settings
         self.host = host
         self.log = log
+        self.cluster_enabled = cluster_enabled  # clients see a Redis cluster, not one standalone server
+        self.databases = 1 if cluster_enabled else PLAIN_DATABASES  # how many a client may select
         self.spec = topology.node(node_id)
         self.shard_map = ShardMap(topology)
         self.roster = Roster(topology, node_id, log)
         self.features = PeerFeatures(node_id, settings.features)
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
-        self.script_cache = ScriptCache()
+        self.script_cache = ScriptCache(lambda: self.wall_ms() * 1000)
         self.committed_log = CommittedLog(self)
         self.installing = False  # a snapshot is replacing the log and data, and all input is ignored
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # counts installed snapshots, to cancel timers set before one
         self.handoff_manager: HandoffManager | None = None
-        self.end_quiescence: Callable[[], None] = lambda: None  # resumes normal ticking (cluster/ticks.py)
         self._use(topology)
 
     def refresh(self) -> None:
@@ -105,6 +114,15 @@ class NodeContext(ABC):
     def touch(self) -> None:
         """Schedule the processing of Raft's pending messages, writes and commits. It runs at the end of the
         current event loop iteration."""
+
+    @abstractmethod
+    def wall_ms(self) -> int:
+        """Return the Unix time in milliseconds."""
+
+    @abstractmethod
+    def lose_lanes(self) -> None:
+        """Close all connections that carry commands to the local engine (lanes), and fail or discard the
+        commands that were in flight on them."""
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
         """Run `callback` after `delay_us` microseconds. The call is cancelled if the node starts to install a

@@ -16,6 +16,7 @@ from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.publication_queue import PublicationQueue
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
 from azimuth.cluster.shard.publications import publications_in
@@ -28,12 +29,18 @@ from azimuth.cluster.types import Offset, Slot
 PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop
 
 
-class CrossShardEffects:
+class CrossShardEffects(Part):
     def __init__(
-        self, context: NodeContext, lanes: Lanes, sessions: Mapping[int, Session], keys_of: KeysOf
+        self,
+        context: NodeContext,
+        lanes: Lanes,
+        sessions: Mapping[int, Session],
+        keys_of: KeysOf,
+        on_executed: Callable[[str, str, Offset, Offset], None],
     ) -> None:
-        # Gets the user, the address and the offsets of each executed script, for the log of flushes
-        self.on_executed: Callable[[str, str, Offset, Offset], None] = lambda user, address, begin, end: None
+        """Start without pending work. `on_executed` gets the user, the address and the offsets of each
+        executed script, for the log of flushes."""
+        self._on_executed = on_executed
         self._context = context
         self._sessions = sessions
         self._lanes = lanes
@@ -42,9 +49,9 @@ class CrossShardEffects:
         # Other shards' messages published on this engine
         self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
 
-    def forget(self) -> None:
+    def on_lanes_lost(self) -> None:
         """Clear the records of pending cross-shard work: forwarded PUBLISH commands, and keys of other shards
-        that scripts wrote here. Call this after the connections to the engine were closed."""
+        that scripts wrote here."""
         self._forwarded.clear()
         self._strays.forget()
 
@@ -131,7 +138,7 @@ class CrossShardEffects:
 
         def on_executed(script: ScriptReply, begin: Offset, end: Offset) -> None:
             if caller is not None:
-                self.on_executed(*caller, begin, end)
+                self._on_executed(*caller, begin, end)
             if has_other_shards:
                 self._strays.on_executed(script, begin, end)
 

@@ -16,8 +16,10 @@ import hiredis
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.users import DEFAULT, engine_name
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.archive.marks import MarkFormat, next_second_mark_ms
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
 
 CALLER_WAIT_US: Final = 50_000  # effects can commit before the engine's reply to their caller is read
@@ -44,20 +46,18 @@ class _Flush(NamedTuple):
     is_replicated: bool  # the shard followed another server, so no client could write
 
 
-class FlushLog:
+class FlushLog(Part):
     """The observer of the flushes that this node commits as primary."""
 
     def __init__(
         self,
         context: NodeContext,
         native_path: Callable[[], NativePath | None],
-        wall_ms: Callable[[], int],
-        is_following: Callable[[], bool] = lambda: False,
+        is_migrating: Callable[[], bool],
     ) -> None:
         self._context = context
         self._native_path = native_path
-        self._wall_ms = wall_ms
-        self._is_following = is_following
+        self._is_migrating = is_migrating
         self._marks = MarkFormat(context.topology.cluster_id)
         self._callers: deque[_Caller] = deque(maxlen=CALLERS_MAX)
         self._pending: list[_Flush] = []
@@ -85,13 +85,22 @@ class FlushLog:
             for command, position in _flushes_in(payload):
                 before_ms = next((it.time_ms for it in reversed(marks) if it.end < position), mark_ms)
                 began_ms = (
-                    min(self._wall_ms(), next_second_mark_ms(before_ms)) if before_ms else self._wall_ms()
+                    min(self._context.wall_ms(), next_second_mark_ms(before_ms))
+                    if before_ms
+                    else self._context.wall_ms()
                 )
                 end = decode_header(payload)[0] + position - HEADER_BYTES
-                self._pending.append(_Flush(command, end, began_ms, before_ms, self._is_following()))
+                self._pending.append(_Flush(command, end, began_ms, before_ms, self._is_migrating()))
             mark_ms = marks[-1].time_ms if marks else mark_ms
         if self._pending and not was_pending:
             self._context.host.call_later(CALLER_WAIT_US, self.write_pending)
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        if serving is not Serving.PRIMARY:
+            self.write_pending()
+
+    def on_stop(self) -> None:
+        self.write_pending()
 
     def write_pending(self) -> None:
         """Log the flushes that were found. Call this also when the node stops being primary: it then forgets

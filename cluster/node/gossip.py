@@ -7,37 +7,40 @@ feature it has. Side messages may be lost, so one with an unknown tag is logged 
 
 from collections.abc import Callable
 from dataclasses import replace
+from random import Random
 
 from azimuth.cluster.node import legacy
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.script_replication import ScriptReplication
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.shard.envelope import Envelope
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.routing.health import SilenceTracker
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
 
 
-class Gossiping:
+class Gossiping(Part):
     def __init__(
         self,
         context: NodeContext,
         parameters: Parameters,
         settings: ClusterSettings,
         modules: ClusterModules,
+        rng: Random,
     ) -> None:
         self._context = context
         self._parameters = parameters
         self._founder_id = 0
         self._settings = settings
-        settings.send = lambda peer, update: self.send_side_message(Feature.SETTINGS, peer, update)
+        self._rng = rng
         self._modules = modules
-        modules.send_gossip = self.send
-        parameters.memory.send_to_members = self._send_to_members
+        parameters.memory.on_own_changed.add(self._send_to_members)
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
         self._loading = False  # as last announced
@@ -48,6 +51,22 @@ class Gossiping:
             Feature.MODULES: modules.on_gossip,
             Feature.SCRIPTS: self._scripts.on_update,
         }
+
+    def on_slow_tick(self, now_us: int) -> None:
+        """Send gossip to a random peer, and to a leader whose engine is loading if this node's is ready.
+
+        Such a leader keeps leadership while it believes that all members are loading. The message that
+        announced the end of loading may have been lost, and random gossip is slow in a large cluster.
+        """
+        context = self._context
+        if context.peers:
+            self.send(self._rng.choice(context.peers))
+        leader, is_loading = context.raft.leader, context.shard_map.health.is_loading
+        if leader is not None and is_loading(leader) and not is_loading(context.node_id):
+            self.send(leader)
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        self.update_health(self._context.host.now_us())
 
     def add_handler(self, feature: Feature, handler: Callable[[NodeId, bytes], None]) -> None:
         """Call `handler` with the sender and the body of each side message of `feature`."""

@@ -43,6 +43,10 @@ class Host(Protocol):
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
 
+    def end_quiescence(self) -> None:
+        """Return to the normal tick interval, if the idle node is skipping ticks (cluster/ticks.py)."""
+        ...
+
     def on_topology(self, topology: Topology) -> None:
         """Switch to a new topology: from now on, exchange messages only with its nodes."""
         ...

@@ -17,6 +17,7 @@ from typing import Final, Protocol
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.shard import modules
 from azimuth.cluster.shard.modules import ALL_SHARDS, Versions
@@ -37,14 +38,21 @@ class LoadsModules(Protocol):
         ...
 
 
-class ClusterModules:
+class ClusterModules(Part):
     """A node's installed and required modules."""
 
-    def __init__(self, context: NodeContext, settings: ClusterSettings) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        settings: ClusterSettings,
+        send_gossip: Callable[[NodeId], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        """Start without modules. `on_change` is called after `needed` has changed."""
         self.installed: Versions = {}
         self.needed: Versions = {}  # enough for this node's snapshots and for every entry that it has applied
-        self.on_change: Callable[[], None] = lambda: None  # called after `needed` has changed
-        self.send_gossip: Callable[[NodeId], None] = lambda peer: None
+        self._on_change = on_change
+        self._send_gossip = send_gossip
         self._context = context
         self._settings = settings
         self._engine: LoadsModules | None = None
@@ -65,14 +73,12 @@ class ClusterModules:
         node."""
         self.installed, self._engine = installed, engine
 
-    def start(self) -> None:
-        """Choose the modules for the engine's first boot from the node's settings and snapshot. Call this
-        before each new replica starts."""
+    def on_start(self) -> None:
+        """Choose the modules for the engine's first boot from the node's settings and snapshot."""
         context = self._context
         self._is_started = True
         if (snapshot := context.replica.rebuilds_from) is not None:
             self._of_snapshots = modules.highest(self._of_snapshots, dict(snapshot.modules))
-        context.replica.may_feed, context.replica.may_promote = self._has_loaded_all, self._may_promote
         self._read_settings()
 
     @property
@@ -89,7 +95,7 @@ class ClusterModules:
     def _present(self) -> Versions:
         return {**self.installed, **self.loaded}  # a file may have been replaced since the node started
 
-    def on_tick(self) -> None:
+    def on_tick(self, now_us: int) -> None:
         if self.installed:
             self._report()
             self.update()
@@ -104,7 +110,7 @@ class ClusterModules:
         before, self.needed = self.needed, modules.highest(self._of_shard, self._of_snapshots)
         if self.needed != before:
             self._context.log.info("modules_required", modules=modules.describe(self.needed))
-            self.on_change()
+            self._on_change()
         self.update()
 
     # -- the engine (rules 2 to 4) --
@@ -133,11 +139,11 @@ class ClusterModules:
                 return
         self._engine.use_modules(wanted.keys())
 
-    def _has_loaded_all(self) -> bool:
+    def has_loaded_all(self) -> bool:
         return not self.needed or not modules.missing(self.needed, self.loaded)
 
-    def _may_promote(self) -> bool:
-        return self._has_loaded_all() and not modules.missing(self.loaded, self._committed)
+    def may_promote(self) -> bool:
+        return self.has_loaded_all() and not modules.missing(self.loaded, self._committed)
 
     # -- requiring a new module (rule 1) --
 
@@ -172,7 +178,7 @@ class ClusterModules:
             for peer in (
                 [leader] if leader else [node.id for node in first.nodes if node.id != context.node_id]
             ):
-                self.send_gossip(peer)
+                self._send_gossip(peer)
 
     def _require_common(self, now_us: int) -> None:
         if not self._settings.accepts_changes:  # the list of nodes may be outdated

@@ -243,7 +243,7 @@ class LogHandoff:
             proposed, boundary = Offset(stream.proposed), Offset(stream.boundary)
             end = StreamEnd(proposed, stream.crc, stream.major_minor, stream.effects, boundary)
             self._node.replica.resume_stream(end)
-        self._node.end_quiescence()
+        self._node.host.end_quiescence()
         self._deliver_messages(handed_off, report)
         self._node.touch()
 

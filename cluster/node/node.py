@@ -4,6 +4,7 @@ The simulator and the runtime drive this same object. It is responsible for:
 
 * the loop around the Raft core (`_drive`), which sends, persists and applies each Ready;
 * dispatching peer messages and committed entries to the node's parts;
+* the lifecycle of those parts (part.py);
 * the cluster's current members and user record.
 
 Nothing here blocks or touches a clock, file or socket directly. In each turn of the event loop, all inputs
@@ -12,7 +13,7 @@ batched.
 """
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -23,16 +24,23 @@ from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.front.engine.cursors import mark_of
 from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
+from azimuth.cluster.front.engine.node_tokens import NodeTokens
 from azimuth.cluster.front.engine.users import EngineUsers
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.node.archive.archiver import Archiver
 from azimuth.cluster.node.archive.session import NodeParts
 from azimuth.cluster.node.authority import ChangeAuthority
 from azimuth.cluster.node.auto_replace import AutoReplace
 from azimuth.cluster.node.balancing import Balancing
 from azimuth.cluster.node.bootstrap import ShardBootstrap
+from azimuth.cluster.node.clients.forwarding import Passing
+from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.flush_log import FlushLog
 from azimuth.cluster.node.gossip import Gossiping
@@ -41,10 +49,14 @@ from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, Snapsho
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration.manager import Migration
 from azimuth.cluster.node.modules import ClusterModules
+from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.replication_id import loss_setting
+from azimuth.cluster.node.psync.server import PsyncServer
 from azimuth.cluster.node.records import LogRecords
+from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.node.shard_host import ShardHost
+from azimuth.cluster.node.shard_host import FunctionsPart, ShardHost, SlotMovesPart
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import LogStorage, RaftNode, Ready, Role
 from azimuth.cluster.raft.membership import decode_membership
@@ -108,14 +120,17 @@ class Node(NodeContext):
         snapshot_setup: SnapshotSetup | None = None,
         make_native_path: Callable[[NativePathHost], NativePath] | None = None,
         connect: Connect | None = None,
+        verify_token: Callable[[str, str], bool] | None = None,
+        process_facts: Callable[[], Mapping[str, object]] = dict,
     ) -> None:
         """Create the node.
 
         If `snapshot_setup` is None, the log is never compacted. `make_native_path` creates the C fast path;
         if it is None, Python handles all commands. Passing `connect` disables Redis cluster mode. The node
-        then uses `connect` to forward client commands to the leader.
+        then uses `connect` to forward client commands to the leader. `verify_token(user, token)` checks a
+        login with a temporary token, and `process_facts` returns the INFO fields about the process.
         """
-        super().__init__(node_id, topology, settings, host, log)
+        super().__init__(node_id, topology, settings, host, log, cluster_enabled=connect is None)
         self._rng = rng
         self._storage = storage
         self._snapshot_setup = snapshot_setup
@@ -126,62 +141,17 @@ class Node(NodeContext):
         engine = make_engine(self) if make_engine is not None else None
         engine_users = None if engine is None else EngineUsers(engine, log, self._on_users_synced)
         self.users = Admission(
-            engine_users, log, needs_users=settings.needs_users, had_user_record=storage.had_user_record
+            engine_users,
+            log,
+            host.call_soon,
+            needs_users=settings.needs_users,
+            had_user_record=storage.had_user_record,
+            verify_token=verify_token,
         )
-        self.clients = Clients(self, connect)
-        if snapshot_setup is not None:
-            self.clients.wall_ms = snapshot_setup.shell.wall_ms
-        self.cluster_settings = ClusterSettings(self, snapshot_setup, self.clients.wall_ms)
-        self.clients.parameters.follow(self.cluster_settings)
-        self._command_table = CommandTableUpdater(self.clients, self.users, self.cluster_settings)
-        self.modules = ClusterModules(self, self.cluster_settings)
-        self.modules.on_change = self._update_origin
-        self._gossip = Gossiping(self, self.clients.parameters, self.cluster_settings, self.modules)
-        self.records = LogRecords(self)
-        send_confirmation = partial(self._gossip.send_side_message, Feature.CONFIRMATIONS)
-        self._authority = ChangeAuthority(self, self.cluster_settings, send_confirmation)
-        self._gossip.add_handler(Feature.CONFIRMATIONS, self._authority.on_message)
-        self.clients.server_state = replace(self.clients.server_state, authority=self._authority)
-        self.clients.followers.probes.send_gossip = partial(self._gossip.send_side_message, Feature.PROBES)
-        self._gossip.add_handler(Feature.PROBES, self.clients.followers.probes.on_message)
-        self.bootstrap = ShardBootstrap(
-            self, self._gossip, None if snapshot_setup is None else snapshot_setup.history_store
-        )
-        self.clients.followers.settings = lambda: self.cluster_settings.values
-        self.bootstrap.on_loss_accepted = lambda: self.cluster_settings.set(
-            {loss_setting(self.shard.id): str(self.clients.wall_ms())}
-        )
-        self.grace = Grace(host.now_us, self._gossip.ask_for_grace)
-        self.clients.turns.expect = self.grace.expect
-        self._balancing = Balancing(self, rng, self.transfer, lambda: self.cluster_settings.values)
-        self.auto_replace = AutoReplace(self)
-        self._shard_host = ShardHost(self, self.clients)
-        shards = [shard.id for shard in topology.shards]
-        self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
-        self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, log)
-        self.clients.search.watch(self.moves)
-        self.migration = Migration(self, self.clients, rng, self._pass_effects)
-        files = None if snapshot_setup is None else snapshot_setup.shell.files
-        self.archiver = Archiver(
-            NodeParts(
-                self,
-                files,
-                self.clients.wall_ms,
-                lambda: self.modules.in_use,
-                lambda: self.migration.incomplete_reason,
-            ),
-            self.clients.lanes.execute,
-        )
-        self._flushes = FlushLog(
-            self,
-            lambda: self.clients.native_path,
-            self.clients.wall_ms,
-            lambda: self.migration.record.is_active,
-        )
-        self.clients.cross_shard.on_executed = self._flushes.on_executed
+        self.parts = self._make_parts(connect, process_facts)
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
-            self.clients.native_path = make_native_path(self.clients)
+            self.clients.attach_native_path(make_native_path)
         self._drive_scheduled = False
         self._led_term: Term | None = None
         self._noticed: tuple[Role, Term, NodeId | None] | None = None  # as of the last `_notice_role`
@@ -191,6 +161,104 @@ class Node(NodeContext):
             Index(0),
         )  # idle: nothing was committed between the last two ticks
         self._next_sweep_us = host.now_us() + SWEEP_INTERVAL_US
+
+    def _make_parts(
+        self, connect: Connect | None, process_facts: Callable[[], Mapping[str, object]]
+    ) -> tuple[Part, ...]:
+        """Create the node's parts, and return them in the order in which their lifecycle hooks are called.
+
+        Each part gets its dependencies from its constructor. Where two parts need each other, the first gets
+        a function that looks up the second when it is called.
+        """
+        host, setup = self.host, self._snapshot_setup
+        self.cluster_settings = settings = ClusterSettings(self, setup, self._sender_for(Feature.SETTINGS))
+        self.parameters = Parameters(settings)
+        self.modules = ClusterModules(
+            self, settings, lambda peer: self._gossip.send(peer), self._update_origin
+        )
+        self._gossip = gossip = Gossiping(self, self.parameters, settings, self.modules, self._rng)
+        self.grace = Grace(host.now_us, gossip.ask_for_grace)
+        self.records = LogRecords(self)
+        self._authority = ChangeAuthority(self, settings, self._sender_for(Feature.CONFIRMATIONS))
+        gossip.add_handler(Feature.CONFIRMATIONS, self._authority.on_message)
+        self.bootstrap = ShardBootstrap(
+            self, gossip, None if setup is None else setup.history_store, self._record_accepted_loss
+        )
+        self.auto_replace = AutoReplace(self)
+
+        sessions: dict[int, Session] = {}
+        turns = Turns(host.call_soon, self.grace.expect)
+        tokens = NodeTokens(
+            self.settings.node_token,
+            self.topology.cluster_id,
+            lambda: self.features.known_to_lack(self.peers, Feature.NODE_TOKEN),
+        )
+        passing = None if connect is None else Passing(self, sessions, connect, tokens)
+        slow_clients = SlowClients(lambda: self.parameters.values)
+        lanes = Lanes(self, sessions, turns, self.lose_lanes, slow_clients, passing)
+        self._flushes = FlushLog(self, lambda: lanes.native_path, lambda: self.migration.record.is_active)
+        cross_shard = CrossShardEffects(
+            self, lanes, sessions, lambda effect: self.clients.keys_of(effect), self._flushes.on_executed
+        )
+        self.search = Search(
+            self, lanes, turns, lambda: self.clients.table, lambda: self.clients.write_refusal
+        )
+        self.psync = PsyncServer(self, lanes, settings, self._sender_for(Feature.PROBES))
+        gossip.add_handler(Feature.PROBES, self.psync.probes.on_message)
+        self.clients: Clients = Clients(
+            self,
+            sessions=sessions,
+            turns=turns,
+            lanes=lanes,
+            tokens=tokens,
+            parameters=self.parameters,
+            cross_shard=cross_shard,
+            authority=self._authority,
+            search=self.search,
+            psync=self.psync,
+            process_facts=process_facts,
+        )
+
+        self._command_table = CommandTableUpdater(self.clients, self.users, settings)
+        self._shard_host = ShardHost(self, self.clients, self.search)
+        shards = [shard.id for shard in self.topology.shards]
+        self.functions = ClusterFunctions(self._shard_host, shards, self.shard.id, first_number=host.now_us())
+        self.moves = SlotMoves(self._shard_host, self.shard_map, self.shard.id, self.log)
+        self.migration: Migration = Migration(self, self.clients, self.search, self._rng, self._pass_effects)
+        files = None if setup is None else setup.shell.files
+        self.archiver = Archiver(
+            NodeParts(
+                self,
+                files,
+                self.wall_ms,
+                lambda: self.modules.in_use,
+                lambda: self.migration.incomplete_reason,
+            ),
+            lanes.execute,
+        )
+        return (
+            self.migration,
+            self.users,
+            self._flushes,
+            settings,
+            self.modules,
+            self.clients,
+            Balancing(self, self._rng, self.transfer, lambda: settings.values),
+            self.auto_replace,
+            gossip,
+            FunctionsPart(self),
+            self.search,
+            SlotMovesPart(self),
+            cross_shard,
+            self.archiver,
+        )
+
+    def _sender_for(self, feature: Feature) -> Callable[[NodeId, bytes], None]:
+        """Return a function that sends a peer gossip with a side message of `feature`."""
+        return lambda peer, body: self._gossip.send_side_message(feature, peer, body)
+
+    def _record_accepted_loss(self) -> None:
+        self.cluster_settings.set({loss_setting(self.shard.id): str(self.wall_ms())})
 
     def _build(self, engine: Engine | None, found: list[Snapshot]) -> None:
         """Create the Raft state machine, the shard replica and the snapshot manager. They start from the
@@ -228,9 +296,11 @@ class Node(NodeContext):
             log=log,
             use_lease=self.settings.use_lease,
             keys_of=self.clients.keys_of,
+            may_feed=self.modules.has_loaded_all,
+            may_promote=self.modules.may_promote,
             journals=frozenset(node.id for node in self.shard.nodes if node.journal_only),
             start=start,
-            has_databases=not self.clients.cluster_enabled,
+            has_databases=not self.cluster_enabled,
         )
         self.snapshots = None
         if self._snapshot_setup is not None:
@@ -262,14 +332,14 @@ class Node(NodeContext):
     # -- lifecycle -------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        self.modules.start()
+        for part in self.parts:
+            part.on_start()
         self.replica.start()
         self.touch()
 
     def stop(self) -> None:
-        self.migration.close()
-        self._flushes.write_pending()
-        self.archiver.stop()
+        for part in self.parts:
+            part.on_stop()
         if self.snapshots is not None:
             self.snapshots.stop()
         self.replica.stop()
@@ -317,26 +387,35 @@ class Node(NodeContext):
             self._tick_as_primary(now_us)
         self._admit_if_caught_up()
         self._sync_engine_users()
-        self.cluster_settings.on_tick()
-        self.modules.on_tick()
-        self.clients.on_tick(now_us)
-        self.moves.on_tick()
+        for part in self.parts:
+            part.on_tick(now_us)
         if now_us >= self._next_sweep_us:
             self._next_sweep_us = now_us + SWEEP_INTERVAL_US
             self.clients.sweep()
         if now_us >= self._next_gossip_us:
             self._next_gossip_us = now_us + GOSSIP_INTERVAL_US
             self._gossip.update_health(now_us)
-            self._balancing.poll(now_us)
-            self.auto_replace.poll(now_us)
-            if self.peers:
-                self._gossip.send(self._rng.choice(self.peers))
-            self._report_ready_to_loading_leader()
-            self.functions.on_tick()
-            self.clients.search.on_tick()
+            for part in self.parts:
+                part.on_slow_tick(now_us)
         if self.handoff_manager is not None and self.raft.reclaim is None:
             self.host.call_later(HAND_OFF_AFTER_US, self._hand_off_if_quiescent)
         self._touch_if_needed()
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        """Notify the parts that this node's serving state changed, for example from PRIMARY to REPLICA."""
+        if serving is not Serving.BOOTING and self.replica.draining_to == self.node_id:
+            self.file_due_us = self.host.now_us() + load_timeout_us(0)  # until the LOAD is committed
+        elif serving in (Serving.PRIMARY, Serving.REPLICA):  # some node serves, or is about to
+            self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
+        for part in self.parts:
+            part.on_serving_changed(serving)
+        self.clients.retry_soon()
+
+    def lose_lanes(self) -> None:
+        why = self.clients.close_lanes()
+        for part in self.parts:
+            part.on_lanes_lost()
+        self.clients.fail_lost_commands(why)
 
     def _tick_as_primary(self, now_us: int) -> None:
         self._transfer_if_disk_is_slow(now_us)
@@ -348,16 +427,6 @@ class Node(NodeContext):
             lanes.refuse_gathered(engine.busy_reply)
         if self.replica.draining_to is not None:
             self.clients.unblock_for_failover()  # repeated for clients that were only about to block
-
-    def _report_ready_to_loading_leader(self) -> None:
-        """Send gossip to a leader whose engine is loading, if this node's engine is ready.
-
-        Such a leader keeps leadership while it believes that all members are loading. The message that
-        announced the end of loading may have been lost, and random gossip is slow in a large cluster.
-        """
-        leader = self.raft.leader
-        if leader is not None and self.is_loading(leader) and not self.is_loading(self.node_id):
-            self._gossip.send(leader)
 
     def _transfer_if_disk_is_slow(self, now_us: int) -> None:
         """Transfer leadership if this leader's disk has been too slow for too long.
@@ -384,7 +453,7 @@ class Node(NodeContext):
         self.host.send(to, message)
 
     def wall_ms(self) -> int:
-        return self._shell.wall_ms()
+        return 0 if self._snapshot_setup is None else self._shell.wall_ms()
 
     def free_bytes(self) -> int:
         return self._shell.free_bytes()
@@ -455,7 +524,7 @@ class Node(NodeContext):
         self.snapshots.stop()
         self.replica.stop()
         self.replica.gate.abandon()
-        self.clients.lose_lanes()
+        self.lose_lanes()
 
     def _mark_installed(self, snapshot: Snapshot) -> None:
         mark = SnapshotMark(Index(snapshot.index), Term(snapshot.term))
@@ -469,7 +538,8 @@ class Node(NodeContext):
         self._led_term = self._noticed = None
         self.shard_map.lose(self.shard.id)
         self._build(self.replica.engine, [snapshot])
-        self.modules.start()
+        for part in self.parts:
+            part.on_start()
         self._shell.on_snapshot_installed()
         self.log.info("began_anew", index=snapshot.index, offset=snapshot.offset)
         self.snapshots.forget(before)
@@ -487,7 +557,7 @@ class Node(NodeContext):
                 self._gossip.receive(sender, message)
                 self.bootstrap.on_gossip(sender, message)
             elif isinstance(message, SearchMessage):
-                self.clients.search.on_message(sender, message)
+                self.search.on_message(sender, message)
             elif isinstance(message, Publication):
                 self.clients.cross_shard.on_publication(message)
             elif isinstance(message, (FunctionsRequest, FunctionsReply, FunctionsChange, FunctionsChanged)):
@@ -690,12 +760,11 @@ class Node(NodeContext):
         self._use(self.roster.topology)
         journals = frozenset(node.id for node in self.shard.nodes if node.journal_only)
         self.replica.leader_transfer.journals = journals
-        self.functions.set_shards([shard.id for shard in self.topology.shards])
-        self.clients.search.definitions.set_shards([shard.id for shard in self.topology.shards])
-        self.moves.update_held()
+        for part in self.parts:
+            part.on_topology()
         self.host.on_topology(self.topology)
         self._noticed = None  # the leader may be a node that was unknown until now
-        self.clients.on_topology()
+        self.clients.retry_after_topology_change()
         if self.roster.was_removed:
             self.log.warning("removed", reason="this node was removed from its shard")
             self.clients.dismiss_all()
@@ -853,26 +922,6 @@ class Node(NodeContext):
     def on_own_effects(self, payload: bytes) -> None:
         self.moves.on_own_effects(payload)
         self.clients.cross_shard.on_committed(payload)
-
-    def on_serving_changed(self, serving: Serving) -> None:
-        """Update clients and gossip after this node's serving state changed, for example from PRIMARY to
-        REPLICA. Also closes the client connections to the engine, unless the new state is PRIMARY."""
-        self.migration.on_progress()
-        if serving is Serving.BOOTING:
-            self.users.forget_engine()
-        elif self.replica.draining_to == self.node_id:  # until the LOAD is committed
-            self.file_due_us = self.host.now_us() + load_timeout_us(0)
-        elif serving in (Serving.PRIMARY, Serving.REPLICA):  # some node serves, or is about to
-            self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
-        if serving is not Serving.PRIMARY:
-            self._flushes.write_pending()
-            self.clients.lose_lanes()
-        elif self.replica.draining_to is not None:
-            self.clients.unblock_for_failover()
-        self.clients.update_native_path()
-        self._gossip.update_health(self.host.now_us())
-        self.archiver.on_serving_changed()
-        self.clients.retry_soon()
 
     # -- from the engine (`EngineEvents`) --------------------------------------------------------------
 

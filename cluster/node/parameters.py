@@ -1,35 +1,33 @@
 """The engine parameters in effect on a node: the defaults, overridden by the cluster-wide settings."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_memory import ShardMemory
+from azimuth.cluster.types import Subscribers
 
 PREFIX: Final = "parameters."  # of the settings that are engine parameters
 
-OnChange = Callable[[Mapping[str, str], bool], None]
-
 
 class Parameters:
-    def __init__(self) -> None:
-        # Called with all values, and with whether the engine already has them.
-        self.on_change: OnChange = lambda values, engine_knows: None
+    def __init__(self, settings: ClusterSettings | None) -> None:
+        """Take the parameters from `settings`, and record each CONFIG SET there. If `settings` is None,
+        changes stay on this node."""
+        # Notified with all values, and with whether the engine already has them.
+        self.on_change = Subscribers[[Mapping[str, str], bool]]()
         self.values: Mapping[str, str] = {}
         self.memory = ShardMemory()  # for `maxmemory` "auto"
         self._defaults: Mapping[str, str] = {}
         self._fixed: Mapping[str, str] = {}
-        self._settings: ClusterSettings | None = None
+        self._settings = settings
+        if settings is not None:
+            settings.observers.append(self._update)
 
     @property
     def facts(self) -> Mapping[str, str]:
         return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
-
-    def follow(self, settings: ClusterSettings) -> None:
-        """Take the parameters from `settings` from now on, and record each CONFIG SET there."""
-        self._settings = settings
-        settings.observers.append(self._update)
 
     def read(self, defaults: Mapping[str, str], fixed: Mapping[str, str]) -> None:
         """Define the parameters: `defaults` are those that users may change, and `fixed` the read-only
@@ -40,7 +38,7 @@ class Parameters:
     def say(self, values: Mapping[str, str]) -> None:
         """Make a client's CONFIG SET, which the local engine has already accepted, a cluster-wide change."""
         self.values = {**self.values, **values}
-        self.on_change(self.values, True)
+        self.on_change.notify(self.values, True)
         if self._settings is not None and values:
             self._settings.set({PREFIX + name: value for name, value in values.items()})
 
@@ -49,4 +47,4 @@ class Parameters:
         values = {name: settings.get(PREFIX + name, default) for name, default in self._defaults.items()}
         if values != self.values:
             self.values = values
-            self.on_change(values, False)
+            self.on_change.notify(values, False)

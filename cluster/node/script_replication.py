@@ -74,7 +74,7 @@ class ScriptReplication:
         send a gossip message that carries the pending cache changes for that peer (`update_for`)."""
         self._context = context
         self._cache = context.script_cache
-        self._cache.on_local_change = self._push_soon
+        self._cache.on_local_change.add(self._push_soon)
         self._send_gossip = send_gossip
         self._incarnation = context.host.now_us()
         self._peers: defaultdict[NodeId, _Peer] = defaultdict(_Peer)

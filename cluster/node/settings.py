@@ -22,6 +22,7 @@ import msgpack
 from azimuth.cluster.errors import AzimuthError, NotLeader
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.host import SnapshotSetup
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.settings import (
     Changes,
@@ -60,19 +61,20 @@ class _Update(NamedTuple):
     record: bytes  # empty unless the receiver may lack changes
 
 
-class ClusterSettings:
+class ClusterSettings(Part):
     """A node's copy of the cluster-wide settings, which it keeps in step with the other nodes."""
 
-    def __init__(self, context: NodeContext, setup: SnapshotSetup | None, wall_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, context: NodeContext, setup: SnapshotSetup | None, send: Callable[[NodeId, bytes], None]
+    ) -> None:
         """Start from the settings that `setup` found on disk. If `setup` is None, the log is never compacted
-        and nothing is saved."""
+        and nothing is saved. `send(peer, update)` sends gossip that carries `update`."""
         self.observers: list[Callable[[], None]] = []  # called after each change of the record
         self.commit_observers: list[Callable[[], None]] = []  # called after each change of `committed`
-        self.send: Callable[[NodeId, bytes], None] = lambda peer, update: None  # sends gossip with `update`
         self.save_failure = ""  # why the last attempt to save the record failed
         self._context = context
         self._files = None if setup is None else setup.shell.files
-        self._wall_ms = wall_ms
+        self._send = send
         self._local = self._saved = LocalSettings() if setup is None else setup.found.settings
         self._is_save_queued = False
         self._next_save_us = 0
@@ -109,7 +111,7 @@ class ClusterSettings:
         """Whether this node has received the changes that were made while it was down."""
         return self._is_current
 
-    def on_tick(self) -> None:
+    def on_tick(self, now_us: int) -> None:
         context = self._context
         if not self._is_current and context.has_applied_log():
             # The log of a newly added shard, which has no slots yet, may still lack the settings.
@@ -122,7 +124,7 @@ class ClusterSettings:
 
     def set(self, changes: Changes) -> None:
         """Change settings on this node at once, and send the changes to all other nodes."""
-        record = self.record.successors(changes, self._wall_ms())
+        record = self.record.successors(changes, self._context.wall_ms())
         self._own_changes = self.uncommitted.merged(record)
         self.merge(record)
         self._send_to_all()
@@ -133,7 +135,7 @@ class ClusterSettings:
         `values` are the settings in the file, and `holds(name)` returns whether a setting belongs in that
         file. `edited_ms` is the file's modification time, or None when the node reads the file at startup.
         """
-        before, now_ms = self.record, self._wall_ms()
+        before, now_ms = self.record, self._context.wall_ms()
         at_ms = now_ms if edited_ms is None else min(edited_ms, now_ms)
         self._use(self._local.after_reading(values, holds, at_ms, at_startup=edited_ms is None))
         if edited_ms is not None and self.record is not before:
@@ -159,7 +161,7 @@ class ClusterSettings:
         if is_busy or any(self.record.version(name) > expected[name] for name in changes):
             raise SettingsConflict("another change of the settings came first")
         # The command may have read a change from another node that this node does not have yet.
-        at_ms = max([self._wall_ms(), *(expected[name] + 1 for name in changes)])
+        at_ms = max([self._context.wall_ms(), *(expected[name] + 1 for name in changes)])
         index = self._append(self.record.successors(changes, at_ms))
         self._proposal = Proposal(index, context.raft.term)
         return self._proposal
@@ -223,7 +225,7 @@ class ClusterSettings:
         if update.is_current and (changes is not None or not differs):
             self._is_current = True
         if differs or update.wants_reply:
-            self.send(sender, self.update(with_record=True))
+            self._send(sender, self.update(with_record=True))
 
     def ask_peers(self) -> None:
         """Ask the shard's members and the first shard's for their settings, to become current sooner than by
@@ -231,17 +233,17 @@ class ClusterSettings:
         context = self._context
         asked = {node.id for node in (*context.shard.nodes, *context.topology.shards[0].nodes)}
         for peer in sorted(asked - {context.node_id}):
-            self.send(peer, self.update(wants_reply=True))
+            self._send(peer, self.update(wants_reply=True))
 
     def send_record(self, peer: NodeId) -> None:
         """Send the settings to `peer`, unless there are none."""
         if self.record.changes:
-            self.send(peer, self.update(with_record=True))
+            self._send(peer, self.update(with_record=True))
 
     def _send_to_all(self) -> None:
         update = self.update(with_record=True)
         for peer in self._context.peers:
-            self.send(peer, update)
+            self._send(peer, update)
 
     # -- the local copy --------------------------------------------------------------------------------------
 

@@ -1,10 +1,12 @@
-"""The adapter that gives function replication and slot migration access to other shards, the log and the
-engine (`FunctionsHost`, `SlotsHost`)."""
+"""The adapters between the node and the shard layer's function replication and slot moves. `ShardHost` gives
+them access to other shards, the log and the engine, and a `Part` for each passes on the node's lifecycle."""
 
 from functools import partial
 
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.messages import FunctionsMessage
 from azimuth.cluster.shard.replica_host import Serving
@@ -14,14 +16,15 @@ from azimuth.cluster.types import NodeId, Offset, Slot
 
 
 class ShardHost:
-    def __init__(self, context: NodeContext, clients: Clients) -> None:
+    def __init__(self, context: NodeContext, clients: Clients, search: Search) -> None:
         self._context = context
         self._clients = clients
         self.now_us, self.call_later = context.host.now_us, context.call_later
         self.round_trip_us = context.settings.raft.round_trip_us
         self.primary_of, self.served_term = context.primary_of, context.served_term
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
-        self.library_editor = clients.library_editor
+        self.library_editor = clients.server_state.scripts.library_editor
+        self.deletes_early, self.on_step_finished = search.is_enabled, search.run_held_queries
         self.settle, self.on_slots_given = clients.settle, clients.on_slots_given
 
     @property
@@ -61,3 +64,35 @@ class ShardHost:
 
     def on_functions(self, sender: NodeId, message: FunctionsMessage) -> None:
         self._context.functions.on_message(sender, shard_of(sender), message)
+
+
+class FunctionsPart(Part):
+    """The lifecycle of a node's `ClusterFunctions`."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+
+    def on_slow_tick(self, now_us: int) -> None:
+        self._context.functions.on_tick()
+
+    def on_topology(self) -> None:
+        self._context.functions.set_shards([shard.id for shard in self._context.topology.shards])
+
+    def on_lanes_lost(self) -> None:
+        self._context.functions.forget()
+
+
+class SlotMovesPart(Part):
+    """The lifecycle of a node's `SlotMoves`."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+
+    def on_tick(self, now_us: int) -> None:
+        self._context.moves.on_tick()
+
+    def on_topology(self) -> None:
+        self._context.moves.update_held()
+
+    def on_lanes_lost(self) -> None:
+        self._context.moves.forget(is_primary=self._context.is_primary)

@@ -4,10 +4,10 @@ Every member must be able to hold all data of the shard, so the smallest value c
 value in gossip. A member counts from its first message until it leaves the shard.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from azimuth.cluster.front.protocol.resp import strict_integer
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, Subscribers
 
 
 class ShardMemory:
@@ -16,13 +16,13 @@ class ShardMemory:
     def __init__(self) -> None:
         self.own_bytes: int | None = None  # None: this node does not measure its memory
         self._reported: dict[NodeId, int] = {}
-        self.send_to_members: Callable[[], None] = lambda: None
+        self.on_own_changed = Subscribers[[]]()
 
     def report(self, size: int) -> None:
         """Set this node's automatic `maxmemory` to `size` bytes. Send it to all members of the shard now,
         because periodic gossip reaches only random peers."""
         self.own_bytes = size
-        self.send_to_members()
+        self.on_own_changed.notify()
 
     def for_gossip(self) -> bytes:
         return b"" if self.own_bytes is None else b"%d" % self.own_bytes

@@ -22,27 +22,38 @@ from azimuth.cluster.front.engine.users import (
 )
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import encode_null
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.shard.acl import Access, User
 from azimuth.cluster.shard.acl import decode as decode_access
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import Log
 
 RULES_REFUSED = "its engine refuses the rules of user"  # begins a problem in a node's status
 
 
-class Admission:
+class Admission(Part):
     """A node's copy of the users, which decides on logins and permissions."""
 
     def __init__(
-        self, engine: EngineUsers | None, log: Log, *, needs_users: bool, had_user_record: bool
+        self,
+        engine: EngineUsers | None,
+        log: Log,
+        call_soon: Callable[[Callable[[], None]], None],
+        *,
+        needs_users: bool,
+        had_user_record: bool,
+        verify_token: Callable[[str, str], bool] | None,
     ) -> None:
-        """Start without users. `had_user_record` is whether the node's log holds a record of users."""
+        """Start without users. `had_user_record` is whether the node's log holds a record of users.
+        `verify_token(user, token)` checks a temporary token; if it is None, all tokens are rejected."""
         self.engine = engine
         self.has_caught_up = False  # since it started, the node has applied its leader's committed log once
         self._had_user_record = had_user_record
         self.access = Access()
         self.is_open = True  # no login is needed; caches `access.is_open` for the hot path
         self.logins_refused = 0
-        self.checks_token: Callable[[str, str], bool] = lambda user, token: False
+        self._verify_token = verify_token
+        self._call_soon = call_soon
         self._admitted: dict[str, User] = {}
         self._needs_users = needs_users
         self._log = log
@@ -96,7 +107,8 @@ class Admission:
         elif user is None:
             admitted = False
         elif user.by_token:
-            admitted = self.checks_token(name, password.decode("ascii", "replace"))
+            token = password.decode("ascii", "replace")
+            admitted = self._verify_token is not None and self._verify_token(name, token)
         else:
             admitted = not user.passwords or any(hmac.compare_digest(given, one) for one in user.passwords)
         self.logins_refused += not admitted
@@ -152,17 +164,11 @@ class Admission:
         assert self.engine is not None, "a primary has an engine"
         self.engine.ask_for_memory(on_done)
 
-    def describe(
-        self,
-        call_soon: Callable[[Callable[[], None]], None],
-        session: Client,
-        words: list[bytes],
-        on_done: OnReply,
-    ) -> None:
+    def describe(self, session: Client, words: list[bytes], on_done: OnReply) -> None:
         """Answer ACL GETUSER with the cluster's record of the user, formatted by the engine."""
         user = known_users(self.access).get(words[2].decode("utf-8", "replace"))
         if user is None or self.engine is None:  # deferred, or a pipeline of these would recurse
-            call_soon(partial(on_done, encode_null(session.protocol)))
+            self._call_soon(partial(on_done, encode_null(session.protocol)))
             return
 
         def on_reply(reply: bytes) -> None:
@@ -177,6 +183,10 @@ class Admission:
         if self.access.version:
             self.engine.tell(self.access.version, self._admitted)
         self.engine.restrict_default_user()
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        if serving is Serving.BOOTING:
+            self.forget_engine()
 
     def forget_engine(self) -> None:
         """Forget which ACL users were sent to the engine, so that they are sent again. Call this when the

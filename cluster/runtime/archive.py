@@ -158,7 +158,7 @@ class ProcessArchive:
         """Stop reporting the loss of all disks that the archive has shown, on all nodes."""
         if lost_ms := self._unaccepted_loss_ms():
             node = self._node
-            accepted_ms = max(lost_ms, node.clients.wall_ms())
+            accepted_ms = max(lost_ms, node.wall_ms())
             node.cluster_settings.set({loss_setting(node.shard.id): str(accepted_ms)})
 
     def counters(self) -> dict[str, int]:

@@ -157,6 +157,7 @@ class NodeProcess:
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
         self.modules = identify_modules(self._binary, find_modules(config.modules, config_path.parent))
         self._listener: Listener | None = None
+        self._client_tls: Reloaded | None = None  # the listener's TLS context
         self._config_path = config_path.absolute()
         self._opened: OpenedData | None = None
         self._delayed_start: DelayedStartHandler | None = None
@@ -334,9 +335,10 @@ class NodeProcess:
             ),
             make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,
+            verify_token=lambda user, token: self.settings.verify_token(user, token),
+            process_facts=lambda: process_facts(self.node, self._config_path, self._client_tls),
         )
         self.node.modules.install(versions_of(self.modules), self.engine)
-        self.node.end_quiescence = self._ticks.end_quiescence
         native_path = self.node.clients.native_path
         if isinstance(native_path, ThreadedNativePath):
             assert self.engine is not None
@@ -358,7 +360,7 @@ class NodeProcess:
             config, self._config_path, self.node.cluster_settings, self.log, self._on_config_reloaded
         )
         self.settings = LiveSettings(config, self.node, self.engine, self._resolver)
-        memory.start(self.node.clients.parameters.memory, self.loop)
+        memory.start(self.node.parameters.memory, self.loop)
         release_client_memory(self.node.clients.memory_budget, self.loop)
         self.snapshots.follow(self.node)
         links = self.node.migration.links = SourceLinks(
@@ -388,6 +390,9 @@ class NodeProcess:
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
         self.transport.send(to, message)
+
+    def end_quiescence(self) -> None:
+        self._ticks.end_quiescence()
 
     def persist(
         self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
@@ -471,10 +476,9 @@ class NodeProcess:
 
     def _listen(self, bound: socket.socket) -> Listener:
         own = self._identity
-        context = None if own is None else Reloaded(own, own.client_port, self.log)
+        context = self._client_tls = None if own is None else Reloaded(own, own.client_port, self.log)
         listen(bound)
         clients = self.node.clients
-        clients.info.of_process = lambda: process_facts(self.node, self._config_path, context)
         adopt = self._adopt if isinstance(clients.native_path, ThreadedNativePath) else None
         make = lambda: ClientConnection(clients)  # noqa: E731
         return Listener(bound, make, clients.crowded, context, self.log, adopt, self.settings.network.admits)
@@ -507,7 +511,7 @@ class NodeProcess:
             self._note_serving(now)
         if now >= self._next_sync_marker_us:
             self._next_sync_marker_us = now + SYNC_MARKER_INTERVAL_US
-            self._commands_before, self._commands = self._commands, self.node.clients.commands_seen()
+            self._commands_before, self._commands = self._commands, self.node.clients.info.commands_seen()
             self.wal.write_sync_marker()
             self._settings_files.poll()
             if self._crash_loop is not None:
@@ -563,7 +567,7 @@ class NodeProcess:
             leave(
                 self.node,
                 self._listener,
-                has_active_clients=self.node.clients.commands_seen() != self._commands_before,
+                has_active_clients=self.node.clients.info.commands_seen() != self._commands_before,
             )
         )
         self._leaving.add_done_callback(lambda _: self.stop())
@@ -645,10 +649,10 @@ class NodeProcess:
         _, waited, waited_us = (0, 0, 0) if native_path is None else native_path.core.counters()
         return {
             "sessions": len(self.node.clients.sessions),
-            "sessions_opened": self.node.clients.totals.sessions_opened,
+            "sessions_opened": self.node.clients.info.totals.sessions_opened,
             "client_memory_bytes": clients.memory_budget.held_bytes,
             "clients_evicted": clients.memory_budget.evicted + clients.pending_logins.evicted,
-            "commands": self.node.clients.commands_seen(),
+            "commands": self.node.clients.info.commands_seen(),
             "client_errors_contained": self.node.clients.server_state.client_errors.count,
             **self.node.clients.info.fallbacks.counters(),
             "replies_waited": self.node.replica.gate.waited + waited,
@@ -680,7 +684,7 @@ class NodeProcess:
             **({} if self.checker is None else self.checker.counters()),
             **self.node.bootstrap.counters(),
             **self.replication.counters(),
-            **self.node.clients.followers.counters(),
+            **self.node.psync.counters(),
             **self._history_files.counters(),
         }
 

@@ -41,10 +41,10 @@ async def leave(node: Node, listener: Listener | None, *, has_active_clients: bo
     clients.dismiss_all()
     if has_active_clients:
         await _until_quiet(clients)
-    opened = clients.totals.sessions_opened
+    opened = clients.info.totals.sessions_opened
     if listener is not None:
         await listener.close_gently()
-    if has_active_clients or clients.totals.sessions_opened != opened:
+    if has_active_clients or clients.info.totals.sessions_opened != opened:
         await _until_quiet(clients)
     for _ in range(round(GOODBYE_S / POLL_S)):
         for session in list(clients.sessions.values()):
@@ -65,10 +65,10 @@ async def _until_blocked_clients_moved(clients: Clients) -> None:
 
 async def _until_quiet(clients: Clients) -> None:
     for _ in range(round(FAREWELL_S / QUIET_S)):
-        seen = clients.commands_seen()
+        seen = clients.info.commands_seen()
         if clients.sessions:
             await asyncio.sleep(QUIET_S)
-        if clients.commands_seen() == seen:
+        if clients.info.commands_seen() == seen:
             return
 
 

@@ -81,6 +81,8 @@ class ShardReplica:
         log: Log,
         use_lease: bool,
         keys_of: KeysOf,
+        may_feed: Callable[[], bool],
+        may_promote: Callable[[], bool],
         journals: frozenset[NodeId] = frozenset(),
         start: Snapshot | None = None,
         has_databases: bool = False,
@@ -90,7 +92,7 @@ class ShardReplica:
         `engine` is None on a journal-only member, and `journals` lists the shard's journal-only members.
         `keys_of` returns the keys that a replicated command may change. `start` is the snapshot to start
         from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
-        other than 0.
+        other than 0. `may_feed` and `may_promote` return False while modules are being loaded.
         """
         self.raft = raft
         self.engine = engine
@@ -113,12 +115,12 @@ class ShardReplica:
         self.lost_because = ""  # error text for clients when a client's command causes an engine restart
         self.undone_from: Offset | None = None  # set while lanes close: no effect from there on was proposed
         self.outdated = ""  # why the engine was stopped as unable to apply the log; "" if it was not
-        self.may_feed: Callable[[], bool] = lambda: True  # both are false while modules are being loaded
-        self.may_promote: Callable[[], bool] = lambda: True
+        self.may_feed = may_feed
+        self.may_promote = may_promote
         self.command_table: object = None
         self.applied_offset = Offset(0)  # offset that the engine is known to have applied
         self.draining_to: NodeId | None = None  # the next primary during a drain; may be this node
-        self._when_drained: Callable[[], bool] = lambda: False
+        self._when_drained: Callable[[], bool] | None = None  # set when a drain begins
         self._major_minor = UNKNOWN  # version of the local engine
         self._has_databases = has_databases
         self._has_modules = False
@@ -423,6 +425,7 @@ class ShardReplica:
             return
         if self.raft.commit_index != self.raft.last_index or self._transferring:
             return
+        assert self._when_drained is not None, "a drain has begun"
         self._transferring = self._when_drained()
         if not self._transferring:
             self._end_drain()

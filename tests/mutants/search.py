@@ -64,9 +64,9 @@ MUTANTS = (
         file=HOST,
         old="self.primary_of, self.served_term = context.primary_of, context.served_term",
         new="""self.served_term, self.is_serving = context.served_term, lambda: True
-        own, shared = context.shard.id, clients.lanes.shared
+        own, shared = context.shard.id, lanes.shared
         self.primary_of = lambda shard: context.node_id if shard == own else context.primary_of(shard)
-        clients.lanes.shared = lambda to, *rest: shared(to if context.is_primary else Route.REPLICA, *rest)
+        lanes.shared = lambda to, *rest: shared(to if context.is_primary else Route.REPLICA, *rest)
         """,
         test=ON_NODES + "test_search_finds_pipelined_writes_and_a_replica_finds_all[three shards]",
     ),

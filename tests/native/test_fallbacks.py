@@ -59,7 +59,7 @@ def test_node_without_a_native_path_counts_every_command_until_the_statistics_ar
     pipeline(client, "SET k v", "PING")
     replies(client, 2)
     assert (clients.facts()["native_fallbacks_disabled"], clients.facts()["native_commands"]) == (2, 0)
-    clients.reset_statistics()
+    clients.info.reset()
     assert (clients.facts()["native_fallbacks"], clients.facts()["native_commands"]) == (0, 0)
     assert fallbacks(world.primary()) == {"disabled": 2}, "the metric is not reset"
 

@@ -121,7 +121,8 @@ def test_key_of_a_slot_that_moves_away_is_never_reported_missing() -> None:
 
 
 def test_slots_restored_from_a_snapshot_do_not_restart_a_stopped_native_path(world) -> None:
-    clients = world.followers()[0].node.clients
-    clients.lose_lanes()  # as before a snapshot is installed
+    node = world.followers()[0].node
+    clients = node.clients
+    node.lose_lanes()  # as before a snapshot is installed
     clients.on_slots_given(frozenset({key_slot(b"k")}))
     assert clients.native_path.closed

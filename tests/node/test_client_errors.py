@@ -125,7 +125,7 @@ def test_bug_in_describing_a_user_closes_the_connection(
 ) -> None:
     client = world.client(world.primary())
     monkeypatch.setattr(users, "as_described", raise_bug)
-    world.primary().node.clients.describe_user(client.session, [b"ACL", b"GETUSER", b"default"], print)
+    world.primary().node.users.describe(client.session, [b"ACL", b"GETUSER", b"default"], print)
     world.run_until(lambda: client.closed)
     assert errors_of(world.primary()).count == 1
 

@@ -33,7 +33,7 @@ def test_idle_leader_can_always_transfer_leadership_but_not_to_a_dead_member() -
     for step in range(2_000):
         stage.go(2 * MS)
         if step % 333 == 0:
-            primary.process.guarded(node.end_quiescence)
+            primary.process.guarded(node.host.end_quiescence)
         assert sorted(node.raft.successors()) == [first.id, second.id], step
     stage.kill(first)
     stage.go(2 * SECOND)

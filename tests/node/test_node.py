@@ -436,7 +436,7 @@ def test_exec_fails_after_the_watch_connection_was_lost() -> None:
     client = world.client(primary)
     client.call("WATCH", "k")
     client.call("GET", "k")
-    primary.node.clients.lose_lanes()  # as when the engine closes the shared lane
+    primary.node.lose_lanes()  # as when the engine closes the shared lane
     world.client(primary).call("SET", "k", "other")
     client.call("MULTI")
     client.call("SET", "k", "mine")

@@ -486,12 +486,15 @@ def test_wait_reports_invalid_arguments(
 
 def test_info_lists_the_shards_replicas(world: World, primary: Member, replica: Member) -> None:
     world.run(SECOND)
-    reported = primary.node.clients.replication()
+    reported = primary.node.clients.replicas.replication()
     assert [(each.port, each.state) for each in reported.replicas] == [
         (node.port, "online") for node in primary.node.shard.nodes if node.id != primary.id
     ]
     assert {each.offset for each in reported.replicas} == {primary.node.replica.commit_offset}
-    assert replica.node.clients.replication().primary == (primary.node.spec.host, primary.node.spec.port)
+    assert replica.node.clients.replicas.replication().primary == (
+        primary.node.spec.host,
+        primary.node.spec.port,
+    )
 
 
 def test_node_on_a_public_address_requires_a_login(world: World, primary: Member) -> None:
@@ -625,8 +628,8 @@ def test_client_list_filters_match_valkey(world: World, primary: Member, client:
 def test_token_login_expires_and_is_rejected_inside_a_transaction() -> None:
     world = World()
     node = world.primary().node
-    node.clients.may = lambda user, spec: True  # this engine has no ACL
-    node.users.checks_token = lambda user, token: (user, token) == ("app", "signed")
+    node.users.may = lambda user, spec: True  # this engine has no ACL
+    node.users._verify_token = lambda user, token: (user, token) == ("app", "signed")
     node.propose_access(Access(1, {"app": User("app", "~* &* +@all", (BY_TOKEN,))}))
     world.run(SECOND)
     client = world.client(world.primary())
@@ -784,5 +787,5 @@ def test_resetting_statistics_clears_the_counters(primary: Member, client: Clien
     client.call("SET", "k", 1)
     clients = primary.node.clients
     assert clients.facts()["total_commands_processed"] != 0
-    clients.reset_statistics()
+    clients.info.reset()
     assert clients.facts()["total_commands_processed"] == clients.facts()["total_net_input_bytes"] == 0

@@ -206,7 +206,7 @@ def test_watch_refused_at_the_connection_limit_breaks_the_transaction() -> None:
     def refuse(*_: object) -> None:
         raise Err("max number of clients with a connection of their own to the engine reached")
 
-    primary.node.clients.open_own_lane = primary.node.clients.check_engine_links = refuse
+    primary.node.clients.lanes.check_engine_links = refuse
     got = pipeline(world.client(primary), "WATCH n", "MULTI", "INCR n", "EXEC")
     assert got == ["ERR", b"OK", b"QUEUED", None]
 

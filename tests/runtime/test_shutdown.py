@@ -19,9 +19,8 @@ class FakeNode:
         self.did: list[str] = []
         self.clients = SimpleNamespace(
             sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
-            totals=SimpleNamespace(sessions_opened=1),
+            info=SimpleNamespace(totals=SimpleNamespace(sessions_opened=1), commands_seen=self.commands_seen),
             is_moving_blocked=False,
-            commands_seen=self.commands_seen,
             dismiss_all=lambda: self.did.append("dismiss"),
             disconnect_all=lambda: self.did.append("disconnect"),
         )

@@ -48,7 +48,7 @@ def answer(stage: Stage, wire: Wire, within_us: int = 20 * SECOND) -> bytes:
 
 
 def followers_at(stage: Stage, machine: Machine) -> int:
-    return stage.node(machine).inner.clients.followers.counters()["followers"]
+    return stage.node(machine).inner.psync.counters()["followers"]
 
 
 def write_until(stage: Stage, condition) -> None:
@@ -367,7 +367,7 @@ def test_follower_gets_nothing_after_its_right_is_revoked(revoked: str) -> None:
 def test_invalid_requests_are_refused_and_leave_the_connection_usable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(server, "FOLLOWERS_MAX", 1)
+    monkeypatch.setattr(server, "CLIENTS_MAX", 1)
     stage = make_stage()
 
     def script() -> None:
@@ -393,7 +393,7 @@ def test_invalid_requests_are_refused_and_leave_the_connection_usable(
         assert answer(stage, follower) == b"+CONTINUE"
         for command in ("PING", "GET key", "NONSENSE", "SYNC", f"REPLCONF ACK {-(2**63)}"):
             follower.send(*command.split())
-        assert stage.node(primary).inner.clients.followers.counters()["follower_lag_bytes"] == 0
+        assert stage.node(primary).inner.psync.counters()["follower_lag_bytes"] == 0
         stage.acked(stage.set())
         assert stage.until(lambda: follower.raw == committed(stage), "the stream has no replies in it")
 

@@ -137,6 +137,9 @@ class MemberHost:
     def send(self, to: NodeId, message: PeerMessage) -> None:
         self.world.deliver(self.member, to, message)
 
+    def end_quiescence(self) -> None:
+        self.ticks.end_quiescence()
+
     def on_topology(self, topology: Topology) -> None: ...
 
     def persist(
@@ -313,7 +316,6 @@ class World:
         )
         member.handshake = member.node.handshake if Feature.ENVELOPES in member.features else legacy.HANDSHAKE
         member.greeted = {}
-        member.node.end_quiescence = host.ticks.end_quiescence
         member.node.start()
 
         host.after(self.rng.randint(0, 10_000), host.ticks.tick)

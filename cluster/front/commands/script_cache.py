@@ -16,6 +16,8 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from azimuth.cluster.types import Subscribers
+
 POOL_BYTES_MAX: Final = 32 << 20
 LOADED_MAX: Final = 8192
 EVALUATED_MAX: Final = 1024  # Valkey keeps 500, and a script that is in use stays in the newer half
@@ -59,14 +61,15 @@ class _Pool:
 
 
 class ScriptCache:
-    def __init__(self) -> None:
+    def __init__(self, wall_us: Callable[[], int]) -> None:
+        """Create an empty cache. `wall_us` returns the Unix time for the timestamps of changes."""
         self.flushed = 0  # the timestamp of the last SCRIPT FLUSH
         self.position = 0  # of the last change; it grows by the weight of each script
-        self.wall_us: Callable[[], int] = lambda: 0
-        self.on_local_change: Callable[[], None] = lambda: None
-        # Called when scripts in use must pass through this cache again: to be stored after a flush, or to be
+        self._wall_us = wall_us
+        self.on_local_change = Subscribers[[]]()
+        # Notified when scripts in use must pass through this cache again: to be stored after a flush, or
         # marked as used before they are evicted. The native path runs known scripts without the cache.
-        self.on_outdated: Callable[[], None] = lambda: None
+        self.on_outdated = Subscribers[[]]()
         self._loaded, self._evaluated = _Pool(LOADED_MAX), _Pool(EVALUATED_MAX)
         self._newest = 0  # the greatest timestamp seen
         self._flush_begun = 0
@@ -109,7 +112,7 @@ class ScriptCache:
         """Return a new timestamp for a SCRIPT FLUSH that is being sent to the engine. Scripts that are cached
         afterwards get newer timestamps, so they survive that flush."""
         self._flush_begun = self._next_timestamp()
-        self.on_outdated()
+        self.on_outdated.notify()
         return self._flush_begun
 
     def flush(self, timestamp: int) -> None:
@@ -121,8 +124,8 @@ class ScriptCache:
         for pool in (self._loaded, self._evaluated):
             for digest in [key for key, entry in pool.entries.items() if entry.script.timestamp <= timestamp]:
                 pool.remove(digest)
-        self.on_outdated()
-        self.on_local_change()
+        self.on_outdated.notify()
+        self.on_local_change.notify()
 
     def merge(self, script: Script) -> None:
         """Cache a Lua script received from another member of the shard.
@@ -167,12 +170,12 @@ class ScriptCache:
         return self._loaded if is_loaded else self._evaluated
 
     def _next_timestamp(self) -> int:
-        self._newest = max(self._newest + 1, self.wall_us())
+        self._newest = max(self._newest + 1, self._wall_us())
         return self._newest
 
     def _store_local(self, digest: bytes, script: Script) -> None:
         self._store(digest, script)
-        self.on_local_change()
+        self.on_local_change.notify()
 
     def _store(self, digest: bytes, script: Script) -> None:
         if len(script.text) > POOL_BYTES_MAX:
@@ -183,7 +186,7 @@ class ScriptCache:
         pool = self._pool(script.is_loaded)
         before, self.position = self.position, self.position + pool.weight_of(script)
         if before // _RECHECK_BYTES != self.position // _RECHECK_BYTES:
-            self.on_outdated()
+            self.on_outdated.notify()
         self._newest = max(self._newest, script.timestamp)
         pool.add(digest, _Entry(self.position, script))
 

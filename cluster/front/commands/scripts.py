@@ -51,18 +51,19 @@ class Scripts:
         slots: Callable[[], Sequence[SlotRange] | None] = lambda: None,
         *,
         plain: bool = False,
+        on_translated: Callable[[NativeScript], None] | None = None,
     ) -> None:
         """Create the editor that adapts clients' Lua scripts to the cluster.
 
         `place` returns the INFO fields that the node overrides when a script calls INFO. `slots` returns this
         shard's slots, or None if there is no other shard. `plain` means that cluster mode is disabled.
+        `on_translated` receives the translation of each EVAL and EVALSHA, for the native path to repeat.
         """
         self._place = place
         self._table = table
         self._slots = slots
         self._plain = plain
-        # Receives the translation of each EVAL and EVALSHA, so that the native path can repeat it.
-        self.on_translated: Callable[[NativeScript], None] = lambda script: None
+        self._on_translated = on_translated
         self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
         # By the client's digest; only scripts with flags or edits. As in the engine, EVAL never evicts a
         # loaded script.
@@ -110,9 +111,9 @@ class Scripts:
         if known and known.takes_slots and spec.name != "script":
             ranges = _ALL_SLOTS if slots is None else slots_text(slots)
             last_argument = b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode())
-        if spec.name != "script" and args[1] != _NO_SCRIPT:
+        if self._on_translated is not None and spec.name != "script" and args[1] != _NO_SCRIPT:
             ours, writes = (known.digest, b"no-writes" not in known.flags) if known else (theirs, True)
-            self.on_translated(
+            self._on_translated(
                 NativeScript(spec.name, command.args[1], args[1], last_argument, theirs, ours, writes)
             )
         if args == command.args:

@@ -40,6 +40,7 @@ CLIENT_MODULES: Final = (
     "node.clients.forwarding",
     "node.clients.info_fields",
     "node.clients.manager",
+    "node.clients.native_host",
     "node.clients.pause_detector",
     "node.clients.replica_offsets",
     "node.clients.sentinel",

@@ -233,7 +233,7 @@ class ClientLane:
     ) -> None:
         self._frames = frames
         self._frames_gathered = 0  # how many of them are not sent yet
-        self._turns = turns or Turns(call_soon)
+        self._turns = turns or Turns(call_soon, expect=lambda size: None)
         self._on_role_refused = on_role_refused
         self._gate = gate
         self._on_boundary = on_boundary

@@ -35,11 +35,14 @@ class Waiting(Protocol):
 
 
 class Turns:
-    def __init__(self, call_soon: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(
+        self, call_soon: Callable[[Callable[[], None]], None], expect: Callable[[int], None]
+    ) -> None:
         """Create the budget that limits the work done for clients in one iteration of the event loop.
-        `call_soon` must defer its callback to the next iteration."""
+        `call_soon` must defer its callback to the next iteration. `expect(size)` announces that `size` bytes
+        will be processed at once (node/grace.py)."""
         self.left = TURN_WORK  # work may start only while this is positive
-        self.expect: Callable[[int], None] = lambda size: None  # announces large work to node/grace.py
+        self.expect = expect
         self._call_soon = call_soon
         self._waiting: deque[Waiting] = deque()
         self._called = False

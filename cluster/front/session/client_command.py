@@ -169,8 +169,8 @@ def _by_type(value: bytes, view: ClientsView) -> Matches:
     if kind not in _TYPES:
         raise Err(f"Unknown client type '{kind}'")
     if kind in ("replica", "slave"):
-        return lambda one: one.is_follower
-    return lambda one: not one.is_follower and ("pubsub" if "P" in one.flags else "normal") == kind
+        return lambda one: one.is_psync_client
+    return lambda one: not one.is_psync_client and ("pubsub" if "P" in one.flags else "normal") == kind
 
 
 def _by_text(text_of: Callable[[Session, ClientsView], str]) -> Callable[[bytes, ClientsView], Matches]:

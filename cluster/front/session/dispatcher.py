@@ -132,7 +132,7 @@ class Dispatcher:
         if (transaction := self._transactions.current) is not None:
             transaction.failed = True
             transaction.is_invalid |= not is_transient(error.resp())
-        self._host.errors[error.code] += 1
+        self._host.info.errors[error.code] += 1
         self.rejected += 1
         table = self._host.table
         if command is not None and table is not None and (name := table.name_of(command.args)):
@@ -242,7 +242,7 @@ class Dispatcher:
             self._pipeline.ask_host(command, host.unblock, Effect.WRITE)
         elif name == "acl|getuser":
             if self._node_commands.authorize(command, spec):
-                self._pipeline.ask_host(command, host.describe_user)
+                self._pipeline.ask_host(command, host.users.describe)
         elif name == CHANGES_SETTINGS:
             self._change_settings(command, spec)
         elif name in CHANGING:

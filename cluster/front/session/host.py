@@ -27,6 +27,7 @@ from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.script_loader import ScriptLoader
+from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.types import NullLog, Slot
 
 
@@ -56,6 +57,105 @@ class Transport(Protocol):
     def resume_reading(self) -> None: ...
 
 
+class Users(Protocol):
+    """The node's users, which decide on logins and permissions (node/users.py)."""
+
+    def log_in(self, name: str, password: bytes) -> bool:
+        """Return whether the cluster admits this user with this password."""
+        ...
+
+    def by_token(self, name: str) -> bool:
+        """Return whether the user logs in with a temporary token instead of a password
+        (runtime/security/iam.py)."""
+        ...
+
+    def first_user(self) -> str:
+        """Return the user of a client that has not logged in, or "" if a login is required."""
+        ...
+
+    def may(self, user: str, spec: CommandSpec) -> bool | None:
+        """Return whether the user may run a command that the node answers without the engine. Returns None
+        while the permission is still being fetched from the engine."""
+        ...
+
+    def engine_user(self, user: str) -> str | None:
+        """Return the name with which this user's connections log in to the engine. Returns None if they need
+        no login, and so run with the node's own permissions."""
+        ...
+
+    def describe(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        """Answer ACL GETUSER. `on_done` receives the reply."""
+        ...
+
+    def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        """Send PING to the engine. `on_done` receives the reply, which is BUSY if a script blocks the
+        engine."""
+        ...
+
+
+class LanePool(Protocol):
+    """The node's connections to the engine or the leader (node/clients/lanes.py)."""
+
+    slow_clients: SlowClients
+
+    def open_own(
+        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
+    ) -> ClientLane:
+        """Open a connection to the engine or the leader for this session alone. `on_lost` is called if it is
+        lost, and `pushes_to` receives its push messages. Raises Err if there are too many connections."""
+        ...
+
+    def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
+        """Open a RESP3 connection to the engine for CLIENT TRACKING … REDIRECT. Its push messages go to
+        `relay`. Raises Err if there are too many connections."""
+        ...
+
+
+class CrossShard(Protocol):
+    """The node's handling of commands that affect other shards (node/cross_shard.py)."""
+
+    def publish_from_replica(
+        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
+    ) -> None:
+        """Run a PUBLISH that a replica has received, by sending the message to all shards. The user's
+        permission is checked first. `words` holds the command's arguments. `on_done` receives the reply,
+        unless the engine is lost."""
+        ...
+
+    def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
+        """Wrap the recipient of a Lua script's reply, so that the script's writes are tracked. The node uses
+        this to detect scripts that write to other shards' keys. Also used for a transaction that contains a
+        script, and for FLUSHALL and FLUSHDB, which are logged with their `client`."""
+        ...
+
+
+class ReplicaOffsets(Protocol):
+    """The node's knowledge of how far the shard's replicas have got (node/clients/replica_offsets.py)."""
+
+    def replication(self) -> Replication:
+        """Return the shard's replication state, as INFO reports it."""
+        ...
+
+    def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
+        """Run a client's WAIT or WAITAOF on a primary. `words` holds the command's arguments, which the
+        caller must have validated. `on_done` receives the reply."""
+        ...
+
+    def with_all(self) -> int:
+        """Return the number of replicas that have all the data that this node has committed."""
+        ...
+
+
+class Statistics(Protocol):
+    """The node's own INFO counters (node/clients/info_fields.py)."""
+
+    errors: Counter[str]  # errors that the node has sent to clients, by error code
+
+    def reset(self) -> None:
+        """Reset the node's own INFO counters, for CONFIG RESETSTAT."""
+        ...
+
+
 class SessionHost(Protocol):
     """The services that a node provides to its sessions.
 
@@ -64,17 +164,32 @@ class SessionHost(Protocol):
     """
 
     table: CommandTable | None
-    native_path: NativePath | None  # set if simple commands are handled in C
     turns: Turns
     monitors: Monitors
     server_state: "SharedServerState"
 
     @property
+    def native_path(self) -> NativePath | None:
+        """The C path, if it handles simple commands."""
+        ...
+
+    @property
     def topology(self) -> Topology: ...
     @property
     def parameters(self) -> Parameters: ...
+    @property
+    def sessions(self) -> Mapping[int, Listener]: ...
+    @property
+    def users(self) -> Users: ...
+    @property
+    def lanes(self) -> LanePool: ...
+    @property
+    def cross_shard(self) -> CrossShard: ...
+    @property
+    def replicas(self) -> ReplicaOffsets: ...
+    @property
+    def info(self) -> Statistics: ...
 
-    errors: Counter[str]  # errors that the node has sent to clients, by error code
     engine_mark: int  # see front/engine/cursors.py; 0: cursors are not marked
 
     @property
@@ -104,20 +219,6 @@ class SessionHost(Protocol):
         """Whether CLIENT PAUSE ALL is in effect, which also holds back commands that need no engine."""
         ...
 
-    def by_token(self, name: str) -> bool:
-        """Return whether the user logs in with a temporary token instead of a password
-        (runtime/security/iam.py)."""
-        ...
-
-    def first_user(self) -> str:
-        """Return the user of a client that has not logged in, or "" if a login is required."""
-        ...
-
-    def may(self, user: str, spec: CommandSpec) -> bool | None:
-        """Return whether the user may run a command that the node answers without the engine. Returns None
-        while the permission is still being fetched from the engine."""
-        ...
-
     @property
     def is_primary(self) -> bool: ...
 
@@ -142,24 +243,7 @@ class SessionHost(Protocol):
         """Return whether the slot belongs to this node's shard."""
         ...
 
-    def engine_user(self, user: str) -> str | None:
-        """Return the name with which this user's connections log in to the engine. Returns None if they need
-        no login, and so run with the node's own permissions."""
-        ...
-
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane: ...
-    def open_own_lane(
-        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
-    ) -> ClientLane:
-        """Open a connection to the engine or the leader for this session alone. `on_lost` is called if it is
-        lost, and `pushes_to` receives its push messages. Raises Err if there are too many connections."""
-        ...
-
-    def find_client(self, number: int) -> Listener | None: ...
-    def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
-        """Open a RESP3 connection to the engine for CLIENT TRACKING … REDIRECT. Its push messages go to
-        `relay`. Raises Err if there are too many connections."""
-        ...
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
         """Return the engine and the user name with which the session may open a pub/sub or other extra
@@ -168,14 +252,6 @@ class SessionHost(Protocol):
 
     def renew_subscriptions(self, session: Client) -> None:
         """Restore the session's subscriptions and BCAST tracking as soon as an engine is serving."""
-        ...
-
-    def publish_from_replica(
-        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
-        """Run a PUBLISH that a replica has received, by sending the message to all shards. The user's
-        permission is checked first. `words` holds the command's arguments. `on_done` receives the reply,
-        unless the engine is lost."""
         ...
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
@@ -189,17 +265,6 @@ class SessionHost(Protocol):
         reply."""
         ...
 
-    def wait_for_replicas(
-        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
-        """Run a client's WAIT or WAITAOF on a primary. `words` holds the command's arguments, which the
-        caller must have validated. `on_done` receives the reply."""
-        ...
-
-    def describe_user(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Answer ACL GETUSER. `on_done` receives the reply."""
-        ...
-
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """Run a client's CLIENT UNBLOCK, and pass the reply to `on_done`. The caller must ensure that the
         engine is available."""
@@ -208,10 +273,6 @@ class SessionHost(Protocol):
     def engine_client(self, session_id: int) -> int:
         """Return the engine's client ID for the session's dedicated connection, or 0 if the session has
         none."""
-        ...
-
-    def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
-        """Rewrite a SLOWLOG or COMMANDLOG reply so that its entries name the clients instead of the node."""
         ...
 
     def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None:
@@ -224,31 +285,12 @@ class SessionHost(Protocol):
 
     @property
     def may_be_busy(self) -> bool:
-        """Whether a long-running script may be blocking the engine. `ping_engine` gives a definite answer."""
-        ...
-
-    def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
-        """Send PING to the engine. `on_done` receives the reply, which is BUSY if a script blocks the
-        engine."""
-        ...
-
-    def reset_statistics(self) -> None:
-        """Reset the node's own INFO counters, for CONFIG RESETSTAT."""
+        """Whether a long-running script may be blocking the engine. `Users.ping_engine` finds out."""
         ...
 
     def facts(self) -> Mapping[str, object]:
         """Return the INFO fields that the node supplies, by name. A value replaces the engine's value, except
         that a `Plus` value is added to it."""
-        ...
-
-    def replication(self) -> Replication:
-        """Return the shard's replication state, as INFO reports it."""
-        ...
-
-    def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
-        """Wrap the recipient of a Lua script's reply, so that the script's writes are tracked. The node uses
-        this to detect scripts that write to other shards' keys. Also used for a transaction that contains a
-        script, and for FLUSHALL and FLUSHDB, which are logged with their `client`."""
         ...
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
@@ -288,29 +330,29 @@ class Authority(Protocol):
 HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SharedServerState:
     """The node-wide state and callbacks that all client sessions share, such as scripts and command
-    statistics. All fields have defaults."""
+    statistics."""
 
     scripts: Scripts = field(default_factory=lambda: Scripts(dict))
     answered: Answered = field(default_factory=Answered)
-    logs_all: Callable[[], bool] = lambda: False  # whether this primary's SLOWLOG records every command
+    logs_all: Callable[[], bool]  # whether this primary's SLOWLOG records every command
     # Returns a probe that replies `-OOM …` if the engine's memory is full, or None if there is no limit.
-    memory_check: Callable[[], HostAnswer | None] = lambda: None
+    memory_check: Callable[[], HostAnswer | None]
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None
     lane_queue: LaneQueue | None = None  # None: blocking commands open their lanes at once
-    is_unblocking: Callable[[], bool] = lambda: False  # blocking commands wait, though others are executed
+    is_unblocking: Callable[[], bool]  # blocking commands wait, though others are executed
     # Called for each command that a session parses, and that has therefore left the native path.
-    count_fallback: Callable[[Client, Command], None] = lambda client, command: None
-    review_functions: Callable[[], None] = lambda: None  # called after a transaction has changed functions
+    count_fallback: Callable[[Client, Command], None]
+    review_functions: Callable[[], None]  # called after a transaction has changed functions
     # Whether this node of a plain cluster has long been without a leader (node/clients/availability.py).
-    is_unavailable: Callable[[], bool] = lambda: False
+    is_unavailable: Callable[[], bool]
     sentinel_view: Callable[[], SentinelView] | None = None  # None: the node is not a Sentinel
     search: SearchService | None = None
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
-    is_leader: Callable[[], bool] = lambda: False  # in Raft, whether or not the engine serves
+    is_leader: Callable[[], bool]  # in Raft, whether or not the engine serves
     check_for_pause: Callable[[], None] | None = None  # see node/clients/pause_detector.py

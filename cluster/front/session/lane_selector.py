@@ -148,7 +148,7 @@ class LaneSelector:
             return self._host.shared_lane(route, client.protocol, client.user, client.database)
         if self.dedicated is None or self.dedicated.closed or self._route is not route:
             self.close_dedicated()
-            self.dedicated = self._host.open_own_lane(client, route, self.on_dedicated_lost, client)
+            self.dedicated = self._host.lanes.open_own(client, route, self.on_dedicated_lost, client)
             self._route, self._opened_us = route, self._host.now_us()
             for raw in filter(None, [*self._tracking.commands, self.no_touch]):
                 self.dedicated.submit(ReplyTo(self._on_setting_restored, client), raw)
@@ -157,7 +157,7 @@ class LaneSelector:
     def adopt(self, open_lane: Callable[[Callable[[], None], Blocking | None], ClientLane]) -> None:
         """Take over a connection to the local primary engine as the dedicated lane.
 
-        `open_lane(on_lost, pushes_to)` wraps the connection, like `SessionHost.open_own_lane`.
+        `open_lane(on_lost, pushes_to)` wraps the connection, like `LanePool.open_own`.
         """
         self.close_dedicated()
         self.dedicated = open_lane(self.on_dedicated_lost, self._client)
@@ -204,7 +204,7 @@ class LaneSelector:
         client, login = self._client, None
         if self.is_at_leader:
             login = client.credentials
-        elif client.user and (name := self._host.engine_user(client.user)) is not None:
+        elif client.user and (name := self._host.users.engine_user(client.user)) is not None:
             login = name.encode(), b""
         if self.dedicated is not None and self._has_watched_keys and login is not None:
             self.dedicated.log_in(*login)

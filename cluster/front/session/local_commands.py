@@ -11,12 +11,16 @@ from typing import Final, Protocol
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
-from azimuth.cluster.front.commands.info import Replication
 from azimuth.cluster.front.commands.sentinel import answer as answer_sentinel
 from azimuth.cluster.front.commands.wait import replica_error, wanted
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.users import DEFAULT, known_users
-from azimuth.cluster.front.protocol.command_table import as_error_text, unknown_command
+from azimuth.cluster.front.protocol.command_table import (
+    CommandSpec,
+    CommandTable,
+    as_error_text,
+    unknown_command,
+)
 from azimuth.cluster.front.protocol.resp import (
     OK,
     encode_array,
@@ -26,7 +30,7 @@ from azimuth.cluster.front.protocol.resp import (
     strict_integer,
 )
 from azimuth.cluster.front.session.client_command import ClientsView, checked_name, client
-from azimuth.cluster.front.session.host import SharedServerState
+from azimuth.cluster.front.session.host import ReplicaOffsets, SharedServerState, Users
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.shard.acl import User
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -44,6 +48,18 @@ class WrongPass(ReplyError):
     code = "WRONGPASS"
 
 
+class PsyncService(Protocol):
+    """The node's service for clients that read the replication stream (node/psync/server.py)."""
+
+    def configure(self, session: Session, args: list[bytes]) -> bytes:
+        """Answer REPLCONF."""
+        ...
+
+    def start(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+        """Handle PSYNC or SYNC, whose reply is sent later. Raises ReplyError if the request is refused."""
+        ...
+
+
 class NodeView(ClientsView, Protocol):
     """The node's interface for the commands that it answers without the engine, such as AUTH, HELLO and
     CLUSTER."""
@@ -55,19 +71,18 @@ class NodeView(ClientsView, Protocol):
 
     shard_map: ShardMap
     server_state: SharedServerState
+    table: CommandTable | None
 
-    def log_in(self, name: str, password: bytes) -> bool:
-        """Return whether the cluster admits this user with this password."""
-        ...
+    @property
+    def users(self) -> Users: ...
+    @property
+    def replicas(self) -> ReplicaOffsets: ...
+    @property
+    def psync(self) -> PsyncService: ...
 
     @property
     def may_lack_users(self) -> bool:
         """Whether the node may not know all users yet, because it is still catching up with the Raft log."""
-        ...
-
-    def by_token(self, name: str) -> bool:
-        """Return whether the user logs in with a temporary token instead of a password
-        (runtime/security/iam.py)."""
         ...
 
     @property
@@ -78,13 +93,6 @@ class NodeView(ClientsView, Protocol):
     @property
     def is_primary(self) -> bool: ...
     def monitor(self, session: Session) -> None: ...
-    def configure_follower(self, session: Session, args: list[bytes]) -> bytes:
-        """Answer REPLCONF."""
-        ...
-
-    def start_follower(self, session: Session, args: list[bytes]) -> None:
-        """Handle PSYNC or SYNC, whose reply is sent later. Raises ReplyError if the request is refused."""
-        ...
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         """Handle AZIMUTH.CLIENT, the handshake of a node that forwards a client's commands to this node. The
@@ -94,13 +102,8 @@ class NodeView(ClientsView, Protocol):
 
     @property
     def engine_version(self) -> str: ...
-    def replication(self) -> Replication: ...
     def note_refused(self, session: Session, name: str) -> None:
         """Record a failed login for ACL LOG."""
-        ...
-
-    def replicas_with_all(self) -> int:
-        """Return the number of replicas that have all the data that this node has committed."""
         ...
 
 
@@ -163,12 +166,12 @@ def _raise_if_users_unknown(view: NodeView) -> None:
 
 
 def _log_in(session: Session, name: str, password: bytes, view: NodeView) -> None:
-    if not view.log_in(name, password):
+    if not view.users.log_in(name, password):
         view.note_refused(session, name)
         _raise_if_users_unknown(view)
         raise WrongPass("invalid username-password pair or user is disabled.")
     session.log_in(name, None if view.cluster_enabled else (name.encode(), password))
-    session.login_ends_us = view.now_us() + LOGIN_US if view.by_token(name) else 0
+    session.login_ends_us = view.now_us() + LOGIN_US if view.users.by_token(name) else 0
 
 
 def introduction(session: Session, args: list[bytes], view: NodeView) -> bytes:
@@ -230,11 +233,12 @@ def monitor(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def replconf(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    return view.configure_follower(session, args)
+    return view.psync.configure(session, args)
 
 
 def sync(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    view.start_follower(session, args)
+    assert view.table is not None, "the command was looked up"
+    view.psync.start(session, view.table.lookup(args), args)
     return b""
 
 
@@ -244,7 +248,7 @@ def reset(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 
 def role(session: Session, args: list[bytes], view: NodeView) -> bytes:
-    replication = view.replication()
+    replication = view.replicas.replication()
     offset = encode_integer(replication.offset)
     if view.is_primary:
         replicas = [
@@ -263,7 +267,7 @@ def wait(session: Session, args: list[bytes], view: NodeView) -> bytes:
     """Answer WAIT or WAITAOF inside a transaction, where they return at once."""
     if not view.is_primary:
         raise replica_error(args)
-    return wanted(args).reply(view.replicas_with_all(), here=True)
+    return wanted(args).reply(view.replicas.with_all(), here=True)
 
 
 def readonly(session: Session, args: list[bytes], view: NodeView) -> bytes:

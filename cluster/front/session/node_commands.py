@@ -60,7 +60,7 @@ class NodeCommands:
         """
         user = self._client.user
         # The engine's ACL does not know SENTINEL. Every user may run it, because it only shows addresses.
-        allowed = "no_auth" in spec.flags or spec.name == "sentinel" or self._host.may(user, spec)
+        allowed = "no_auth" in spec.flags or spec.name == "sentinel" or self._host.users.may(user, spec)
         if allowed is None:
             self._pipeline.wait_for_primary(command)
         elif not allowed:
@@ -98,7 +98,7 @@ class NodeCommands:
         try:
             return self._answer(spec, command.args)
         except ReplyError as error:
-            self._host.errors[error.code] += 1
+            self._host.info.errors[error.code] += 1
             return error.resp()
 
     def close_after_reply(self) -> None:
@@ -129,7 +129,7 @@ class NodeCommands:
             return
         if route is not Route.PRIMARY:
             raise replica_error(command.args)
-        self._pipeline.ask_host(command, self._host.wait_for_replicas)
+        self._pipeline.ask_host(command, self._host.replicas.wait_for)
         self._pipeline.replies.blocking = BlockingCommand(command, waits_for_others=True)
 
     def _maybe_ping_engine(self, command: Command, spec: CommandSpec) -> bool:
@@ -147,7 +147,7 @@ class NodeCommands:
         if host.may_be_busy and len(command.args) <= 2:
             pong = encode_bulk(command.args[1]) if command.args[1:] else b"+PONG\r\n"
             self._pipeline.ask_host(
-                command, host.ping_engine, on_reply=lambda reply: reply if is_busy(reply) else pong
+                command, host.users.ping_engine, on_reply=lambda reply: reply if is_busy(reply) else pong
             )
         elif host.server_state.logs_all() or (self._tracking.gets_invalidations and lanes.is_at_primary):
             self._sender.send(command, spec, dedicated=lanes.has_settings)

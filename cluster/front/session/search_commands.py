@@ -51,7 +51,7 @@ class SearchCommands:
             return False
         if host.blocks_writes_to_any_key or host.route(None, write=True, readonly=False) is not Route.PRIMARY:
             return False
-        is_allowed = host.may(self._client.user, spec)
+        is_allowed = host.users.may(self._client.user, spec)
         if is_allowed is None:
             self._pipeline.wait_for_primary(command)
         elif is_allowed:

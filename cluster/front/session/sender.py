@@ -62,7 +62,7 @@ class Sender:
             if spec.name != "publish":
                 raise
             # A replica's engine would reach only its own subscribers.
-            self._pipeline.ask_host(command, host.publish_from_replica, Effect.WRITE)
+            self._pipeline.ask_host(command, host.cross_shard.publish_from_replica, Effect.WRITE)
             return False
         if route is Route.WAIT:
             may_be_read = spec.name == "fcall" and not self._tracking.caching
@@ -124,7 +124,7 @@ class Sender:
             return ShowsNoData(self._client)
         receiver = self._client if rewrite is None else Rewritten(self._client, rewrite)
         is_tracked = spec.name in command_sets.CHANGES_ANY
-        return self._host.script_receiver(receiver, self._client) if is_tracked else receiver
+        return self._host.cross_shard.script_receiver(receiver, self._client) if is_tracked else receiver
 
     # -- forwarding to the leader (front/engine/forwarding.py) --------------------------------------------
 
@@ -173,7 +173,7 @@ class Sender:
         number = strict_integer(command.args[redirect_at(command.args) + 1])
         if number is None:
             raise Err("value is not an integer or out of range")
-        listener = self._host.find_client(number)
+        listener = self._host.sessions.get(number)
         if listener is None:
             raise Err("The client ID you want redirect to does not exist")
         if tracking.relay is not None and tracking.relay.is_open:
@@ -221,7 +221,7 @@ class Sender:
         an error of a failover.
         """
         text = None if spec.name == "script" else text_in(command, spec)
-        if text is not None and self._host.may(self._client.user, spec):
+        if text is not None and self._host.users.may(self._client.user, spec):
             self._cache_script(text, is_loaded=False, is_forwarded=is_forwarded)
 
     def cache_when_loaded(self, command: Command, rewrite: Rewrite | None, *, is_forwarded: bool) -> Rewrite:

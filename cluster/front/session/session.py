@@ -43,15 +43,22 @@ from azimuth.cluster.types import Offset, Slot
 READ_RETRIES_MAX: Final = 2
 
 
+class SessionBudget(Protocol):
+    """The node's limit on the memory of all sessions (node/clients/memory_budget.py)."""
+
+    def on_growth(self, session: "Session") -> None:
+        """Measure a session that may hold more memory than before."""
+        ...
+
+
 class AnsweringHost(SessionHost, Protocol):
     def answer(self, session: "Session", spec: CommandSpec, args: list[bytes]) -> bytes:
         """Return the reply to a command that the node answers without the engine, such as PING or CLUSTER
         SLOTS. Raises ReplyError if the command fails."""
         ...
 
-    def on_memory_growth(self, session: "Session") -> None:
-        """Measure a session that may hold more memory than before."""
-        ...
+    @property
+    def memory_budget(self) -> SessionBudget: ...
 
 
 class Session:
@@ -72,7 +79,7 @@ class Session:
         self.address = address
         self.since_us = host.now_us()
         self.closed = False
-        self.user = host.first_user()  # "" until the client has logged in
+        self.user = host.users.first_user()  # "" until the client has logged in
         self.credentials: tuple[bytes, bytes] | None = None  # for logging in at the leader
         self.login_ends_us = 0  # when a token login expires; 0: never
         self.name = b""  # CLIENT SETNAME
@@ -80,7 +87,7 @@ class Session:
         self.protocol = 2
         self.database = 0
         self.readonly = False
-        self.is_follower = False  # it has sent PSYNC or SYNC
+        self.is_psync_client = False  # it has sent PSYNC or SYNC
         self.capabilities = ""  # CLIENT CAPA
         self.accepts_indoubt = False  # the client accepts the error INDOUBT even in a plain cluster
         self.no_evict = False  # only reported: the memory budget applies to every client
@@ -92,7 +99,7 @@ class Session:
         self._has_sent_farewell = False
         self._read_retries = 0  # since the last reply
 
-        self.memory = MemoryMeter(partial(host.on_memory_growth, self))
+        self.memory = MemoryMeter(partial(host.memory_budget.on_growth, self))
         self.output = Output(transport, self.memory)
         self.input = CommandQueue(transport, command_bytes_max, is_logged_in=bool(self.user))
         self.replies = ReplyQueue(self, self.output)
@@ -171,9 +178,9 @@ class Session:
 
     @property
     def awaits_output(self) -> bool:
-        """Whether the client is waiting for output rather than idle: it is subscribed, blocked, a follower,
-        or waits for a primary."""
-        is_blocked = self.is_blocked or self.native.status.blocked or self.is_follower
+        """Whether the client is waiting for output rather than idle: it is subscribed, blocked, a PSYNC
+        client, or waits for a primary."""
+        is_blocked = self.is_blocked or self.native.status.blocked or self.is_psync_client
         return self.subscriber.is_subscribed or is_blocked or self.pipeline.stall is Stall.UNAVAILABLE
 
     @property
@@ -201,7 +208,7 @@ class Session:
         in_c = self.native.status
         flags = {
             "O": self._host.monitors.has(self),
-            "S": self.is_follower,
+            "S": self.is_psync_client,
             "P": self.subscriber.is_subscribed,
             "x": self.transactions.current is not None or in_c.queued >= 0,
             "b": self.is_blocked or in_c.blocked,
@@ -320,7 +327,7 @@ class Session:
         idle dedicated lane to the local engine, because the native path opens its own."""
         if self.lanes.is_at_primary:
             self.lanes.close_dedicated()
-        commands = greeting(self.protocol, self._host.engine_user(self.user), self.database)
+        commands = greeting(self.protocol, self._host.users.engine_user(self.user), self.database)
         leader, lane = self.leader, self.lanes.dedicated if self.lanes.is_at_leader else None
         forwards = leader is not None and leader.reached and lane is not None and not lane.busy
         is_restricted = self.subscriber.is_restricted
@@ -569,7 +576,7 @@ class Session:
         self.subscriber.close()
         self._host.monitors.remove(self)
         self.transactions.forget()
-        self.log_in(self._host.first_user())
+        self.log_in(self._host.users.first_user())
         self.tracking.reset()
         self.lanes.no_touch = b""
         self.lanes.close_dedicated()

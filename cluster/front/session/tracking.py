@@ -89,7 +89,7 @@ class Tracking:
         if self.relay is not None:
             self.relay.deliver(_INVALIDATE_ALL, 0)
         elif self._forwarded_target is not None:
-            target = self._host.find_client(self._forwarded_target)  # None if it uses another node
+            target = self._host.sessions.get(self._forwarded_target)  # None if it uses another node
             if target is not None and not target.closed:
                 target.send_invalidation(_INVALIDATE_ALL)
         elif self.gets_invalidations and not self._client.closed:
@@ -128,7 +128,7 @@ class Tracking:
                 self.end_redirection()
                 on_done(reply)
 
-        relay.lane = self._host.open_relay(route, relay, on_lost)
+        relay.lane = self._host.lanes.open_relay(route, relay, on_lost)
         relay.lane.submit(ReplyTo(on_client_id, self._client), _CLIENT_ID)
 
     def end_redirection(self) -> None:

@@ -187,7 +187,7 @@ class TransactionCommands:
         """Add a command to the open transaction, or hold it. Raises ReplyError if the command is rejected."""
         host, name = self._host, spec.full_name
         if spec.name in ("auth", "hello") and any(
-            host.by_token(word.decode("utf-8", "replace")) for word in command.args[1:-1]
+            host.users.by_token(word.decode("utf-8", "replace")) for word in command.args[1:-1]
         ):
             raise Err("tokens are not accepted inside MULTI")
         transaction.changes_state |= name in STATE_COMMANDS
@@ -216,10 +216,10 @@ class TransactionCommands:
         checks_memory = "denyoom" in spec.flags and not self._pipeline.commands.buffered
         probe = host.server_state.memory_check() if checks_memory else None
         if probe is None and host.may_be_busy and "allow_busy" not in spec.flags:
-            probe = host.ping_engine
+            probe = host.users.ping_engine
         on_probe_reply = transaction.on_probe_reply
         if name in PUBSUB and rules and authority is not None:  # the permission depends on the channels
-            if host.may(self._client.user, spec) is None:  # the engine may not have the current users
+            if host.users.may(self._client.user, spec) is None:  # the engine may not have the current users
                 self._pipeline.wait_for_primary(command)
                 return
             probe, on_probe_reply = authority.check_subscription, transaction.on_permission_reply
@@ -357,7 +357,7 @@ class TransactionCommands:
         queued = Queued()
         receiver = AfterExec(Rewritten(receiver, rewrites, queued), deferred, deferred_replies)
         if (transaction.has_script or transaction.changes_any) and is_local:
-            receiver = self._host.script_receiver(receiver, self._client)
+            receiver = self._host.cross_shard.script_receiver(receiver, self._client)
         block = b"".join([caching, _MULTI, *commands, _EXEC])
         lane.submit_block(receiver, block, len(commands) + 1 + bool(caching), queued)
         self.forget()  # the engine's EXEC unwatches the keys
@@ -433,7 +433,7 @@ class TransactionCommands:
         elif spec.disposition is Disposition.PUBSUB:
             self._subscriber.execute_in_transaction(command, on_done)
         elif spec.full_name == "acl|getuser":
-            self._host.describe_user(self._client, command.args, on_done)
+            self._host.users.describe(self._client, command.args, on_done)
         else:
             self._scan_slots(command.args, on_done)
 
@@ -460,7 +460,7 @@ class TransactionCommands:
         aborted = ExecAbort(_PREVIOUS_ERRORS).resp()
         self._pipeline.ask_host(
             command,
-            self._host.ping_engine,
+            self._host.users.ping_engine,
             on_reply=lambda reply: ABORTED + reply[1:] if is_busy(reply) else aborted,
         )
 

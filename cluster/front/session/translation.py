@@ -32,7 +32,7 @@ def translated(
         raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
         rewrite = partial(cursors.for_client, mark=host.engine_mark)
     elif name in slow_log.LOGS:
-        raw, rewrite = slow_log.for_engine(args), partial(host.rewrite_slow_log, args=args)
+        raw, rewrite = slow_log.for_engine(args), partial(host.lanes.slow_clients.rewrite, args=args)
     elif name == "restore":
         rewrite = restore.error_rewrite(args)
     elif name == "ping":
@@ -90,7 +90,9 @@ def _probes(args: list[bytes], spec: CommandSpec, table: CommandTable) -> list[b
 
 
 def _info(host: SessionHost, server_state: SharedServerState, reply: bytes) -> bytes:
-    reply = info.as_node(reply, host.replication(), host.facts(), host.errors, server_state.answered)
+    reply = info.as_node(
+        reply, host.replicas.replication(), host.facts(), host.info.errors, server_state.answered
+    )
     return reply if server_state.sentinel_view is None else change_text(reply, _with_redis_mode)
 
 
@@ -124,5 +126,5 @@ def at_this_port(host: SessionHost, reply: bytes) -> bytes:
 def _reset(host: SessionHost, reply: bytes) -> bytes:
     """Reset the node's statistics if the engine accepted CONFIG RESETSTAT. Returns the reply."""
     if reply == OK:
-        host.reset_statistics()
+        host.info.reset()
     return reply

@@ -12,10 +12,12 @@ from typing import Final
 from azimuth.cluster.node.archive.completeness import CompletenessLog
 from azimuth.cluster.node.archive.session import ArchiveSetup, ArchiveWorker, NodeParts, Session
 from azimuth.cluster.node.archive.time_marker import Execute, TimeMarker
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.archive.marks import MarkKind
 from azimuth.cluster.shard.archive.writer import ArchivePolicy, Progress
 from azimuth.cluster.shard.log_reader import LogReader
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 from azimuth.cluster.types import Offset, Term
 
@@ -24,7 +26,7 @@ HURRY_US: Final = 2_000_000
 HURRIED_RETRY_US: Final = 500_000
 
 
-class Archiver:
+class Archiver(Part):
     """A node's archiving: its settings, its time marks, its current session and its health."""
 
     def __init__(self, node: NodeParts, execute: Execute) -> None:
@@ -66,7 +68,7 @@ class Archiver:
         elif self._context.is_primary:
             self._start(setup)
 
-    def on_serving_changed(self) -> None:
+    def on_serving_changed(self, serving: Serving) -> None:
         if not self._context.is_primary:
             self.stop()
             self.marker.forget()  # a snapshot may have replaced the data
@@ -78,6 +80,9 @@ class Archiver:
         self._worker, self._started_us = setup.open_worker(), self._now_us()
         self._backoff_us = 0
         self._set_timer(self._worker)
+
+    def on_stop(self) -> None:
+        self.stop()
 
     def stop(self) -> None:
         """Stop archiving until this node is promoted or configured again."""

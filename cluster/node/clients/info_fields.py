@@ -10,8 +10,8 @@ from azimuth.cluster.front.commands.client_pause import Pause
 from azimuth.cluster.front.commands.cluster import ClusterView
 from azimuth.cluster.front.commands.info import Answered, Counters, Rates
 from azimuth.cluster.front.engine.fallbacks import Fallbacks
-from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.context import NodeContext
 
@@ -42,22 +42,20 @@ class Facts:
         context: NodeContext,
         sessions: Mapping[int, Session],
         pause: Pause,
-        commands_seen: Callable[[], int],
+        lanes: Lanes,
         memory_budget: MemoryBudget,
-        *,
-        plain: bool,
+        process_facts: Callable[[], Mapping[str, object]],
     ) -> None:
         self.totals = Totals()
         self.errors = Counter[str]()  # the front's error replies, by prefix
         self.answered = Answered()
         self.fallbacks = Fallbacks()
-        self.native_commands: Callable[[], int] = lambda: 0  # set if there is a native path
-        self.of_process: Callable[[], Mapping[str, object]] = dict  # set by the shell
+        self._process_facts = process_facts
         self._sessions = sessions
         self._pause = pause
         self._memory_budget = memory_budget
-        self._commands_seen = commands_seen
-        self._cluster_enabled = not plain
+        self._lanes = lanes
+        self._cluster_enabled = context.cluster_enabled
         self._context = context
         self._since_us = context.host.now_us()
         self._rates = Rates(self._since_us)
@@ -70,6 +68,15 @@ class Facts:
         self._native_at_reset = Counter(self._native_totals())
         self.errors.clear()
         self.answered.reset()
+
+    def commands_seen(self) -> int:
+        """Return the number of client commands since startup, including those of closed connections."""
+        parsed = sum(one.input.parsed for one in self._sessions.values())
+        return self.totals.commands_of_closed + parsed + self._native_commands()
+
+    def _native_commands(self) -> int:
+        native_path = self._lanes.native_path
+        return 0 if native_path is None else native_path.core.counters()[0]
 
     def place(self) -> dict[str, object]:
         """Return the INFO fields that never change."""
@@ -101,7 +108,7 @@ class Facts:
             "bind": spec.client_listener[0],
             "client-query-buffer-limit": str(1 << 30),  # Valkey's default; `command_bytes_max` is lower
             "cluster-enabled": "yes" if self._cluster_enabled else "no",
-            "databases": str(1 if self._cluster_enabled else PLAIN_DATABASES),
+            "databases": str(self._context.databases),
             "maxclients": str(settings.sessions_max),
             "maxmemory-clients": str(settings.client_memory_bytes_max),
             "port": str(spec.client_listener[1]),
@@ -118,7 +125,7 @@ class Facts:
         special = [one.flags for one in sessions if not one.is_ordinary]
         usages = [session.usage() for session in sessions]
         unsent = (one.output.send_progress().unsent for one in sessions if one.output.is_backpressured)
-        commands = self._commands_seen()
+        commands = self.commands_seen()
         bytes_in = totals.bytes_in_of_closed + sum(usage.bytes_in for usage in usages)
         bytes_out = totals.bytes_out_of_closed + sum(usage.bytes_out for usage in usages)
         uptime_s = (now_us - self._since_us) // 1_000_000
@@ -152,7 +159,7 @@ class Facts:
             "client_output_buffer_limit_disconnections": totals.overflowed,
             "evicted_clients": self._memory_budget.evicted,
             "mem_clients_normal": self._memory_budget.held_bytes,
-            **self.of_process(),
+            **self._process_facts(),
         }
         if self._cluster_enabled and context.topology.find(spec.id) is not None:
             facts["cluster_connections"] = 2 * len(context.peers)  # Valkey's estimate
@@ -160,7 +167,7 @@ class Facts:
         return self._counters.since_reset(facts) | self._native_fields()
 
     def _native_totals(self) -> dict[str, int]:
-        return {"commands": self.native_commands(), **self.fallbacks.counters()}
+        return {"commands": self._native_commands(), **self.fallbacks.counters()}
 
     def _native_fields(self) -> dict[str, object]:
         """Return the INFO fields that show how many commands since the last CONFIG RESETSTAT have left the

@@ -38,16 +38,18 @@ class Lanes:
         turns: Turns,
         on_lost: Callable[[], None],
         slow_clients: SlowClients,
+        passing: Passing | None,
     ) -> None:
         """Create the pool of client connections to the engine. `on_lost` is called if the engine closes a
-        shared connection, which indicates an engine failure."""
+        shared connection, which indicates an engine failure. `passing` is None if Redis cluster mode is
+        enabled."""
         self._context = context
         self._sessions = sessions
         self._turns = turns
         self._on_lost = on_lost
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
         self._role_refused: list[ClientLane] = []  # shared or dedicated lanes that must retry a refused ROLE
-        self.passing: Passing | None = None
+        self.passing = passing
         self.slow_clients = slow_clients
         self._engine_links = 0  # an upper bound on the engine connections that serve clients
         # The number of sessions when the limit was found to be reached, during this iteration of the loop

@@ -17,30 +17,35 @@ from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.engine.barrier import Carries, Settling
 from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
 from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarding import Connect, parse_introduction
+from azimuth.cluster.front.engine.forwarding import parse_introduction
 from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_core import ClientState, NativeRoute, NativeScript, Policy
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
+from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
-from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES, CommandSpec, CommandTable
-from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
-from azimuth.cluster.front.session.effect_limits import limit_effects
-from azimuth.cluster.front.session.host import HostAnswer, Route, SharedServerState, Transport
+from azimuth.cluster.front.session.host import (
+    Authority,
+    HostAnswer,
+    Route,
+    SearchService,
+    SharedServerState,
+    Transport,
+)
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.clients.client_ids import ClientIds
 from azimuth.cluster.node.clients.fallback_reasons import fallback_reason
-from azimuth.cluster.node.clients.forwarding import Passing
 from azimuth.cluster.node.clients.info_fields import Facts
 from azimuth.cluster.node.clients.lanes import UNDONE, Lanes
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
+from azimuth.cluster.node.clients.native_host import NativeHost
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
 from azimuth.cluster.node.clients.replica_offsets import Replicas
 from azimuth.cluster.node.clients.sentinel import Sentinel
@@ -49,14 +54,13 @@ from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
-from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
-from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import number_of
-from azimuth.cluster.types import Offset, Slot
+from azimuth.cluster.types import Slot
 
 SILENT_US = 100_000  # an engine that is silent this long may be running a long script
 # Limit on uncommitted replies and effects. Above it, new commands wait.
@@ -69,114 +73,99 @@ UNBLOCK_BYTES_PER_SESSION = 2048
 INFO_BYTES_PER_SESSION = 512
 
 
-class Clients:
+class Clients(Part):
     """The manager of a node's client sessions, responsible for routing their commands. It also exposes node
     state to the sessions (`SessionHost`) and to the commands that the node answers itself (`NodeView`)."""
 
-    def __init__(self, context: NodeContext, connect: Connect | None = None) -> None:
-        """Set up client handling. `connect` opens a connection to another node's client port, to forward
-        commands to the leader. It is None if Redis cluster mode is enabled."""
+    def __init__(
+        self,
+        context: NodeContext,
+        *,
+        sessions: dict[int, Session],
+        turns: Turns,
+        lanes: Lanes,
+        tokens: NodeTokens,
+        parameters: Parameters,
+        cross_shard: CrossShardEffects,
+        authority: Authority,
+        search: SearchService,
+        psync: PsyncServer,
+        process_facts: Callable[[], Mapping[str, object]],
+    ) -> None:
+        """Set up client handling. This object adds and removes the entries of `sessions`, which other parts
+        only read. `process_facts` returns the INFO fields about the node's process."""
         self._context = context
         self.node_id = context.node_id
         self.shard_map = context.shard_map
+        self.cluster_enabled = context.cluster_enabled
+        self.users = users = context.users
+        self.now_us = context.host.now_us
+        self.sessions = sessions
+        self.turns = turns
+        self.lanes = lanes
+        self.passing = passing = lanes.passing
+        self.tokens = tokens
+        self.parameters = parameters
+        self.cross_shard = cross_shard
+        self.psync = psync
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
-        self.write_refusal = ""  # set while the shard follows another server (node/migration/manager.py)
-        self.sessions: dict[int, Session] = {}
-        self.turns = Turns(context.host.call_soon)
-        slow_clients = SlowClients(lambda: self.parameters.values)
-        self.lanes = Lanes(context, self.sessions, self.turns, self.lose_lanes, slow_clients)
-        self.tokens = NodeTokens(
-            context.settings.node_token,
-            context.topology.cluster_id,
-            lambda: context.features.known_to_lack(context.peers, Feature.NODE_TOKEN),
-        )
-        self.passing = None if connect is None else Passing(context, self.sessions, connect, self.tokens)
-        self.lanes.passing = self.passing
-        self.rewrite_slow_log, self.on_slow = slow_clients.rewrite, slow_clients.note
-        self.cross_shard = CrossShardEffects(context, self.lanes, self.sessions, self.keys_of)
-        self.now_us = context.host.now_us
-        self.followers = PsyncServer(context, self.lanes, self.databases)
-        self._replicas = Replicas(context, partial(self.followers.info, of_all_members=connect is not None))
-        self.replication, self.replicas_with_all = self._replicas.replication, self._replicas.with_all
-        self.wait_for_replicas = self._replicas.wait_for
-        users = context.users
-        self.engine_user = users.engine_user
-        self.first_user, self.may, self.log_in = users.first_user, users.may, users.log_in
-        self.by_token = users.by_token
-        self.describe_user = partial(users.describe, context.host.call_soon)
-        self.ping_engine = users.ping_engine
-        self.open_own_lane = self.lanes.open_own
-        self.open_relay, self.find_client = self.lanes.open_relay, self.sessions.get
-        self.script_receiver = self.cross_shard.script_receiver
-        self.publish_from_replica = self.cross_shard.publish_from_replica
-        self.call_soon = context.host.call_soon
-        self.on_stray_keys = self.cross_shard.on_stray_keys
-        self.check_engine_links = self.lanes.check_engine_links
+        self.write_refusal = ""  # set during a migration from another server (node/migration/manager.py)
+        host, is_plain = context.host, not context.cluster_enabled
+        self.replicas = Replicas(context, partial(psync.info, of_all_members=is_plain))
         # The inputs from which the native path's slots were last computed
         self._native_slot_inputs: tuple[object, ...] = ()
         self._hosts: Counter[str] = Counter()  # sessions per client host
         self._refused_logins = RefusedLogins()
-        self.monitors = Monitors(lambda: self.wall_ms())
-        self.parameters = Parameters()
-        self.wall_ms: Callable[[], int] = lambda: 0  # Unix time, for display
-        node_number = None if connect is None else number_of(context.node_id)
-        self._ids = ClientIds(node_number, lambda: self.wall_ms(), self.sessions)
+        self.monitors = Monitors(context.wall_ms)
+        self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
         self._dismisses = False
         self._pause = Pause()
+        self._client_pause = ClientPause(users.engine)
         self.memory_budget = MemoryBudget(
-            context.settings.client_memory_bytes_max, self.call_soon, context.log
+            context.settings.client_memory_bytes_max, host.call_soon, context.log
         )
-        self.on_memory_growth = self.memory_budget.on_growth
-        self.pending_logins = PendingLogins(self.now_us, context.log)
-        self.info = Facts(
-            context,
-            self.sessions,
-            self._pause,
-            self.commands_seen,
-            self.memory_budget,
-            plain=connect is not None,
-        )
-        self.totals, self.errors, self.answered = self.info.totals, self.info.errors, self.info.answered
-        self.reset_statistics = self.info.reset
+        self.pending_logins = PendingLogins(host.now_us, context.log)
+        self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
         self._waiting = HeldClients(self._conditions)
-        self.retry_waiting = self._waiting.retry
         self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
         self._unblock_queue = UnblockQueue(
-            self.sessions, partial(self.lanes.shared, Route.PRIMARY, 2, None), self._on_unblocked
+            sessions, partial(lanes.shared, Route.PRIMARY, 2, None), self._on_unblocked
         )
-        self.lane_queue = LaneQueue(self.now_us, context.host.call_later)
+        self._lane_queue = LaneQueue(host.now_us, host.call_later)
         self._unsubscribed: dict[int, Client] = {}  # sessions whose subscriptions the engine has lost
-        scripts = Scripts(self.info.place, lambda: self.table, self.info.slots, plain=connect is not None)
-        self.library_editor = scripts.library_editor
-        scripts.on_translated = self._learn_native_script
-        self.client_pause = ClientPause(users.engine)
-        context.script_cache.wall_us = lambda: self.wall_ms() * 1000
+        scripts = Scripts(
+            self.info.place,
+            lambda: self.table,
+            self.info.slots,
+            plain=is_plain,
+            on_translated=self._learn_native_script,
+        )
         loader = None
         if users.engine is not None:
-            loader = ScriptLoader(context.script_cache, scripts, users.engine, self.call_soon)
-        self._availability = Availability(context, self.sessions)
+            loader = ScriptLoader(context.script_cache, scripts, users.engine, host.call_soon)
+        self._availability = Availability(context, sessions)
         self._sentinel = None
-        if connect is not None and context.settings.sentinel_master_name:
-            self._sentinel = Sentinel(context, self.sessions, self._availability.serving_leader)
-        self.search = Search(context, self)
+        if is_plain and context.settings.sentinel_master_name:
+            self._sentinel = Sentinel(context, sessions, self._availability.serving_leader)
         self.server_state = SharedServerState(
-            scripts,
-            self.answered,
-            self._logs_all,
-            self._memory_check,
-            loader,
-            self.lanes.execute_in,
-            self.lane_queue,
-            self._is_unblocking,
+            scripts=scripts,
+            answered=self.info.answered,
+            logs_all=self._logs_all,
+            memory_check=self._memory_check,
+            script_loader=loader,
+            execute_in=lanes.execute_in,
+            lane_queue=self._lane_queue,
+            is_unblocking=self._is_unblocking,
             review_functions=lambda: context.functions.review(),
             is_unavailable=self._availability.is_unavailable,
             sentinel_view=None if self._sentinel is None else self._sentinel.view,
             count_fallback=self._count_fallback,
-            search=self.search,
+            search=search,
+            authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             is_leader=lambda: context.raft.is_leader,
-            check_for_pause=None if self.passing is None else self.passing.pause_detector.check,
+            check_for_pause=None if passing is None else passing.pause_detector.check,
         )
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -187,7 +176,7 @@ class Clients:
         if self._context.roster.was_removed:
             raise ClusterDown("This node was removed from the cluster")
         if crowded := self.crowded(address.rpartition(":")[0]):
-            self.totals.sessions_refused += 1
+            self.info.totals.sessions_refused += 1
             raise Err(crowded)
         session_id, limit = self._ids.take(), self._context.settings.command_bytes_max
         try:
@@ -196,11 +185,11 @@ class Clients:
             self.server_state.client_errors.record(error, session_id, address)
             raise Err("the connection could not be set up; see the node's log") from None
         self._count_host(address, 1)
-        self.totals.sessions_opened += 1
+        self.info.totals.sessions_opened += 1
         self.sessions[session.id] = session
         self.pending_logins.on_opened(session)
         if len(self.sessions) == 1 and not self.is_primary:
-            self.call_soon(self._feed_pending_commits)
+            self._context.host.call_soon(self._feed_pending_commits)
         if self._dismisses:
             session.pipeline.dismiss()
         return session
@@ -228,27 +217,18 @@ class Clients:
 
     def close_session(self, session: Session) -> None:
         self.turns.spend(COMMAND_WORK)
-        self.totals.add_closed(session)
+        self.info.totals.add_closed(session)
         if self.passing is not None and session.input.held is not None:
             self.passing.pause_detector.on_hangup()
         session.connection_lost()
         self.memory_budget.on_closed(session)
         self.pending_logins.on_closed(session)
         self.monitors.remove(session)
-        self.followers.on_session_closed(session)
+        self.psync.on_session_closed(session)
         if self.sessions.get(session.id) is session:
             del self.sessions[session.id]
             self._count_host(session.address, -1)
         session.release_memory()
-
-    def commands_seen(self) -> int:
-        """Return the number of client commands since startup, including those of closed connections."""
-        on_native_path = 0 if self.native_path is None else self.native_path.core.counters()[0]
-        return (
-            self.totals.commands_of_closed
-            + sum(one.input.parsed for one in self.sessions.values())
-            + on_native_path
-        )
 
     def sweep(self) -> None:
         self.memory_budget.sweep()
@@ -256,7 +236,7 @@ class Clients:
         self._disconnect_legacy_introductions()
         self._follow_scripts()
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self.client_pause.tell(paused=self.is_paused)
+            self._client_pause.tell(paused=self.is_paused)
         if self.native_path is not None:
             self.native_path.sweep()
 
@@ -268,7 +248,7 @@ class Clients:
             if not session.closed:
                 call_for(session, self._sweep_session, session, timeout_s)
         if len(sessions) > SWEPT_PER_TURN_MAX:
-            self.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
+            self._context.host.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
     def _sweep_session(self, session: Session, timeout_s: int) -> None:
         session.sweep()
@@ -283,7 +263,7 @@ class Clients:
         `all_clients=True` disconnects every client. Use it when authentication is turned on or off, because
         existing connections would keep their old permissions.
         """
-        users = self._context.users
+        users = self.users
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             if all_clients or not users.may_stay(session.user):
@@ -312,13 +292,6 @@ class Clients:
         self.monitors.add(session)
         self._follow_scripts()
         self.update_native_path()
-
-    def configure_follower(self, session: Session, args: list[bytes]) -> bytes:
-        return self.followers.configure(session, args)
-
-    def start_follower(self, session: Session, args: list[bytes]) -> None:
-        assert self.table is not None, "the command was looked up"
-        self.followers.start(session, self.table.lookup(args), args)
 
     def _follow_scripts(self) -> None:
         """Select the engine that reports commands run by Lua scripts to MONITOR clients. A primary uses its
@@ -375,12 +348,8 @@ class Clients:
     # -- node state for sessions and the front's commands ----------------------------------------------------
 
     @property
-    def cluster_enabled(self) -> bool:
-        return self.passing is None
-
-    @property
     def databases(self) -> int:
-        return 1 if self.cluster_enabled else PLAIN_DATABASES
+        return self._context.databases
 
     @property
     def is_forwarding(self) -> bool:
@@ -392,7 +361,7 @@ class Clients:
 
     @property
     def access(self) -> Access:
-        return self._context.users.access
+        return self.users.access
 
     @property
     def is_primary(self) -> bool:
@@ -406,11 +375,11 @@ class Clients:
 
     def facts(self) -> Mapping[str, object]:
         self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
-        return self.info.now() | self.followers.info_fields()
+        return self.info.now() | self.psync.info_fields()
 
     def _memory_check(self) -> HostAnswer | None:
         has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"
-        return self._context.users.ask_for_memory if has_limit and not self.is_paused else None
+        return self.users.ask_for_memory if has_limit and not self.is_paused else None
 
     def _logs_all(self) -> bool:
         return self.is_primary and not self.lanes.slow_clients.slow_us()
@@ -432,14 +401,14 @@ class Clients:
 
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         lane = self.shared_lane(Route.PRIMARY if self.is_primary else Route.REPLICA, 2, session.user, 0)
-        unblock(session, lane, self.sessions, self.replicas_with_all, words, on_done)
+        unblock(session, lane, self.sessions, self.replicas.with_all, words, on_done)
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         return ask_leader_too(self.sessions[session.id], args, self)
 
     def change_functions(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         if self.write_refusal:
-            self.call_soon(partial(on_done, write_refused(self.write_refusal).resp()))
+            self._context.host.call_soon(partial(on_done, write_refused(self.write_refusal).resp()))
         else:
             self._context.functions.ask(words, on_done)
 
@@ -504,7 +473,7 @@ class Clients:
     def is_moving_blocked(self) -> bool:
         """Whether the node is still unblocking or forwarding a large number of clients that wait in commands
         such as BLPOP. That can take seconds."""
-        return self._unblock_queue.is_busy or bool(self.lane_queue)
+        return self._unblock_queue.is_busy or bool(self._lane_queue)
 
     def _is_unblocking(self) -> bool:
         """Return whether a planned failover is still interrupting the blocking commands of many clients.
@@ -559,13 +528,13 @@ class Clients:
         self._pause.holds_reads = self.holds_all or not writes_only
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
-            self.client_pause.tell(paused=self.is_paused)
+            self._client_pause.tell(paused=self.is_paused)
         self.update_native_path()
 
     def _end_pause(self) -> None:
         self._pause.until_us = 0
         if self.is_primary:
-            self.client_pause.tell(paused=False)
+            self._client_pause.tell(paused=False)
 
     def unpause_clients(self) -> None:
         self._end_pause()
@@ -581,12 +550,15 @@ class Clients:
 
     def add_waiting(self, session: Client) -> None:
         self._waiting.add(session)
-        self._context.end_quiescence()
+        self._context.host.end_quiescence()
+
+    def retry_waiting(self) -> None:
+        self._waiting.retry()
 
     def retry_soon(self) -> None:
-        self._context.host.call_soon(self.retry_waiting)
+        self._context.host.call_soon(self._waiting.retry)
 
-    def on_topology(self) -> None:
+    def retry_after_topology_change(self) -> None:
         """Retry waiting commands after a topology change, since they may wait for a shard or leader that was
         unknown."""
         if self._waiting:
@@ -597,17 +569,26 @@ class Clients:
         """Whether a client is waiting for something that is checked only on timer ticks. If so, the node must
         not skip ticks."""
         passing = self.passing is not None and self.passing.awaits_tick
-        return passing or bool(self._waiting or self.lane_queue or self._replicas.are_awaited)
+        return passing or bool(self._waiting or self._lane_queue or self.replicas.are_awaited)
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        """Close the client connections to the engine, unless the new state is PRIMARY. On a primary that
+        starts to drain, interrupt the blocking commands."""
+        if serving is not Serving.PRIMARY:
+            self._context.lose_lanes()
+        elif self._context.replica.draining_to is not None:
+            self.unblock_for_failover()
+        self.update_native_path()
 
     def on_tick(self, now_us: int) -> None:
         if self._unsubscribed:
             self._renew_subscriptions()
         if self._waiting:
             self._waiting.retry_due(now_us, may_time_out=now_us >= self._no_timeout_until_us)
-        if self.lane_queue:
+        if self._lane_queue:
             self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
-        if self._replicas.are_awaited:
-            self._replicas.poll()
+        if self.replicas.are_awaited:
+            self.replicas.poll()
         if self.passing is not None:
             self.passing.on_tick(now_us)
             self._availability.on_tick(now_us)
@@ -619,7 +600,7 @@ class Clients:
     def shared_lane(self, route: Route, protocol: int, user: str, database: int) -> ClientLane:
         """Return the shared engine connection for stateless commands of `user` in `database`. If
         authentication is off, all users share one connection."""
-        return self.lanes.shared(route, protocol, self.engine_user(user), database)
+        return self.lanes.shared(route, protocol, self.users.engine_user(user), database)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
         engine, user = self.lanes.engine_for_link(session)
@@ -627,14 +608,14 @@ class Clients:
 
     def renew_subscriptions(self, session: Client) -> None:
         self._unsubscribed[session.id] = session
-        self._context.end_quiescence()
+        self._context.host.end_quiescence()
 
     @property
     def _takes_subscriptions(self) -> bool:
         replica = self._context.replica
         if self.passing is not None and self.is_forwarding:
             return self.passing.is_open
-        serves = replica.serving in (Serving.PRIMARY, Serving.REPLICA) and self._context.users.lanes_open
+        serves = replica.serving in (Serving.PRIMARY, Serving.REPLICA) and self.users.lanes_open
         return serves and replica.engine is not None and not replica.engine.busy_reply
 
     def _renew_subscriptions(self) -> None:
@@ -648,9 +629,9 @@ class Clients:
                 call_for(session, renew, ContainedLanes(engine, session), user, session.protocol)
             session.renew_tracking()
 
-    def lose_lanes(self) -> None:
-        """Close all client connections to the local engine (lanes), and fail or discard the commands that
-        were in flight on them."""
+    def close_lanes(self) -> str:
+        """Close all client connections to the local engine (lanes). Returns the error text for
+        `fail_lost_commands`, which is "" unless a client's command has caused an engine restart."""
         context = self._context
         self.lanes.close()
         self._unblock_queue.forget()
@@ -658,10 +639,10 @@ class Clients:
         if self.native_path is not None:
             undone_from = context.replica.undone_from
             self.native_path.lose(why, None if undone_from is None else (undone_from, UNDONE))
-        context.functions.forget()
-        self.search.forget()
-        context.moves.forget(is_primary=self.is_primary)
-        self.cross_shard.forget()
+        return why
+
+    def fail_lost_commands(self, why: str) -> None:
+        """Fail or discard the client commands that were in flight when `close_lanes` was called."""
         if self.server_state.script_loader is not None:
             self.server_state.script_loader.forget()
         for session_id in sorted(self.sessions):
@@ -728,14 +709,13 @@ class Clients:
     def native_path(self) -> NativePath | None:
         return self.lanes.native_path
 
-    @native_path.setter
-    def native_path(self, native_path: NativePath | None) -> None:
+    def attach_native_path(self, make: Callable[[NativePathHost], NativePath]) -> None:
+        """Create the native path with `make`, and use it from now on. The node's shard replica must exist."""
+        native_path = make(NativeHost(self._context, self.lanes, self.cross_shard, self.memory_budget))
         self.lanes.native_path = native_path
-        if native_path is not None:
-            self._context.script_cache.on_outdated = native_path.core.forget_scripts
-            self.info.native_commands = lambda: native_path.core.counters()[0]
-            if self.passing is not None:
-                self.passing.upstreams = native_path.upstreams
+        self._context.script_cache.on_outdated.add(native_path.core.forget_scripts)
+        if self.passing is not None:
+            self.passing.upstreams = native_path.upstreams
 
     def _count_fallback(self, client: Client, command: Command) -> None:
         session = self.sessions[client.id]
@@ -745,30 +725,6 @@ class Clients:
         """Let the native path run a script from now on. Only a cached script survives a failover."""
         if self.native_path is not None and self._context.script_cache.find(script.client_digest) is not None:
             self.native_path.core.learn_script(script)
-
-    def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
-        assert isinstance(session, Session)
-        queued = state.queued
-        session.restore(
-            None
-            if queued is None
-            else [limit_effects(Command(args, encode_command(args))) for args in queued],
-            state.watched,
-            watch_lost=state.watch_lost,
-            open_lane=None
-            if connection is None
-            else partial(self.lanes.adopt, connection, state.engine_client),
-        )
-
-    def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
-        self._context.replica.on_boundary(offset, is_awaited=is_awaited)
-
-    def on_native_growth(self, session: object, held_bytes: int) -> None:
-        if isinstance(session, Session):  # a refused connection has none
-            self.memory_budget.on_native_growth(session, held_bytes)
-
-    def on_native_path_lost(self) -> None:
-        self.lanes.on_shared_lost(2)
 
     def update_native_path(self) -> None:
         """Copy this node's current state to the native path.
@@ -847,11 +803,11 @@ class Clients:
         try:
             return ANSWERS[spec.name](session, args, self)
         except ReplyError:
-            self.answered.failed[spec.full_name] += 1
+            self.info.answered.failed[spec.full_name] += 1
             raise
         finally:
             if spec.name != "azimuth.client":
-                self.answered.add(spec.full_name, self.now_us() - began_us)
+                self.info.answered.add(spec.full_name, self.now_us() - began_us)
 
     @property
     def may_lack_users(self) -> bool:
@@ -859,7 +815,7 @@ class Clients:
 
     def note_refused(self, session: Session, name: str) -> None:
         self._context.log.warning("login_refused", user=name[:NAME_CHARS_MAX], address=session.address)
-        self._refused_logins.add(name, describe(session, self), self.now_us(), self.wall_ms())
+        self._refused_logins.add(name, describe(session, self), self.now_us(), self._context.wall_ms())
 
     def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None:
         self._context.log.info("administered", what=what, by=user, address=address, **{"with": given})

@@ -20,9 +20,9 @@ class _AwaitsReplicas:
 
 
 class Replicas:
-    def __init__(self, context: NodeContext, followers: Callable[[], list[ReplicaInfo]] = list) -> None:
+    def __init__(self, context: NodeContext, psync_clients: Callable[[], list[ReplicaInfo]]) -> None:
         self._context = context
-        self._followers = followers
+        self._psync_clients = psync_clients
         self._awaiting: list[_AwaitsReplicas] = []  # pending WAIT commands
 
     @property
@@ -31,14 +31,14 @@ class Replicas:
 
     def replication(self) -> Replication:
         """Return the replication state for INFO. A replica reports its primary's address, and a primary
-        reports its responsive replicas. Both report their followers."""
+        reports its responsive replicas. Both report their PSYNC clients."""
         context = self._context
         context.refresh()
         raft, stream = context.raft, context.replica.stream
         if not self._context.is_primary or not raft.is_leader:
             leader = None if raft.leader == self._context.node_id else context.topology.find(raft.leader)
             primary = None if leader is None else leader.client_address
-            return Replication(tuple(self._followers()), primary, stream.offset)
+            return Replication(tuple(self._psync_clients()), primary, stream.offset)
         matched, filled = raft.match_indexes(), raft.waits_for_snapshot
         live = {*raft.successors(), *filled}
         return Replication(
@@ -51,7 +51,7 @@ class Replicas:
                 for node in context.shard.nodes
                 if node.id in live and not node.journal_only
             )
-            + tuple(self._followers()),
+            + tuple(self._psync_clients()),
             offset=stream.offset,
         )
 
@@ -77,7 +77,7 @@ class Replicas:
             return session.pending_request is request and not session.closed
 
         self._context.refresh()
-        self._context.end_quiescence()
+        self._context.host.end_quiescence()
         index = self._context.raft.commit_index
         self._awaiting.append(_AwaitsReplicas(how_many, index, until_us, still_asks, on_done))
         self._context.host.call_soon(self.poll)

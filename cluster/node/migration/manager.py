@@ -36,16 +36,24 @@ from azimuth.cluster.node.migration.record import Definition, Position, Record, 
 from azimuth.cluster.node.migration.scope import Scope
 from azimuth.cluster.node.migration.source_reader import SourceReader
 from azimuth.cluster.node.migration.status import MigrationRefused, MigrationStatus, SourceStatus
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.shard.replica_host import Serving
 
 POLL_US: Final = 50_000
 OnDone = Callable[[AzimuthError | None], None]
 Request = Generator[None, None, None]
 
 
-class Migration:
+class Migration(Part):
     def __init__(
-        self, context: NodeContext, clients: Clients, rng: Random, pass_effects: Callable[[bytes], None]
+        self,
+        context: NodeContext,
+        clients: Clients,
+        search: Search,
+        rng: Random,
+        pass_effects: Callable[[bytes], None],
     ) -> None:
         """Create the node's part of a migration. `pass_effects` hands the engine's effects to the log."""
         self.links: Links | None = None  # set by the runtime or the simulator
@@ -53,6 +61,7 @@ class Migration:
         self.now_us = context.host.now_us
         self._context = context
         self._clients = clients
+        self._search = search
         self._rng = rng
         self._pass_effects = pass_effects
         self._engine: Engine | None = None
@@ -485,6 +494,12 @@ class Migration:
         else:
             self._applier.on_effects(data)
 
+    def on_serving_changed(self, serving: Serving) -> None:
+        self.on_progress()
+
+    def on_stop(self) -> None:
+        self.close()
+
     def on_progress(self) -> None:
         """Handle a commit or a change of the serving state."""
         if not self._context.is_primary:
@@ -599,17 +614,17 @@ class Migration:
         self._clients.turns.expect(size)
 
     def edit_library(self, code: bytes) -> bytes:
-        edit = self._clients.library_editor()
+        edit = self._clients.server_state.scripts.library_editor()
         return code if edit is None else edit(code)
 
     def on_functions_changed(self) -> None:
         self._context.functions.review()
 
     def new_index_stamp(self) -> bytes:
-        return self._clients.search.definitions.new_stamp()
+        return self._search.definitions.new_stamp()
 
     def on_indexes_changed(self) -> None:
-        self._clients.search.definitions.review()
+        self._search.definitions.review()
 
 
 def _why_behind(status: SourceStatus) -> str:

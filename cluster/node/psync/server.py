@@ -1,6 +1,6 @@
-"""A node's followers: answers PSYNC, SYNC and REPLCONF, and sends each follower its data from a timer.
+"""A node's PSYNC server: answers PSYNC, SYNC and REPLCONF, and sends each client its data from a timer.
 
-The timer runs only while there are followers. Each run writes a limited amount for all followers together, so
+The timer runs only while there are clients. Each run writes a limited amount for all clients together, so
 that they cannot delay clients or heartbeats. The shard does nothing else for them: it does not wait for them,
 and its log stays on the native path.
 """
@@ -27,12 +27,12 @@ from azimuth.cluster.node.psync.client import (
 from azimuth.cluster.node.psync.options import Options
 from azimuth.cluster.node.psync.probes import Probes
 from azimuth.cluster.node.psync.replication_id import replication_id
-from azimuth.cluster.shard.settings import Values
-from azimuth.cluster.types import Offset
+from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.types import NodeId, Offset
 
-FOLLOWERS_MAX: Final = 100
-BUFFERED_BYTES_MAX: Final = 256 << 20  # for all followers; only large entries reach it
-TURN_BYTES: Final = 1 << 20  # written to all followers in one run of the timer
+CLIENTS_MAX: Final = 100
+BUFFERED_BYTES_MAX: Final = 256 << 20  # for all clients; only large entries reach it
+TURN_BYTES: Final = 1 << 20  # written to all clients in one run of the timer
 BUSY_POLL_US: Final = 1_000
 IDLE_POLL_US: Final = 10_000
 PROBE_US: Final = 1_000_000
@@ -41,26 +41,38 @@ KEEPALIVE_AFTER_US: Final = 1_000_000
 
 
 class PsyncServer:
-    """The followers of one node."""
+    """The PSYNC clients of one node."""
 
-    def __init__(self, context: NodeContext, lanes: Lanes, databases: int) -> None:
-        """Create the server for a cluster in which clients may use `databases` databases."""
-        self.probes = Probes(context, lanes)
-        self.settings: Callable[[], Values] = dict  # returns the cluster-wide settings
+    def __init__(
+        self,
+        context: NodeContext,
+        lanes: Lanes,
+        settings: ClusterSettings,
+        send_probe: Callable[[NodeId, bytes], None],
+    ) -> None:
+        """Create the server. `send_probe(peer, message)` sends gossip that carries a probe or its answer."""
+        self.probes = Probes(context, lanes, send_probe)
+        self._settings = settings
         self._context = context
         self._statistics = Statistics()
         self._services = Services(
-            context, lanes, self.probes, self._statistics, self._replication_id, databases, barriers={}
+            context,
+            lanes,
+            self.probes,
+            self._statistics,
+            self._replication_id,
+            context.databases,
+            barriers={},
         )
         self._options: dict[Session, Options] = {}
-        self._followers: dict[Session, PsyncClient] = {}
+        self._clients: dict[Session, PsyncClient] = {}
         self._is_polling = False
         self._offset = Offset(0)  # the committed offset, and when it last advanced
         self._offset_us = 0
 
     def _replication_id(self) -> bytes:
         context = self._context
-        return replication_id(context.topology.cluster_id, context.spec.shard, self.settings()).encode()
+        return replication_id(context.topology.cluster_id, context.spec.shard, self._settings.values).encode()
 
     # -- commands --------------------------------------------------------------------------------------------
 
@@ -68,37 +80,37 @@ class PsyncServer:
         """Answer REPLCONF. ACK and GETACK get no reply. Raises Err for an invalid option."""
         if len(args) % 2 == 0:
             raise Err("syntax error")
-        follower = self._followers.get(session)
+        client = self._clients.get(session)
         for name, value in zip(map(bytes.lower, args[1::2]), args[2::2], strict=True):
-            if name == b"ack" and follower is not None and (offset := strict_integer(value)) is not None:
-                follower.on_acknowledged(Offset(offset))
-            if name in (b"ack", b"getack") or follower is not None:
+            if name == b"ack" and client is not None and (offset := strict_integer(value)) is not None:
+                client.on_acknowledged(Offset(offset))
+            if name in (b"ack", b"getack") or client is not None:
                 return b""
             self._options.setdefault(session, Options()).set(name, value)
         return OK
 
     def start(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
-        """Make a client a follower, for PSYNC or SYNC. The reply follows later, and no other command of the
+        """Start to serve PSYNC or SYNC. The reply follows later, and no other command of the
         client is answered from now on. Raises ReplyError if the request is refused."""
-        if session in self._followers:
+        if session in self._clients:
             return
         check_visibility(self._services, session.user, spec)
         request, options = _parse_request(spec, args), self._options.get(session) or Options()
         if options.is_functions_only and not options.is_rdb_only:
             raise Err("Filtered replica must be RDB-only")
-        if len(self._followers) >= FOLLOWERS_MAX:
-            raise Err(f"max number of followers reached ({FOLLOWERS_MAX}); connect to another node")
-        session.is_follower = session.replies.mode.is_off = True
-        follower = self._followers[session] = PsyncClient(self._services, session, options, request)
-        follower.probe = self.probes.send(self._own_info(), wants_keepalive=False)
+        if len(self._clients) >= CLIENTS_MAX:
+            raise Err(f"max number of followers reached ({CLIENTS_MAX}); connect to another node")
+        session.is_psync_client = session.replies.mode.is_off = True
+        client = self._clients[session] = PsyncClient(self._services, session, options, request)
+        client.probe = self.probes.send(self._own_info(), wants_keepalive=False)
         if not self._is_polling:
             self._is_polling = True
             self._context.host.call_later(BUSY_POLL_US, self._poll)
 
     def on_session_closed(self, session: Session) -> None:
         self._options.pop(session, None)
-        if (follower := self._followers.pop(session, None)) is not None:
-            follower.close("the connection was closed")
+        if (client := self._clients.pop(session, None)) is not None:
+            client.close("the connection was closed")
 
     # -- the timer -------------------------------------------------------------------------------------------
 
@@ -108,26 +120,26 @@ class PsyncServer:
         self._context.host.call_soon(self._step)  # after the node has applied what `refresh` fetched
 
     def _step(self) -> None:
-        """Let every follower do its next piece of work, and schedule the next run."""
-        bytes_max = TURN_BYTES // max(len(self._followers), 1)
+        """Let every client do its next piece of work, and schedule the next run."""
+        bytes_max = TURN_BYTES // max(len(self._clients), 1)
         is_busy = False
-        for session, follower in list(self._followers.items()):
+        for session, client in list(self._clients.items()):
             try:
-                is_busy |= follower.step(bytes_max)
+                is_busy |= client.step(bytes_max)
             except Exception as error:
                 session.on_internal_error(error)
-                follower.close("an internal error occurred")
-            if follower.buffered_bytes > TURN_BYTES:
+                client.close("an internal error occurred")
+            if client.buffered_bytes > TURN_BYTES:
                 self._limit_memory()
-        self._followers = {key: one for key, one in self._followers.items() if one.state is not State.CLOSED}
+        self._clients = {key: one for key, one in self._clients.items() if one.state is not State.CLOSED}
         self._maybe_probe()
-        self._is_polling = bool(self._followers)
+        self._is_polling = bool(self._clients)
         if self._is_polling:
             self._context.host.call_later(BUSY_POLL_US if is_busy else IDLE_POLL_US, self._poll)
 
     def _limit_memory(self) -> None:
-        """Disconnect the followers that have waited longest, while large entries take too much memory."""
-        holders = [one for one in self._followers.values() if one.buffered_bytes > TURN_BYTES]
+        """Disconnect the clients that have waited longest, while large entries take too much memory."""
+        holders = [one for one in self._clients.values() if one.buffered_bytes > TURN_BYTES]
         holders.sort(key=lambda one: one.progress_us)
         while sum(one.buffered_bytes for one in holders) > BUFFERED_BYTES_MAX:
             holders.pop(0).close("the followers' buffers are full")
@@ -137,7 +149,7 @@ class PsyncServer:
         now_us, offset = self._context.host.now_us(), self._context.replica.stream.offset
         if offset != self._offset:
             self._offset, self._offset_us = offset, now_us
-        states = {follower.state for follower in self._followers.values()}
+        states = {client.state for client in self._clients.values()}
         interval_us = PROBE_RETRY_US if State.CONFIRMING in states else PROBE_US
         if not states or now_us - self.probes.sent_us >= interval_us:  # the last probe reports none left
             is_idle = now_us - self._offset_us >= KEEPALIVE_AFTER_US
@@ -146,11 +158,11 @@ class PsyncServer:
     # -- INFO and metrics ------------------------------------------------------------------------------------
 
     def _own_info(self) -> list[ReplicaInfo]:
-        return [follower.info() for follower in self._followers.values()]
+        return [client.info() for client in self._clients.values()]
 
     def info(self, *, of_all_members: bool) -> list[ReplicaInfo]:
-        """Describe this node's followers. With `of_all_members`, a primary adds those of its replicas."""
-        return self._own_info() + (self.probes.followers_of_peers() if of_all_members else [])
+        """Describe this node's PSYNC clients. With `of_all_members`, a primary adds those of its replicas."""
+        return self._own_info() + (self.probes.clients_of_peers() if of_all_members else [])
 
     def info_fields(self) -> dict[str, object]:
         """Return the INFO fields about syncs. The engine's own values describe its link to this node."""
@@ -177,8 +189,8 @@ class PsyncServer:
     def counters(self) -> dict[str, int]:
         """Return the counters and gauges for the node's status."""
         return {
-            "followers": len(self._followers),
-            "follower_lag_bytes": max((one.lag_bytes for one in self._followers.values()), default=0),
+            "followers": len(self._clients),
+            "follower_lag_bytes": max((one.lag_bytes for one in self._clients.values()), default=0),
             "follower_full_syncs": self._statistics.full_syncs,
             "follower_partial_syncs": self._statistics.partial_syncs,
             "follower_sent_bytes": self._statistics.sent_bytes,

@@ -2,11 +2,9 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Protocol
 
 from azimuth.cluster.errors import ClusterDown, Loading, ReplyError
 from azimuth.cluster.front.engine.lane import ReplyTo
-from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.search.plan import Words
@@ -21,29 +19,21 @@ from azimuth.cluster.types import NodeId, ShardId
 _MULTI, _EXEC = encode_command([b"MULTI"]), encode_command([b"EXEC"])
 
 
-class ClientServices(Protocol):
-    """The parts of a node's `Clients` that search uses."""
-
-    table: CommandTable | None
-    lanes: Lanes
-    turns: Turns
-    write_refusal: str
-
-    @property
-    def cluster_enabled(self) -> bool: ...
-
-
 class SearchHost:
     """The `FanOutHost`, `ShardQueriesHost` and `DefinitionsHost` of a node."""
 
     def __init__(
-        self, context: NodeContext, clients: ClientServices, receive: Callable[[NodeId, Message], None]
+        self,
+        context: NodeContext,
+        lanes: Lanes,
+        table: Callable[[], CommandTable | None],
+        receive: Callable[[NodeId, Message], None],
     ) -> None:
         """`receive` gets the messages that this node sends to itself."""
-        self._context, self._clients, self._receive = context, clients, receive
+        self._context, self._lanes, self._table, self._receive = context, lanes, table, receive
         self.now_us, self.call_later = context.host.now_us, context.host.call_later
         self.primary_of, self.served_term = context.primary_of, context.served_term
-        self.execute, self.send_functions = clients.lanes.execute, self.send
+        self.execute, self.send_functions = lanes.execute, self.send
 
     def send(self, to: NodeId, message: Message) -> None:
         if to == self._context.node_id:
@@ -52,7 +42,7 @@ class SearchHost:
             self._context.host.send(to, SearchMessage(encode(message)))
 
     def has_command(self, name: str) -> bool:
-        table = self._clients.table
+        table = self._table()
         return table is not None and name in table.specs
 
     def can_record_definitions(self) -> bool:
@@ -80,9 +70,9 @@ class SearchHost:
         return self._context.moves.blocks_writes_to_any_key
 
     def unavailable(self, text: str) -> ReplyError:
-        return ClusterDown(text) if self._clients.cluster_enabled else Loading(text)
+        return ClusterDown(text) if self._context.cluster_enabled else Loading(text)
 
     def transact(self, commands: list[Words], protocol: int, on_reply: Callable[[bytes], None]) -> None:
         block = b"".join([_MULTI, *map(encode_command, commands), _EXEC])
-        lane = self._clients.lanes.shared(Route.PRIMARY, protocol, None)
+        lane = self._lanes.shared(Route.PRIMARY, protocol, None)
         lane.submit_block(ReplyTo(on_reply), block, skipped=len(commands) + 1)

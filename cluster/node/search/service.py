@@ -22,7 +22,8 @@ from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.engine.acl_rules import selectors_that_allow
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.front.search import summaries, valkey_search
 from azimuth.cluster.front.search.aggregation import Result, plan_aggregate
@@ -46,10 +47,12 @@ from azimuth.cluster.front.search.plan import (
     reply_too_large,
 )
 from azimuth.cluster.front.search.rescan import plan_synonyms
+from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.search.definitions import DROP_ALL, ClusterDefinitions
 from azimuth.cluster.node.search.fan_out import FanOut, Gathered, Request
-from azimuth.cluster.node.search.host import ClientServices, SearchHost
+from azimuth.cluster.node.search.host import SearchHost
 from azimuth.cluster.node.search.messages import (
     DefinitionsDiffer,
     Message,
@@ -62,7 +65,6 @@ from azimuth.cluster.node.search.shard_queries import ShardQueries
 from azimuth.cluster.shard.messages import SearchMessage
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.sequencer import OnReply
-from azimuth.cluster.shard.slot_moves.manager import SlotMoves
 from azimuth.cluster.types import NodeId
 
 # A query waits this many times as long as a command waits for a primary: 4 s, which outlasts a failover and
@@ -96,12 +98,22 @@ class _Call:
     reply_bytes: int = 0  # of all shards
 
 
-class Search:
+class Search(Part):
     """A node's search service."""
 
-    def __init__(self, context: NodeContext, clients: ClientServices) -> None:
-        self._context, self._clients = context, clients
-        host = self._host = SearchHost(context, clients, self._receive)
+    def __init__(
+        self,
+        context: NodeContext,
+        lanes: Lanes,
+        turns: Turns,
+        table: Callable[[], CommandTable | None],
+        write_refusal: Callable[[], str],
+    ) -> None:
+        """Create the service. `table` returns the node's current command table, and `write_refusal` returns
+        why the primary refuses writes, or ""."""
+        self._context, self._turns = context, turns
+        self._table, self._write_refusal = table, write_refusal
+        host = self._host = SearchHost(context, lanes, table, self._receive)
         shards = [shard.id for shard in context.topology.shards]
         self.definitions = ClusterDefinitions(host, shards, context.shard.id, first_number=host.now_us())
         self._fan_out = FanOut(host)
@@ -112,18 +124,23 @@ class Search:
 
     # -- events ----------------------------------------------------------------------------------------------
 
-    def watch(self, moves: SlotMoves) -> None:
-        """Make slot moves leave room for queries between their steps, if the engine has a search module."""
-        moves.deletes_early = partial(self._host.has_command, "ft.search")
-        moves.on_step_finished = self._queries.run_held
+    def is_enabled(self) -> bool:
+        """Return whether the engine has a search module."""
+        return self._host.has_command("ft.search")
 
-    def on_tick(self) -> None:
-        """Run the periodic work. Call this about twice a second."""
+    def run_held_queries(self) -> None:
+        """Run the queries that were waiting for a step of a slot move to finish."""
+        self._queries.run_held()
+
+    def on_topology(self) -> None:
+        self.definitions.set_shards([shard.id for shard in self._context.topology.shards])
+
+    def on_slow_tick(self, now_us: int) -> None:
         self.definitions.on_tick()
         self._queries.run_held()
         self._cursors.remove_expired()
 
-    def forget(self) -> None:
+    def on_lanes_lost(self) -> None:
         """Drop the work of this node's engine, because it has stopped serving."""
         self.definitions.forget()
         self._queries.forget(has_engine_failed=self._context.raft.is_leader)
@@ -154,7 +171,7 @@ class Search:
     def authorize(self, client: Client, spec: CommandSpec) -> KeyAccess:
         """Return the keys that the client may access with a search command. Raises NoPermission if it may not
         run the command."""
-        users, table = self._context.users, self._clients.table
+        users, table = self._context.users, self._table()
         assert table is not None, "the command was looked up"
         if self._accesses_for[0] is not users.access or self._accesses_for[1] is not table:
             self._accesses, self._accesses_for = {}, (users.access, table)
@@ -279,7 +296,7 @@ class Search:
                 call.reply_bytes = sum(map(len, gathered.replies))
                 if call.reply_bytes > REPLY_BYTES_MAX:
                     raise reply_too_large()
-                self._clients.turns.expect(MERGE_COST * call.reply_bytes)
+                self._turns.expect(MERGE_COST * call.reply_bytes)
                 try:
                     reply = plan.reply_from(gathered.replies)
                 except RetryWithPlan as retry:
@@ -328,8 +345,8 @@ class Search:
 
     def _change(self, call: _Call) -> None:
         name, args = call.name, call.args
-        if self._clients.write_refusal:
-            raise write_refused(self._clients.write_refusal)
+        if refusal := self._write_refusal():
+            raise write_refused(refusal)
         if self._host.has_valkey_search():
             valkey_search.check_change(args)
         if name == "ft.create":

@@ -28,8 +28,7 @@ class LiveSettings:
         self._engine = engine
         self._iam_keys: Mapping[str, IamKey] = {}
         self._no_effect: Mapping[str, str] = {}  # the parameters that were logged as having no effect
-        node.users.checks_token = self._checks_token
-        node.clients.parameters.on_change = self._update_engine
+        node.parameters.on_change.add(self._update_engine)
         node.clients.take_parameters(complete({}))
         node.cluster_settings.observers.append(self._apply)
         self._apply()
@@ -48,7 +47,7 @@ class LiveSettings:
         if self._engine is not None:
             self._engine.set_parameters(for_engine(parameters), engine_knows=engine_knows)
 
-    def _checks_token(self, user: str, token: str) -> bool:
+    def verify_token(self, user: str, token: str) -> bool:
         return verifies(token, user, self.config.topology.name, self._iam_keys, time.time())
 
     def pending(self) -> dict[str, str]:

@@ -89,6 +89,15 @@ class SlotsHost(Protocol):
         committed."""
         ...
 
+    def deletes_early(self) -> bool:
+        """Return whether the keys of each step must be deleted at once, because a search index would show
+        them."""
+        ...
+
+    def on_step_finished(self) -> None:
+        """Notify the node that `SlotMoves.has_foreign_keys` may have become false."""
+        ...
+
     def on_route_changed(self) -> None:
         """Notify the node that the owner or availability of some slots has changed. The node then retries the
         client commands that were waiting for those slots."""
@@ -104,9 +113,6 @@ class SlotLedger:
         self.refusal = ""  # why no move to or from this shard may start
         self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
         self.emptied: frozenset[Slot] = frozenset()  # leftover slots whose keys are known to be deleted
-        # Whether the keys of each step are deleted at once, because a search index would show them.
-        self.deletes_early: Callable[[], bool] = lambda: False
-        self.on_step_finished: Callable[[], None] = lambda: None  # `has_foreign_keys` may have become false
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     def change(self, **fields: Any) -> bool:

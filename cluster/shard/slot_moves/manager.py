@@ -108,7 +108,7 @@ class SlotMoves(SlotLedger):
             if self.export is not None:
                 self.export.on_record()
             self.incoming.on_record()
-            self.on_step_finished()
+            self.host.on_step_finished()
 
     # -- slot owners --
 

@@ -366,7 +366,7 @@ class Export:
         self._proposed = False
         self.left -= self.step
         given = [self._keys.pop(slot, {}) for slot in sorted(self.step)]
-        if self._ledger.deletes_early():
+        if self._ledger.host.deletes_early():
             self._delete(self.step, [key for keys in given for key in keys])
         self._enter(Phase.TELL)
         self._until_us = self._host.now_us() + TELL_US + self._request_us
@@ -378,7 +378,7 @@ class Export:
         ledger = self._ledger
         if not keys:
             ledger.emptied |= slots & ledger.record.leftovers
-            ledger.on_step_finished()
+            ledger.host.on_step_finished()
             return
 
         def on_deleted(reply: bytes) -> None:

@@ -88,7 +88,7 @@ class Import:
                 if not self._ledger.unclaimed:
                     self._has_keys = self._has_keys and not self._is_newest(request)
                     self._answer("")
-                    self._ledger.on_step_finished()
+                    self._ledger.host.on_step_finished()
             case MoveOver():
                 self._on_over(request, request.body)
 

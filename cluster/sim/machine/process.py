@@ -34,6 +34,7 @@ from azimuth.cluster.sim.machine.process_files import ProcessFiles
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
 from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, Term
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 from azimuth.cluster.wal.writer import Written
@@ -195,7 +196,7 @@ class SimProcess:
         self._engine_delay_us = 0
         self._engine_hung_until = 0
         self._tick_us = self.sim.raft_config(machine.spec).tick_ms * 1000
-        self.before_persist: Callback = lambda: None
+        self.ticks: Ticks | None = None  # set if the node skips ticks while it is idle
         self._ticks_left = 0
         self.files = ProcessFiles(
             machine.disk, machine.keys, self.sim.config.chunk_bytes, self.point, self.when_disk_done
@@ -394,8 +395,12 @@ class SimProcess:
     def on_topology(self, topology: Topology) -> None:
         """Do nothing, because all simulated nodes can already reach each other."""
 
+    def end_quiescence(self) -> None:
+        if self.ticks is not None:
+            self.ticks.end_quiescence()
+
     def persist(self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callback) -> None:
-        self.before_persist()
+        self.end_quiescence()
         self.point("persist")
         self.watcher.on_persist(self, hard_state, entries)
         assert self.wal is not None

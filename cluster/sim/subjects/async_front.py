@@ -24,6 +24,7 @@ from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -53,7 +54,7 @@ class NodeState(Protocol):
 class AsyncFront:
     """The client sessions and command routing of a node in the asynchronously replicated comparison system.
 
-    Implements `SessionHost` and `NodeView`.
+    Implements `SessionHost` and `NodeView`, and also the services that they name, such as `Users`.
     """
 
     may_lack_users = False
@@ -67,8 +68,19 @@ class AsyncFront:
         self.is_forwarding, self.cluster_enabled = False, True  # no plain cluster
         self.engine_mark = 0  # its clients get Valkey's own cursors
         self.engine_version, self.may_be_busy = "", False  # no long-running scripts
-        self.parameters = Parameters()
-        self.server_state = SharedServerState()
+        self.parameters = Parameters(None)
+        self.users = self.lanes = self.cross_shard = self.replicas = self
+        self.info = self.psync = self.memory_budget = self
+        self.slow_clients = SlowClients()
+        self.server_state = SharedServerState(
+            logs_all=lambda: False,
+            memory_check=lambda: None,
+            is_unblocking=lambda: False,
+            count_fallback=lambda client, command: None,
+            review_functions=lambda: None,
+            is_unavailable=lambda: False,
+            is_leader=lambda: False,
+        )
         self.errors = Counter[str]()
         self.sessions: dict[int, Session] = {}
         self.monitors = Monitors(lambda: self.now_us() // 1000)
@@ -79,7 +91,7 @@ class AsyncFront:
         self.now_us = process.now_us
         self._node = node
         self._process = process
-        self.turns = Turns(process.call_soon)
+        self.turns = Turns(process.call_soon, expect=lambda size: None)
         self._lanes: dict[tuple[Route, int], ClientLane] = {}
         self._waiting: list[Client] = []
         self._session_count = 0
@@ -106,11 +118,11 @@ class AsyncFront:
     def monitor(self, session: Session) -> None:
         self.monitors.add(session)
 
-    def configure_follower(self, session: Session, args: list[bytes]) -> bytes:
-        raise Err("this subject has no outside followers")
+    def configure(self, session: Session, args: list[bytes]) -> bytes:
+        raise Err("this subject has no PSYNC clients")
 
-    def start_follower(self, session: Session, args: list[bytes]) -> None:
-        raise Err("this subject has no outside followers")
+    def start(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
+        raise Err("this subject has no PSYNC clients")
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         return False
@@ -130,7 +142,7 @@ class AsyncFront:
             for session in waiting:
                 session.retry()  # a session that must keep waiting adds itself again
 
-    def on_memory_growth(self, session: Session) -> None:
+    def on_growth(self, session: Session) -> None:
         """Do nothing, because this front has no memory budget."""
 
     def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
@@ -174,7 +186,7 @@ class AsyncFront:
             lane = self._lanes[route, protocol] = self._open_lane(route, protocol, self.lose_lanes)
         return lane
 
-    def open_own_lane(
+    def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
         return self._open_lane(route, session.protocol, on_lost)
@@ -183,7 +195,6 @@ class AsyncFront:
         assert self._node.engine is not None
         return self._node.engine, None
 
-    def find_client(self, number: int) -> None: ...
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
         raise Err("no workload redirects invalidations")
 
@@ -198,9 +209,7 @@ class AsyncFront:
     def replication(self) -> Replication:
         return Replication()
 
-    def wait_for_replicas(
-        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None:
+    def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         self._process.call_soon(lambda: on_done(encode_integer(self._node.replicas_in_step())))
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
@@ -209,9 +218,7 @@ class AsyncFront:
     def change_functions(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
-    def describe_user(
-        self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
-    ) -> None: ...
+    def describe(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None: ...
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None: ...
     def engine_client(self, session_id: int) -> int:
         return 0
@@ -221,8 +228,6 @@ class AsyncFront:
         return self.topology.node(self.node_id).host
 
     def note_refused(self, session: Session, name: str) -> None: ...
-    def rewrite_slow_log(self, reply: bytes, args: list[bytes]) -> bytes:
-        return reply
 
     def record_audit_event(self, what: str, given: list[str], user: str, address: str) -> None: ...
 
@@ -232,8 +237,8 @@ class AsyncFront:
     def facts(self) -> dict[str, object]:
         return {}
 
-    def reset_statistics(self) -> None: ...
-    def replicas_with_all(self) -> int:
+    def reset(self) -> None: ...
+    def with_all(self) -> int:
         return 0
 
     def unpause_clients(self) -> None: ...

@@ -41,11 +41,15 @@ def _runs_old_release(process: SimProcess) -> bool:
 
 class _Timer:
     def __init__(self, process: SimProcess, delay_us: int, callback: Callable[[], None]) -> None:
-        self._callback = callback
-        process.call_later(delay_us, lambda: self._callback())
+        self._callback: Callable[[], None] | None = callback
+        process.call_later(delay_us, self._fire)
+
+    def _fire(self) -> None:
+        if self._callback is not None:
+            self._callback()
 
     def cancel(self) -> None:
-        self._callback = lambda: None
+        self._callback = None
 
 
 class AzimuthNode:
@@ -106,12 +110,16 @@ class AzimuthNode:
         """
         node, tick_us = self.inner, self.inner.raft.clock.tick_us
         ticks = Ticks(node, tick_us, process.now_us, partial(_Timer, process))
-        node.end_quiescence = process.before_persist = ticks.end_quiescence
+        process.ticks = ticks
         on_messages = node.on_peer_messages
 
+        has_begun = False
+
         def begin() -> None:
-            self.on_tick = lambda: None
-            ticks.tick()
+            nonlocal has_begun
+            if not has_begun:
+                has_begun = True
+                ticks.tick()
 
         def receive_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
             ticks.before_message()

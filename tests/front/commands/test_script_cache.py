@@ -19,7 +19,7 @@ def copy(source: ScriptCache, target: ScriptCache) -> None:
 
 
 def test_eval_evicts_neither_loaded_scripts_nor_scripts_in_use() -> None:
-    cache = ScriptCache()
+    cache = ScriptCache(lambda: 0)
     cache.add(b"loaded", is_loaded=True)
     cache.add(b"loaded", is_loaded=False)
     cache.add(b"used", is_loaded=False)
@@ -32,7 +32,7 @@ def test_eval_evicts_neither_loaded_scripts_nor_scripts_in_use() -> None:
 
 
 def test_count_and_bytes_of_loaded_scripts_are_bounded() -> None:
-    cache = ScriptCache()
+    cache = ScriptCache(lambda: 0)
     for number in range(LOADED_MAX + 10):
         cache.add(b"%d" % number, is_loaded=True)
     assert len(cache) == LOADED_MAX
@@ -42,7 +42,7 @@ def test_count_and_bytes_of_loaded_scripts_are_bounded() -> None:
 
 
 def test_peer_cannot_bring_back_an_evicted_script() -> None:
-    cache, peer = ScriptCache(), ScriptCache()
+    cache, peer = ScriptCache(lambda: 0), ScriptCache(lambda: 0)
     cache.add(b"old", is_loaded=False)
     copy(cache, peer)
     for number in range(EVALUATED_MAX):
@@ -53,7 +53,7 @@ def test_peer_cannot_bring_back_an_evicted_script() -> None:
 
 
 def test_flush_keeps_a_script_that_was_sent_behind_it() -> None:
-    cache = ScriptCache()
+    cache = ScriptCache(lambda: 0)
     cache.add(b"again", is_loaded=True)
     cache.add(b"before", is_loaded=True)
     timestamp = cache.begin_flush()
@@ -63,8 +63,7 @@ def test_flush_keeps_a_script_that_was_sent_behind_it() -> None:
 
 
 def test_flush_removes_the_copy_of_a_follower_whose_clock_is_ahead() -> None:
-    leader, follower = ScriptCache(), ScriptCache()
-    follower.wall_us = lambda: 10**15
+    leader, follower = ScriptCache(lambda: 0), ScriptCache(lambda: 10**15)
     follower.add_forwarded(b"script", is_loaded=True)
     leader.add(b"script", is_loaded=True)
     leader.flush(leader.begin_flush())

@@ -1,0 +1,65 @@
+"""The adapter through which the native path calls back into the node (`NativePathHost`)."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.engine.native_core import ClientState
+from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.session.effect_limits import limit_effects
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.clients.lanes import Lanes
+from azimuth.cluster.node.clients.memory_budget import MemoryBudget
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.cross_shard import CrossShardEffects
+from azimuth.cluster.types import Offset
+
+
+class NativeHost:
+    """A node's `NativePathHost`."""
+
+    def __init__(
+        self, context: NodeContext, lanes: Lanes, cross_shard: CrossShardEffects, memory_budget: MemoryBudget
+    ) -> None:
+        self.cluster_enabled = context.cluster_enabled
+        self.now_us = context.host.now_us
+        self._context = context
+        self._lanes = lanes
+        self._cross_shard = cross_shard
+        self._memory_budget = memory_budget
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._context.host.call_soon(callback)
+
+    def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
+        self._context.replica.on_boundary(offset, is_awaited=is_awaited)
+
+    def on_native_path_lost(self) -> None:
+        self._lanes.on_shared_lost(2)
+
+    def on_slow(self, commands: list[tuple[object, bytes]]) -> None:
+        self._lanes.slow_clients.note(commands)
+
+    def on_stray_keys(self, keys: Sequence[bytes]) -> None:
+        self._cross_shard.on_stray_keys(keys)
+
+    def on_native_growth(self, session: object, held_bytes: int) -> None:
+        if isinstance(session, Session):  # a refused connection has none
+            self._memory_budget.on_native_growth(session, held_bytes)
+
+    def check_engine_links(self, is_shared: bool = False) -> None:
+        self._lanes.check_engine_links(is_shared)
+
+    def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
+        assert isinstance(session, Session)
+        queued = state.queued
+        session.restore(
+            None
+            if queued is None
+            else [limit_effects(Command(args, encode_command(args))) for args in queued],
+            state.watched,
+            watch_lost=state.watch_lost,
+            open_lane=None
+            if connection is None
+            else partial(self._lanes.adopt, connection, state.engine_client),
+        )
