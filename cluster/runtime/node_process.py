@@ -184,6 +184,8 @@ class NodeProcess:
             listen=self.spec.peer_listener,
             peers=_peers_in(self.topology, node_id),
             on_messages=self._on_peer_messages,
+            founder_id=lambda: self._history_files.founder_id,
+            check_founder=lambda peer, founder_id: self._history_files.check_member(peer, founder_id),
             log=self.log,
             identity=self._identity,
         )
@@ -214,8 +216,6 @@ class NodeProcess:
             in_thread,
             has_log=not opened.recovering,
         )
-        self.transport.founder_id = lambda: self._history_files.founder_id
-        self.transport.check_founder = self._history_files.check_member
         self.wal: Wal = opened.wal
         self.keys = opened.keys
         if self.keys is not None:
@@ -246,9 +246,9 @@ class NodeProcess:
         self._make_node(opened)
         self.layout = LayoutFile(self.data, self.config.topology, self.spec, self.log, in_thread)
         self.node.restore_members(self.layout.load())
-        self.node.roster.on_records_changed = self.layout.save
+        self.node.roster.on_records_changed.add(self.layout.save)
         self.transport.announced = self.spec.announce_host, self.spec.announce_port
-        self.transport.on_announced = self.node.on_announced
+        self.transport.on_announced.add(self.node.on_announced)
         self.transport.handshake_owner = self.node
 
     @property
@@ -346,16 +346,17 @@ class NodeProcess:
             log_handoff = LogHandoff(
                 self.node, native_path.core, self.wal, self.transport, lambda: engine.tap
             )
-            self.node.handoff_manager, native_path.on_woken = log_handoff, log_handoff.on_called
-            native_path.expect = self.node.grace.expect
-            self.transport.on_linked = log_handoff.on_linked
+            self.node.handoff_manager = log_handoff
+            native_path.on_woken.add(log_handoff.on_called)
+            native_path.before_events.add(self.node.grace.expect)
+            self.transport.on_linked.add(log_handoff.on_linked)
             if config.plain:
                 self._fronts.enable_multiplexing(native_path.upstreams, self.node.clients.tokens)
-        self.transport.on_part = lambda peer: self.node.raft.extend_election_timeout(peer)
-        self.transport.on_unlinked = lambda peer: self.node.raft.end_grace(peer)
-        self.wal.reader.before_read = self.node.grace.expect
+        self.transport.on_part.add(lambda peer: self.node.raft.extend_election_timeout(peer))
+        self.transport.on_unlinked.add(lambda peer: self.node.raft.end_grace(peer))
+        self.wal.reader.before_read.add(self.node.grace.expect)
         self._update_engine_place()
-        self.node.clients.shard_map.on_slots_moved = self._update_engine_place
+        self.node.shard_map.on_slots_moved.add(self._update_engine_place)
         self._settings_files = SettingsFiles(
             config, self._config_path, self.node.cluster_settings, self.log, self._on_config_reloaded
         )

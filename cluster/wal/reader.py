@@ -1,9 +1,7 @@
 """Read entries from the WAL that are no longer cached in memory."""
 
-from collections.abc import Callable
-
 from azimuth.cluster.raft.messages import Entry
-from azimuth.cluster.types import Index, Term
+from azimuth.cluster.types import Index, Subscribers, Term
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import (
     ENTRY_KINDS,
@@ -28,7 +26,7 @@ class WalReader:
         self._identity = identity
         self._positions = positions
         self._keys = keys
-        self.before_read: Callable[[int], None] = lambda size: None
+        self.before_read = Subscribers[[int]]()
         self._files: dict[int, tuple[File, RecordCodec]] = {}  # by segment; closed in the order of opening
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
@@ -42,7 +40,7 @@ class WalReader:
             segment, positions, end = self._positions.span(index, high, bytes_max - size)
             file, codec = self._file(segment)
             start = positions[0]
-            self.before_read(end - start)
+            self.before_read.notify(end - start)
             try:
                 data = file.read(start, end - start)
             except OSError as error:

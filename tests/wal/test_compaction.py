@@ -200,7 +200,7 @@ def test_compaction_beyond_the_snapshot_is_refused() -> None:
 
 def test_entry_larger_than_the_cache_is_cached_briefly_and_its_disk_read_is_announced() -> None:
     log, large, sizes = open_log(MemoryDisk(), cache_bytes=100), entry(1, payload=bytes(1000)), []
-    log.reader.before_read = sizes.append
+    log.reader.before_read.add(sizes.append)
     write(log, large, entry(2))
     assert log.entries(Index(1), Index(1), 0) == [large] and not sizes
     write(log, entry(3, payload=bytes(100)))

@@ -17,6 +17,7 @@ from typing import cast
 from azimuth.cluster import native
 from azimuth.cluster.runtime.net.grpc_stream import OK, UNAVAILABLE, MessageStream, Status, StreamState
 from azimuth.cluster.runtime.security.tls_layer import TlsLayer
+from azimuth.cluster.types import Subscribers
 
 QUIET_S, QUIET_TIMES = 2.0, 2
 REQUEST_BYTES_MAX = 64 << 10
@@ -47,7 +48,7 @@ class Wire(asyncio.Protocol):
         self._changed = asyncio.Event()
         self._first: list[bytes] = []  # messages received before `listen`
         self._on_message: Callable[[bytes], None] = self._first.append
-        self._on_room: Callable[[], None] = lambda: None
+        self._on_room = Subscribers[[]]()
         # All bytes received, kept until the request shows which service the caller wants.
         self._received: list[bytes] | None = None if on_arrival is None else []
         self._is_full = False  # the write buffer is above its high-water mark
@@ -57,7 +58,7 @@ class Wire(asyncio.Protocol):
         self.reclaim: Callable[[], None] | None = None
         self._handed_off: int | None = None
         self._resumes = False  # the handoff has ended, but its unread bytes are not processed yet
-        self.on_part: Callable[[], None] = lambda: None  # called when part of a large message arrives
+        self.on_part = Subscribers[[]]()  # notified when part of a large message arrives
 
     # ── public interface ────────────────────────────────────────────────────────────────────────────────────
 
@@ -103,7 +104,8 @@ class Wire(asyncio.Protocol):
     def listen(self, on_message: Callable[[bytes], None], on_room: Callable[[], None]) -> None:
         """Start delivering messages to `on_message`, beginning with those already received. `on_room` is
         called whenever backpressure ends and sending may continue."""
-        self._on_message, self._on_room = on_message, on_room
+        self._on_message = on_message
+        self._on_room.add(on_room)
         self._watch_silence()
         for message in self._first:
             on_message(message)
@@ -187,14 +189,14 @@ class Wire(asyncio.Protocol):
         for message in messages:
             self._on_message(message)
         if not messages:
-            self.on_part()
+            self.on_part.notify()
         self._write()
         if stream.ended is not None:
             self._hang_up()
         elif self._first:
             self._changed.set()
         elif was_blocked and self.has_room:
-            self._on_room()
+            self._on_room.notify()
 
     def _is_wanted(self, data: bytes, received: list[bytes]) -> bool:
         """Return whether the client has requested the gRPC method served here. Returns False while the
@@ -219,7 +221,7 @@ class Wire(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_full = False
         if self.has_room:
-            self._on_room()
+            self._on_room.notify()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end()

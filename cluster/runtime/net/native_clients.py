@@ -30,6 +30,7 @@ from azimuth.cluster.runtime.net.listener import ACCEPTED_A_ROUND, cork
 from azimuth.cluster.runtime.net.multiplexing import ThreadedUpstreams
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.valkey.connections import LaneLink
+from azimuth.cluster.types import Subscribers
 
 # A client that always has commands in flight would stay in Python forever. So its input is held back from
 # time to time, until those commands are answered.
@@ -86,8 +87,8 @@ class ThreadedNativePath(NativePath):
         self.loop = loop
         self._tasks: set[asyncio.Task[None]] = set()
         self._clients: dict[int, ThreadClient] = {}
-        self.on_woken: Callable[[], None] = lambda: None
-        self.expect: Callable[[int], None] = lambda size: None  # announces large work (node/grace.py)
+        self.on_woken = Subscribers[[]]()
+        self.before_events = Subscribers[[int]]()  # gets the bytes that C holds (node/grace.py)
         loop.add_reader(core.start(), self._turn)
 
     def _connect(self, lane: int) -> None:
@@ -117,8 +118,8 @@ class ThreadedNativePath(NativePath):
     def _pass_bytes(self) -> None:
         self.upstreams.handle_events()  # so that a session does not send commands on a lost upstream
         events = self.core.take_events()  # take the events first, so that later ones wake the loop again
-        self.expect(self.core.held_bytes())
-        self.on_woken()
+        self.before_events.notify(self.core.held_bytes())
+        self.on_woken.notify()
         for number, unread, backpressured, ended, lost in events:
             client = self._clients.get(number)
             if client is not None:  # an earlier event may have closed this client

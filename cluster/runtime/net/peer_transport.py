@@ -60,7 +60,7 @@ from azimuth.cluster.runtime.security.tls import ADMIN, Identity, Reloaded, iden
 from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
-from azimuth.cluster.types import Log, NodeId
+from azimuth.cluster.types import Log, NodeId, Subscribers
 
 PATH = "/azimuth.raft.Peer/Exchange"
 GRPC_BYTES_MAX = 80 << 20
@@ -236,11 +236,17 @@ class PeerTransport:
         listen: tuple[str, int],
         peers: Mapping[NodeId, str],
         on_messages: OnMessages,
+        founder_id: Callable[[], int],
+        check_founder: Callable[[NodeId, int], str],
         log: Log,
         identity: Identity | None = None,
     ) -> None:
         """Create the transport between this node and its peers. `identity` holds the node's TLS certificates.
-        If it is None, nothing is encrypted and every peer is trusted."""
+        If it is None, nothing is encrypted and every peer is trusted.
+
+        `founder_id` returns this node's founder id. `check_founder(peer, id)` returns why a peer with that
+        founder id is refused, or "" (storage/shard_history.py).
+        """
         assert node_id not in peers
         self._identity = identity
         self._node_id = node_id
@@ -258,15 +264,14 @@ class PeerTransport:
         self._administration: AdminPort | None = None
         self._arrived: set[asyncio.Task[None]] = set()  # tasks of incoming connections
         self._dialers: dict[NodeId, asyncio.Task[None]] = {}
-        self.on_part: Callable[[NodeId], None] = lambda peer: None  # part of a large message has arrived
-        self.founder_id: Callable[[], int] = lambda: 0
-        # Returns why a peer with this founder id is refused, or "" (storage/shard_history.py).
-        self.check_founder: Callable[[NodeId, int], str] = lambda peer, founder_id: ""
+        self.on_part = Subscribers[[NodeId]]()  # part of a large message has arrived
+        self._founder_id = founder_id
+        self._check_founder = check_founder
         self.announced = ("", 0)  # this node's announce_host and announce_port, sent in every hello
         self.handshake_owner: HandshakeOwner | None = None  # the node is created after the port is bound
-        self.on_announced: Callable[[NodeId, str, int], None] = lambda peer, host, port: None
-        self.on_linked: Callable[[NodeId], None] = lambda peer: None  # a new link to the peer is up
-        self.on_unlinked: Callable[[NodeId], None] = lambda peer: None
+        self.on_announced = Subscribers[[NodeId, str, int]]()
+        self.on_linked = Subscribers[[NodeId]]()  # a new link to the peer is up
+        self.on_unlinked = Subscribers[[NodeId]]()
         self._last_warnings: dict[str, str] = {}  # the last reason logged, by peer or address
         self._gone: set[NodeId] = set()  # peers that left
         self._dismissed: set[asyncio.Task[None]] = set()  # the cancelled dialers of those peers
@@ -548,7 +553,7 @@ class PeerTransport:
             self._node_id,
             peer,
             session,
-            self.founder_id(),
+            self._founder_id(),
             *self.announced,
             node_token=own.node_token,
             features=own.features,
@@ -575,7 +580,7 @@ class PeerTransport:
             raise _Refused(f"{peer} wants to talk to {hello.to_node}, this is {self._node_id}")
         if hello.from_node != peer or hello.session != session or frame.session != session:
             raise _Refused(f"{hello.from_node} answered in place of {peer}, or in another session")
-        if reason := self.check_founder(peer, hello.founder_id):
+        if reason := self._check_founder(peer, hello.founder_id):
             raise _Refused(reason)
         return hello
 
@@ -585,14 +590,14 @@ class PeerTransport:
         peer = hello.from_node
         if self.handshake_owner is not None:
             self.handshake_owner.on_handshake(peer, Handshake(hello.features, hello.node_token))
-        self.on_announced(peer, hello.announce_host, hello.announce_port)
+        self.on_announced.notify(peer, hello.announce_host, hello.announce_port)
         link = Link(peer, hello.session, wire, self._on_frame_sent)
         older = self._links.get(peer)
         if older is not None:
             older.wire.close()
         self._links[peer] = link
-        wire.on_part = partial(self.on_part, peer)
-        self.on_linked(peer)
+        wire.on_part.add(partial(self.on_part.notify, peer))
+        self.on_linked.notify(peer)
         self._last_warnings.pop(peer, None)
         self.counters["connects"] += 1
         self._log.info("peer_connected", peer=peer)
@@ -602,7 +607,7 @@ class PeerTransport:
         finally:
             if self._links.get(peer) is link:
                 del self._links[peer]
-                self.on_unlinked(peer)
+                self.on_unlinked.notify(peer)
             self.counters["messages_dropped"] += len(link.queued)
             if not self._closing:
                 self._log.info("peer_disconnected", peer=peer, reason=wire.reason)

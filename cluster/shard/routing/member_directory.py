@@ -19,7 +19,7 @@ The address that a node announces to clients is not part of any record. It comes
 the node itself reports one when it connects.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
@@ -27,7 +27,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.raft.messages import Membership
 from azimuth.cluster.shard.routing.gossip import MembersRecord
 from azimuth.cluster.shard.routing.members import Members, decode_nodes, in_membership, members_of, number_of
-from azimuth.cluster.types import Index, Log, NodeId, ShardId, Slot
+from azimuth.cluster.types import Index, Log, NodeId, ShardId, Slot, Subscribers
 
 
 class Roster:
@@ -42,7 +42,7 @@ class Roster:
         self._followed: Membership | None = None
         self.was_removed = False
         self.orphans: frozenset[Slot] = frozenset()  # initial slots of removed shards; all have new owners
-        self.on_records_changed: Callable[[list[MembersRecord]], None] = lambda records: None
+        self.on_records_changed = Subscribers[[list[MembersRecord]]]()
         self._announced = {node.id: (node.announce_host, node.announce_port) for node in topology.nodes}
 
     def configured_membership(self) -> Membership:
@@ -99,7 +99,7 @@ class Roster:
         if newer:
             self._records |= newer
             self._rebuild_topology()
-            self.on_records_changed(self.records())
+            self.on_records_changed.notify(self.records())
 
     def records(self) -> list[MembersRecord]:
         """Return the newest known record of each shard that has one, sorted by shard."""

@@ -15,13 +15,13 @@ gossip. Rules:
 Left out: config epochs of slots. Clients see a shard's term as its config epoch.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec, SlotRange, Topology
 from azimuth.cluster.shard.routing.health import KnownHealth
 from azimuth.cluster.shard.routing.slot_ownership import Ownership
-from azimuth.cluster.types import NodeId, ShardId, Slot, Term
+from azimuth.cluster.types import NodeId, ShardId, Slot, Subscribers, Term
 
 KnownLeader = tuple[ShardId, Term, NodeId]
 
@@ -39,7 +39,7 @@ class ShardMap:
     def __init__(self, topology: Topology) -> None:
         self.topology = topology
         self.health = KnownHealth()
-        self.on_slots_moved: Callable[[], None] = lambda: None
+        self.on_slots_moved = Subscribers[[]]()
         self._known: dict[ShardId, _Known] = {}
         self.ownership = Ownership()  # merged from all sources; may be newer than the local log
         # Cache for `slots_of`: the topology and ownership that it was computed from, and the ranges.
@@ -125,7 +125,7 @@ class ShardMap:
         """Merge a committed record of moved slots, and return whether the map changed."""
         before, self.ownership = self.ownership, self.ownership.merged(ownership)
         if self.ownership is not before:
-            self.on_slots_moved()
+            self.on_slots_moved.notify()
         return self.ownership is not before
 
     def config_epoch(self, shard: ShardId) -> int:

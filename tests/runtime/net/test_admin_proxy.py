@@ -45,6 +45,8 @@ def test_proxied_caller_gets_full_replies_and_is_identified_by_its_certificate(
         listen=("127.0.0.1", 0),
         peers={OTHER: "127.0.0.1:1"},
         on_messages=lambda peer, messages: None,
+        founder_id=lambda: 0,
+        check_founder=lambda peer, founder_id: "",
         log=NullLog(),
         identity=tls.Identity(tmp_path / "tls", "c", ME) if encrypted else None,
     )

@@ -57,6 +57,8 @@ class Peer:
             listen=("127.0.0.1", ports[node_id]),
             peers={node: f"127.0.0.1:{port}" for node, port in ports.items() if node != node_id},
             on_messages=self.on_messages,
+            founder_id=lambda: 0,
+            check_founder=lambda peer, founder_id: "",
             log=self.log,
         )
         self.transport.handshake_owner = self
@@ -122,7 +124,7 @@ def test_grace_request_is_sent_immediately_and_a_lost_link_is_reported() -> None
     async def test() -> None:
         async with pair() as (a, b):
             gone: list[NodeId] = []
-            b.transport.on_unlinked = gone.append
+            b.transport.on_unlinked.add(gone.append)
             a.transport.send(B, Gossip((), grace_us=7))
             link = a.transport._links[B]
             assert not link.queued and link.wire.transport.get_write_buffer_size() == 0
@@ -488,6 +490,7 @@ async def main():
     transport = PeerTransport(
         node_id=me, cluster_id="c", listen=("127.0.0.1", int(my_port)),
         peers={other: f"127.0.0.1:{other_port}"}, on_messages=lambda peer, messages: None, log=NullLog(),
+        founder_id=lambda: 0, check_founder=lambda peer, founder_id: "",
     )
     await transport.start()
     await asyncio.Event().wait()

@@ -22,7 +22,7 @@ def start(data: Path, configured=TWO, node="0001-001") -> tuple[Roster, LayoutFi
     roster = Roster(configured, node, Mock())
     file = LayoutFile(data, configured, configured.node(node), Mock(), lambda write: write())
     roster.merge(file.load())
-    roster.on_records_changed = file.save
+    roster.on_records_changed.add(file.save)
     return roster, file
 
 

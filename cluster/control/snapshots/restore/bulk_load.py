@@ -122,7 +122,7 @@ class Loading:
         self._files = seeding.run(sources, report)
         functions |= seeding.functions
         self._target.check_libraries(functions)
-        self._target.await_loads = self._await_quietly
+        self._target.before_undo.add(self._await_quietly)
         limits = memory_limits(self._launcher)
         fits = all(made.memory <= limits.get(shard, 0) for shard, made in self._files.items())
         with self._launcher.admin() as admin:

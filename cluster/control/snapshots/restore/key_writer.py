@@ -9,7 +9,7 @@ import secrets
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
 from typing import Any, Final
@@ -45,7 +45,7 @@ from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.modules import locate_modules
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot
+from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Subscribers
 from azimuth.cluster.value_types.comparison import Window
 
 STATUS_TIMEOUT_S: Final = 3.0
@@ -116,8 +116,8 @@ class Target:
         self._changed: set[ShardId] = set()  # shards that were sent keys or a file
         self._unfinished: dict[ShardId, bytes] = {}  # the temporary name of a large value
         self._libraries_before: dict[str, bytes] = {}
-        # Waits until it is known which shards have loaded a file. It is called before an undo.
-        self.await_loads: Callable[[], None] = lambda: None
+        # A bulk load subscribes, to wait until it is known which shards have loaded a file.
+        self.before_undo = Subscribers[[]]()
 
     def __enter__(self) -> "Target":
         return self
@@ -447,7 +447,7 @@ class Target:
         """
         self.undoes = False  # the undo is attempted only once
         self.cancel_writes()
-        self.await_loads()
+        self.before_undo.notify()
         for shard in sorted(self._changed):
             # Runs after the batch in progress
             self._threads[shard].submit(self._remove_unfinished, shard).result()
