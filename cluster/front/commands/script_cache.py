@@ -68,7 +68,7 @@ class ScriptCache:
         self._wall_us = wall_us
         self.on_local_change = Subscribers[[]]()
         # Notified when scripts in use must pass through this cache again: to be stored after a flush, or
-        # marked as used before they are evicted. The native path runs known scripts without the cache.
+        # to be marked as used before they are evicted. The native path runs known scripts without the cache.
         self.on_outdated = Subscribers[[]]()
         self._loaded, self._evaluated = _Pool(LOADED_MAX), _Pool(EVALUATED_MAX)
         self._newest = 0  # the greatest timestamp seen
