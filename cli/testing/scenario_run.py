@@ -397,7 +397,7 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
         yield
         return
     if not console.is_terminal:
-        live.on_change = print_new_events
+        live.on_change.add(print_new_events)
         yield
         return
     description_column, counts = text_column("{task.description}"), text_column("{task.fields[counts]}")
@@ -410,7 +410,7 @@ def watching(live: "LiveRun", title: str, quiet: bool) -> Iterator[None]:
             so_far = f"{view.acked:,} acknowledged, {view.in_doubt} in doubt"
             bar.update(task, completed=view.fraction, description=f"{title}: {view.phase}", counts=so_far)
 
-        live.on_change = show_view
+        live.on_change.add(show_view)
         yield
 
 

@@ -48,7 +48,7 @@ from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeStat
 from azimuth.cluster.sim.scenario.schema import Scenario, Step
 from azimuth.cluster.sim.scenario.steps import StepRunner
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Violation
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
 POLL_S = 0.1  # interval for polling conditions and nodes
 SUPERVISE_S = 0.3
@@ -127,7 +127,7 @@ class LiveScene:
         self._order = itertools.count()
         self._goals: dict[ShardId, int] = {}
         self._goals_us = 0
-        self.on_step: Callable[[Step, Sequence[NodeId]], None] = lambda step, nodes: None
+        self.on_step = Subscribers[[Step, Sequence[NodeId]]]()
 
     @property
     def topology(self) -> Topology:
@@ -201,7 +201,7 @@ class LiveScene:
 
     def note(self, step: Step, nodes: Sequence[NodeId]) -> None:
         # A `heal` without a target applies to all links, so it lists no nodes.
-        self.on_step(step, nodes if step.target is not None or step.action == "cut" else ())
+        self.on_step.notify(step, nodes if step.target is not None or step.action == "cut" else ())
 
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Applied:
         cluster = self._cluster
@@ -291,7 +291,7 @@ class LiveRun:
         self._application = application
         self.tools: FaultTools = fault_tools_for(scenario, durability=durability, netns=netns)
         self.view = View()
-        self.on_change: Callable[[View], None] = lambda view: None
+        self.on_change = Subscribers[[View]]()
         self._began = time.monotonic()
         self._restarted: dict[NodeId, float] = {}
 
@@ -364,7 +364,7 @@ class LiveRun:
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
         scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"))
-        scene.on_step = self._add_step_event
+        scene.on_step.add(self._add_step_event)
         steps = StepRunner(scene, scenario.steps, scenario.cluster)
         record.steps = steps.done
         record.offset_us = int(time.time() * 1e6) - now_us()
@@ -408,7 +408,7 @@ class LiveRun:
         itself until the scenario's steps are over."""
         self._count(workers)
         self.view.fraction = min(1.0, 1 - (end_us - now_us()) / 1e3 / self.scenario.duration_ms)
-        self.on_change(self.view)
+        self.on_change.notify(self.view)
         self._supervise(cluster)
         if scene.is_open:
             scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
@@ -484,14 +484,14 @@ class LiveRun:
 
     def _add_event(self, text: str) -> None:
         self.view.events = [*self.view.events, (time.monotonic() - self._began, text)]
-        self.on_change(self.view)
+        self.on_change.notify(self.view)
 
     def _add_step_event(self, step: Step, nodes: Sequence[NodeId]) -> None:
         self._add_event(f"{step.action} {' '.join(nodes)}".rstrip())
 
     def _set_phase(self, text: str) -> None:
         self.view.phase = text
-        self.on_change(self.view)
+        self.on_change.notify(self.view)
 
 
 def versions(answers: dict[NodeId, NodeStatus]) -> dict[str, str]:

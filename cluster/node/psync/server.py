@@ -90,8 +90,8 @@ class PsyncServer:
         return OK
 
     def start(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
-        """Start to serve PSYNC or SYNC. The reply follows later, and no other command of the client is answered
-        from now on. Raises ReplyError if the request is refused."""
+        """Start to serve PSYNC or SYNC. The reply follows later, and no other command of the client is
+        answered from now on. Raises ReplyError if the request is refused."""
         if session in self._clients:
             return
         check_visibility(self._services, session.user, spec)
