@@ -18,3 +18,7 @@ not_globals = {'arg', 'debug', 'dofile', 'io', 'loadfile', 'module', 'os', 'pack
 ignore = {'113/__[A-Z_]+__'}
 max_line_length = 110
 codes = true
+
+-- Each command rule defines one function, which the code around it calls.
+files['cluster/front/commands/lua/rewrites'].ignore = {'211/rewrite'}
+files['cluster/front/commands/lua/refusals'].ignore = {'211/applies'}

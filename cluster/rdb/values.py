@@ -45,6 +45,9 @@ from azimuth.cluster.rdb.encoding import (
 
 # The engine logs the expiry of up to 1,024 fields as one command, which must fit into a log entry.
 EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
+EXPIRING_FIELD_REFUSAL: Final = (
+    f"the name of a hash field that expires exceeds {EXPIRING_FIELD_BYTES_MAX} bytes"
+)
 ID_BYTES: Final = 16  # size of a stream entry's id
 NO_EXPIRY: Final = -1
 _MERGED_IDS_MAX: Final = 1024  # in one section of released stream entries
@@ -215,9 +218,7 @@ class ValueReader:
         if data[at] >= 0x80 and expire_ms != NO_EXPIRY:  # names of less than 16 kB begin with a lower byte
             (_, size), _ = read_string_header(data, at)
             if size > EXPIRING_FIELD_BYTES_MAX:
-                self.refusal = (
-                    f"the name of a hash field that expires exceeds {EXPIRING_FIELD_BYTES_MAX} bytes"
-                )
+                self.refusal = EXPIRING_FIELD_REFUSAL
 
     def _listpack(self) -> Generator[Section | None, None, list[bytes]]:
         """Read a listpack, and return its decoded elements."""

@@ -7,16 +7,19 @@ import hiredis
 import pytest
 
 from azimuth.cluster.front.commands import determinism, module_rewrites
-from azimuth.cluster.front.protocol.resp import encode_command, reply_end
+from azimuth.cluster.front.protocol.resp import encode_command
 from tests.engine.module_writes import LOAD_MODULES, random_command
 from tests.engine.replica_pair import replica_pair
-from tests.engine.test_determinism import WAYS, Front
-from tests.runtime.consistency.test_compare import TwoEngines
+from tests.engine.rewriting_front import WAYS, Front, raw_reply
+from tests.runtime.consistency.two_engines import TwoEngines
 from tests.support.modules import SEARCH, needs_modules
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 pytestmark = needs_modules
+PARTIAL_UPDATES = [
+    f"json.{name}" for name in ["arrinsert", "arrpop", "arrtrim", "numincrby", "nummultby", "numpowby"]
+]
 DOCUMENT = 'JSON.SET k $ {"a":[1,2,3],"b":[],"n":[1,1e308],"deep":[[[1],2],3]}'
 DEEP = "[" * 100 + "]" * 100
 # Each changes the primary of a stock pair, but not its replica.
@@ -152,14 +155,6 @@ def test_random_writes_leave_a_replica_from_a_snapshot_equal(pair, seed):
         assert differences(pair) == {}, commands
 
 
-def raw_reply(engine, raw):
-    engine.send(raw + b"ECHO the-end\r\n")
-    data = b""
-    while not data.endswith(b"$7\r\nthe-end\r\n"):
-        data += engine._socket.recv(1 << 16)
-    return data[: reply_end(data, 0)]
-
-
 def parsed(reply):
     """Return a reply as text that shows its types, but not how a float was spelled."""
     reader = hiredis.Reader()
@@ -189,7 +184,7 @@ def test_rewritten_command_has_the_reply_of_the_module(pair, seed, protocol):
         reply = (rewrite or bytes)(raw_reply(ours, raw))
         assert parsed(reply) == parsed(expected), args
     stock.call(b"HELLO", b"2")
-    assert replaced >= {"json.mget", "cms.merge", "bf.reserve", *module_rewrites.PARTIAL_UPDATES}
+    assert replaced >= {"json.mget", "cms.merge", "bf.reserve", *PARTIAL_UPDATES}
 
 
 @pytest.mark.parametrize("way", WAYS[1:])

@@ -14,7 +14,7 @@ from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.engine.module_writes import PATHS, json_command
 from tests.engine.replica_pair import replica_pair
-from tests.engine.test_determinism import LIBRARY, WAYS, Front
+from tests.engine.rewriting_front import LIBRARY, WAYS, Front
 from tests.support.modules import JSON, VALKEY_JSON, needs_modules, needs_valkey_json
 from tests.support.seeds import seeds
 from tests.support.stock_engine import valkey_binary
@@ -169,7 +169,10 @@ def test_rewritten_update_has_the_reply_and_effect_of_the_module(pair, front, pr
             assert repr(reply) == repr(stock.call(*args)), args
     assert documents(ours) == documents(stock)
     stock.call(b"HELLO", b"2")
-    assert replaced >= module_rewrites.VALKEY_JSON_RULES.keys() - {"json.mset"}
+    assert replaced >= {
+        f"json.{name}"
+        for name in ["arrappend", "arrinsert", "arrpop", "arrtrim", "clear", "numincrby", "nummultby"]
+    }
 
 
 def parsed(command):

@@ -1,32 +1,18 @@
-"""Lua that checks the options of new Bloom filters, cuckoo filters and count-min sketches.
+"""Limits and conditions for the rules about new Bloom filters, cuckoo filters and count-min sketches.
 
 RedisBloom allocates whatever size the options ask for, regardless of `maxmemory`. If that fails, it fails on
 one node only, or crashes the engine. So the Lua estimates the size first. It also replaces a Bloom filter's
 expansion 1 with 2: the module cannot load a filter with 1,000 sub-filters, and if each is twice as large as
 the one before, fewer than 64 fit into memory.
 
-module_rewrites.py assigns the Lua to commands.
+rule_table.py assigns the Lua to commands.
 """
 
 from collections.abc import Sequence
 from itertools import pairwise, takewhile
 from typing import Final
 
-from azimuth.cluster.lua_files import load_lua
-from azimuth.cluster.rdb.bloom import BLOOM_ID, EXPANSION_1_REFUSAL
-
 FILTER_BYTES_MAX: Final = 512 << 20  # like the largest string, which one SETRANGE can allocate as well
-SIZE_LIMITS: Final = {"FILTER_BYTES_MAX": FILTER_BYTES_MAX, "FILTER_MB_MAX": FILTER_BYTES_MAX >> 20}
-
-NEW_FILTER: Final = load_lua(__file__, "lua/rewrites/new_filter.lua", **SIZE_LIMITS)
-NEW_SKETCH: Final = load_lua(__file__, "lua/rewrites/new_sketch.lua", **SIZE_LIMITS)
-BLOOM_HEADER: Final = load_lua(__file__, "lua/rewrites/bloom_header.lua", **SIZE_LIMITS)
-RESTORED_BLOOM: Final = load_lua(
-    __file__,
-    "lua/rewrites/restored_bloom.lua",
-    BLOOM_ID=b"".join(b"\\%d" % byte for byte in BLOOM_ID),
-    EXPANSION_REFUSAL=EXPANSION_1_REFUSAL,
-)
 
 
 def has_unusual_options(args: Sequence[bytes]) -> bool:

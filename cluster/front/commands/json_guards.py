@@ -1,4 +1,4 @@
-"""Lua that refuses the JSON commands that would crash RedisJSON.
+"""Conditions for the rules that refuse the JSON commands that would crash RedisJSON.
 
 An update first finds all matches, and then changes them one by one. The module crashes if it does not find
 the expected structure at a match. These are the causes:
@@ -14,7 +14,7 @@ the expected structure at a match. These are the causes:
 Reads and updates also crash if an array index does not fit into 64 bits, or if a path has so many steps,
 parentheses or operators that the module's stack overflows.
 
-The checks are conservative: they may refuse a command that the module would survive. module_rewrites.py
+The checks are conservative: they may refuse a command that the module would survive. rule_table.py
 assigns them to commands.
 """
 
@@ -22,17 +22,10 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from azimuth.cluster.lua_files import load_lua
-
 PATH_PARTS_MAX: Final = 1_000  # occurrences of . [ ( & and |; as in translation.c
+_MATCHES_SEVERAL: Final = re.compile(rb"[*,:?]|\.\.")  # as in json_partial_updates.lua and translation.c
 _INDEXES: Final = re.compile(rb"\[([-\d ,:]{19,})")
 _19_DIGITS: Final = re.compile(rb"\d{19}")
-
-READS: Final = load_lua(__file__, "lua/rewrites/json_reads.lua", PATH_PARTS_MAX=PATH_PARTS_MAX)
-IN_PLACE_UPDATES: Final = load_lua(
-    __file__, "lua/rewrites/json_in_place_updates.lua", PATH_PARTS_MAX=PATH_PARTS_MAX
-)
-SET_VALUES: Final = load_lua(__file__, "lua/rewrites/json_set.lua", PATH_PARTS_MAX=PATH_PARTS_MAX)
 
 
 def _may_be_oversized(path: bytes) -> bool:
@@ -61,3 +54,23 @@ def may_set_nested_values(args: Sequence[bytes]) -> bool:
         b"?" in path or (b".." in path and b"[" in value) or _may_be_oversized(path)
         for path, value in zip(paths, values, strict=False)
     )
+
+
+def may_fail_halfway(args: Sequence[bytes]) -> bool:
+    """Return whether a JSON update may change one match and then fail at another, may have an unsafe
+    path, or has the option FORMAT."""
+    name, path = args[0].lower(), b"".join(args[2:3])
+    if may_have_unsafe_path(args):
+        return True
+    if name == b"json.numincrby":
+        try:
+            if abs(float(b"".join(args[3:4]))) < 1e290:
+                return False
+        except ValueError:
+            return False
+    return bool(_MATCHES_SEVERAL.search(path)) or (name == b"json.arrpop" and path.lower() == b"format")
+
+
+def may_match_several(args: Sequence[bytes]) -> bool:
+    """Return whether the path of a JSON update may have several matches."""
+    return len(args) > 2 and bool(_MATCHES_SEVERAL.search(args[2]))

@@ -1,4 +1,4 @@
-"""Lua that keeps the documents of valkey-json equal on all replicas.
+"""Conditions for the rules that keep the documents of valkey-json equal on all replicas.
 
 * If ARRINSERT, NUMINCRBY or NUMMULTBY fails at a later match, the module keeps the earlier changes and logs
   nothing. The Lua then logs the whole document.
@@ -8,19 +8,10 @@
   structure for the next. The Lua refuses overlapping paths.
 
 All other updates finish their checks before the first change. Even an increment of 1 can fail, because the
-module stores numbers such as 2e308 as text. module_rewrites.py assigns the Lua to commands.
+module stores numbers such as 2e308 as text. rule_table.py assigns the Lua to commands.
 """
 
 from collections.abc import Sequence
-from typing import Final
-
-from azimuth.cluster.lua_files import load_lua
-
-FAILING_HALFWAY: Final = ("json.arrinsert", "json.numincrby", "json.nummultby")
-RESIZING: Final = ("json.arrappend", "json.arrpop", "json.arrtrim", "json.clear")  # and json.arrinsert
-
-UPDATES: Final = load_lua(__file__, "lua/rewrites/valkey_json_updates.lua")
-SET_SEVERAL: Final = load_lua(__file__, "lua/rewrites/valkey_json_mset.lua")
 
 
 def may_have_nested_matches(args: Sequence[bytes]) -> bool:

@@ -42,7 +42,7 @@ def rules_for_engine(access: str, table: CommandTable | None) -> list[str]:
     root, *selectors = (_extended(each, table) for each in parsed)
     in_parentheses = [f"({' '.join(each)})" for group in (root[1:], *selectors) for each in group]
     # As with `determinism.ACL_RULES`, the engine checks each command that these scripts call.
-    scripts = {determinism.replacement_script(name, table) for name in module_rewrites.RULES}
+    scripts = {determinism.replacement_script(name, table) for name in module_rewrites.REPLACED}
     return [*root[0], *in_parentheses, *sorted(f"+eval|{script.decode()}" for script in scripts if script)]
 
 

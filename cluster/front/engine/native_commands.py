@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 from typing import Final
 
-from azimuth.cluster.front.commands import determinism, module_rewrites
+from azimuth.cluster.front.commands import determinism, rule_table
+from azimuth.cluster.front.commands.rule import CommandRule, EntryPoint
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
 from azimuth.cluster.front.engine.native_core import FIRST_ARGUMENT, Flag, Kind, NativeCommand, Rule
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
@@ -14,35 +15,14 @@ KEY_SPECS_MAX: Final = 2  # as in commands.h
 # The data commands that have no key. All other commands without keys concern the server or the connection.
 KEYLESS: Final = frozenset({"dbsize", "keys", "publish", "randomkey", "scan", "time"})
 _TRANSACTION: Final = {"multi": Kind.MULTI, "exec": Kind.EXEC, "watch": Kind.WATCH, "unwatch": Kind.UNWATCH}
-_RULES: Final = {
+_RULES: Final = rule_table.by_command(CommandRule, EntryPoint.NATIVE)
+_TRANSLATED: Final = {
     **dict.fromkeys(("eval", "eval_ro", "evalsha", "evalsha_ro"), Rule.SCRIPT),
     **{name: Rule.SCAN if at == 1 else Rule.KEY_SCAN for name, at in CURSOR_AT.items()},
-    **dict.fromkeys(("restore", "restore-asking"), Rule.RESTORE),
-    "spop": Rule.SPOP,
-    "xautoclaim": Rule.XAUTOCLAIM,
-    "xclaim": Rule.XCLAIM,
-    "xreadgroup": Rule.XREADGROUP,
+    **dict.fromkeys(rule_table.RESTORES, Rule.RESTORE),  # payloads are converted for every engine
 }
-# How C recognizes the calls that determinism.py replaces with a script.
-_REPLACED: Final = {
-    **dict.fromkeys(("copy", "zremrangebylex"), Rule.LUA),
-    **dict.fromkeys(("hgetdel", "hpersist"), Rule.FIELDS),
-    **dict.fromkeys(("hexpire", "hexpireat", "hpexpire", "hpexpireat"), Rule.FIELD_EXPIRY),
-    "hdel": Rule.HDEL,
-    **dict.fromkeys(("cms.merge", "json.mget"), Rule.LUA),
-    **dict.fromkeys(module_rewrites.PARTIAL_UPDATES, Rule.JSON_PATH),
-    **dict.fromkeys((*module_rewrites.JSON_SETS, *module_rewrites.IN_PLACE_UPDATES), Rule.JSON_UPDATE),
-    **dict.fromkeys(module_rewrites.JSON_READS, Rule.JSON_READ),
-    **dict.fromkeys(module_rewrites.FILTER_INSERTS, Rule.NEW_FILTER),
-}
-# With one of these words, a command may be nondeterministic, use other slots, or be refused.
-_PYTHON_OPTIONS: Final = {
-    "copy": (b"db",),
-    "hsetex": (b"keepttl",),
-    "sort": (b"by", b"get"),
-    "sort_ro": (b"by", b"get"),
-    "zrangestore": (b"bylex", b"limit"),
-}
+# With one of these words, a command may use other slots or databases.
+_PYTHON_OPTIONS: Final = {"copy": (b"db",), "sort": (b"by", b"get"), "sort_ro": (b"by", b"get")}
 # The commands whose `CommandSpec.variant` C recognizes, or leaves to Python.
 _VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "restore", "restore-asking", "xread", "xreadgroup"})
 
@@ -60,21 +40,25 @@ def native_commands(table: CommandTable) -> Iterator[NativeCommand]:
 
 def _describe(spec: CommandSpec, table: CommandTable) -> NativeCommand:
     name, key_specs = spec.full_name, _key_specs(spec)
-    lua = determinism.replacement_script(name, table)
+    rules = list(rule_table.for_engine(_RULES, name, table))
+    checks = {_TRANSLATED.get(name), *(rule.native for rule in rules)}
+    needed = [check for check in Rule if check in checks and check is not Rule.NONE]
+    options = [*_PYTHON_OPTIONS.get(name, ()), *(word for rule in rules for word in rule.native_options)]
     is_described = (
         key_specs is not None
         and (spec.variant is None or name in _VARIANTS_KNOWN)
-        and (lua is None or name in _REPLACED or name in _PYTHON_OPTIONS)
+        and all(rule.native is not None or rule.native_options for rule in rules)
+        and len(needed) <= 1  # C has one check for each command
     )
     return NativeCommand(
         name,
         spec.arity,
         _flags(spec, knows_keys=key_specs is not None),
         _kind(spec) if is_described else Kind.PYTHON,
-        _RULES.get(name, Rule.NONE) if lua is None else _REPLACED.get(name, Rule.NONE),
+        needed[0] if needed else Rule.NONE,
         key_specs or (),
-        _PYTHON_OPTIONS.get(name, ()),
-        lua or b"",
+        tuple(dict.fromkeys(options)),
+        determinism.replacement_script(name, table) or b"",
     )
 
 

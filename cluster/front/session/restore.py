@@ -11,6 +11,7 @@ from collections.abc import Generator
 from typing import Final
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.commands import rule_table
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import TURN_WORK, Turns
 from azimuth.cluster.front.protocol.command_table import CommandTable
@@ -19,7 +20,7 @@ from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.rdb.encoding import RdbError, quoted
 from azimuth.cluster.rdb.payload import conversion, payload_module_type
 
-RESTORES: Final = frozenset({"restore", "restore-asking"})
+RESTORES: Final = frozenset(rule_table.RESTORES)
 _PAYLOAD_AT: Final = 3
 _BAD_FORMAT: Final = b"-ERR Bad data format\r\n"
 

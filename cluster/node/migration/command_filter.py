@@ -22,6 +22,8 @@ import hiredis
 
 from azimuth.cluster.errors import Err, ReplyError
 from azimuth.cluster.front.commands.determinism import as_script
+from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Refusal, Replacement
+from azimuth.cluster.front.commands.rule_table import by_command
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.effect_limits import limit_effects
@@ -35,7 +37,6 @@ from azimuth.cluster.node.migration.record import CHANNEL_PREFIX
 from azimuth.cluster.node.migration.renewals import RENEWING_NAMES, command_to_reindex
 from azimuth.cluster.node.migration.rewrites import REWRITES, Words
 from azimuth.cluster.node.migration.scope import OTHER_SOURCE, OURS, Scope
-from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX
 from azimuth.cluster.shard.archive.marks import CHANNEL_PREFIX as MARK_PREFIX
 from azimuth.cluster.shard.routing.slots import key_slot
 
@@ -45,9 +46,10 @@ _WITHOUT_EFFECT: Final = frozenset({b"ping", b"replconf", b"script"})
 _INTERNAL: Final = (CHANNEL_PREFIX, MARK_PREFIX.encode())
 _RESHARDING: Final = frozenset({b"cluster", b"trimslots"})
 _SCRIPTS: Final = frozenset({b"eval", b"evalsha", b"fcall"})
-# Their result may differ between our own engines. The other rules of determinism.py are about expired hash
-# fields, which count as present while the shard follows.
-_NONDETERMINISTIC: Final = frozenset({"sort", "zrangestore", "zremrangebylex"})
+_REPLACED: Final = frozenset(by_command(Replacement, EntryPoint.FOLLOWED_SERVER))
+_LIMITED: Final = frozenset(by_command(Refusal, EntryPoint.FOLLOWED_SERVER)).union(
+    by_command(EffectLimit, EntryPoint.FOLLOWED_SERVER)
+)
 _SLOTS_MOVED: Final = f"Slots of the source have moved: {AFTER_RESHARDING}"
 
 
@@ -60,7 +62,7 @@ def pack(words: Sequence[bytes]) -> bytes:
 
 
 def _check_limits(words: Words, raw: bytes, keys: Sequence[bytes]) -> None:
-    """Raise CannotFollow if the node would refuse the command from a client because of its size."""
+    """Raise CannotFollow if the node would refuse the command from a client."""
     _check_value_size(words)
     try:
         limit_effects(Command(words, raw))
@@ -136,7 +138,7 @@ class CommandFilter:
                 return [pack(self._split(spec, words, keys))]
         if database:
             self._check_database(name, keys, database)
-        if len(raw) > EXPIRING_FIELD_BYTES_MAX:  # no shorter command can exceed a limit
+        if spec.name in _LIMITED or len(raw) > VALUE_BYTES_MAX:
             _check_limits(words, raw, keys)
         if spec.name in RENEWING_NAMES and records_definitions(self._table):
             return pack(command_to_reindex(spec.name, keys[0])), raw
@@ -219,12 +221,12 @@ class CommandFilter:
                 spec.slot(words)
             except ReplyError:
                 raise CannotFollow(f"{name} has a pattern for keys that may be in other shards") from None
-        script = as_script(words, spec, self._table) if spec.name != "copy" else None
+        script = as_script(words, spec, self._table) if spec.name in _REPLACED else None
         return (script or raw,)
 
 
 _SPECIAL: Final = frozenset({b"function", b"publish", b"spublish", *_RESHARDING, *_SCRIPTS, *_WITHOUT_EFFECT})
-_ADAPTED: Final = frozenset({"restore", "move", "copy", *_NONDETERMINISTIC})
+_ADAPTED: Final = frozenset({"restore", "move", "copy", *_REPLACED})
 
 
 def missing_database(what: str, database: int, databases: int) -> str:

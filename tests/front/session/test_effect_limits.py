@@ -5,15 +5,16 @@ from contextlib import nullcontext
 import pytest
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.front.commands import effect_guards
+from azimuth.cluster.front.commands.effect_guards import CLAIM_BYTES
 from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
-from azimuth.cluster.front.session import effect_limits
-from azimuth.cluster.front.session.effect_limits import CLAIM_BYTES, limit_effects, pop_size_check
+from azimuth.cluster.front.session.effect_limits import limit_effects, pop_size_check
 
 
 @pytest.fixture(autouse=True)
 def limit_to_ten_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(effect_limits, "EFFECT_BYTES_MAX", 10 * (CLAIM_BYTES + 20))
+    monkeypatch.setattr(effect_guards, "EFFECT_BYTES_MAX", 10 * (CLAIM_BYTES + 20))
 
 
 def limited(line: str) -> str:
@@ -84,10 +85,10 @@ def test_a_command_that_cannot_be_limited_is_refused(line: str) -> None:
     ],
 )
 def test_a_field_with_a_long_name_gets_no_expiry_time(line: str, is_refused: bool) -> None:
-    assert effect_limits.EXPIRING_FIELD_BYTES_MAX >= NATIVE_COMMAND_BYTES_MAX, (
+    assert effect_guards.EXPIRING_FIELD_BYTES_MAX >= NATIVE_COMMAND_BYTES_MAX, (
         "the C core would have to check too"
     )
-    line = line.replace("LONG", "x" * (effect_limits.EXPIRING_FIELD_BYTES_MAX + 1))
+    line = line.replace("LONG", "x" * (effect_guards.EXPIRING_FIELD_BYTES_MAX + 1))
     with pytest.raises(Err, match="not executed") if is_refused else nullcontext():
         assert limited(line) == line
 

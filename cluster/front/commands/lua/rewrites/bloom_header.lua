@@ -1,8 +1,8 @@
 -- A header holds the number of sub-filters at byte 9 and the expansion at byte 17. From byte 21, it has 53
 -- bytes for each sub-filter, which begin with the size to allocate.
--- luacheck: globals rewrites, read globals too_big
+-- luacheck: read globals too_big
 include('filter_size.lua')
-rewrites['bf.loadchunk'] = function(run, words)
+local function rewrite(run, words)
   local header = tostring(words[4])
   if tostring(words[3]) == '1' and #header >= 20 then
     local filters, _, expansion = struct.unpack('<I4I4I4', header, 9)

@@ -1,7 +1,7 @@
 -- HLEN counts the expired fields that are still stored, HKEYS does not. A script cannot find out its own
 -- database, so only a command that runs `alone` may select another one.
--- luacheck: globals rewrites, read globals in_chunks is_refused lacks too_large
-function rewrites.copy(run, words, alone)
+-- luacheck: read globals in_chunks is_refused lacks too_large
+local function rewrite(run, words, alone)
   if is_refused(words, 3) then return run(unpack(words)) end
   local from, to, database = words[2], words[3]
   local refusal = lacks(words, {'type', from})

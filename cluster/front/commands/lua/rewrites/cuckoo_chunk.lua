@@ -1,6 +1,6 @@
--- luacheck: globals rewrites, read globals header_too_big is_refused lacks too_large
+-- luacheck: read globals header_too_big is_refused lacks too_large
 include('cuckoo_header.lua')
-rewrites['cf.loadchunk'] = function(run, words)
+local function rewrite(run, words)
   if is_refused(words, 4, 4) then return run(unpack(words)) end
   if tonumber(words[3]) == 1 then
     local refusal = header_too_big(words)

@@ -1,5 +1,4 @@
--- luacheck: globals rewrites
-function rewrites.hdel(run, words)
+local function rewrite(run, words)
   local name, first = words[1]:lower(), 5
   if name == 'hdel' then first = 3 elseif name:find('expire') then first = 6 end
   while first > 5 and first <= #words and tostring(words[first - 2]):lower() ~= 'fields' do
@@ -29,7 +28,4 @@ function rewrites.hdel(run, words)
     else for place, at in ipairs(group) do replies[at - first + 1] = reply[place] end end
   end
   return first == 3 and total or replies
-end
-for name in ('hgetdel hpersist hexpire hexpireat hpexpire hpexpireat'):gmatch('%a+') do
-  rewrites[name] = rewrites.hdel
 end

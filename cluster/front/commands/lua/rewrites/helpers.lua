@@ -1,7 +1,6 @@
--- Each rewrite in this directory adds functions to `rewrites`. Such a function takes `run`, which executes a
--- command as the caller asked (`call` or `pcall`), and the command's words. It returns the reply, or nil and
--- an error. It must work after `redis.setresp(3)`, where a null leaves a hole in an array and a score is a
--- table.
+-- The Lua of a `Replacement` defines the function `rewrite`. It takes `run`, which executes a command as the
+-- caller asked (`call` or `pcall`), and the command's words. It returns the reply, or nil and an error. It
+-- must work after `redis.setresp(3)`, where a null leaves a hole in an array and a score is a table.
 --
 -- The engine itself reports a wrong number of arguments and missing rights: such a command `is_refused`.
 -- `lacks` takes the commands that a rewrite needs, and `too_large` the array that it would log.

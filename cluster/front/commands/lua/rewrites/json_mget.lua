@@ -1,7 +1,7 @@
 -- One call for each key, so that the engine also tracks each key for client-side caching.
--- luacheck: globals rewrites, read globals oversized_path
+-- luacheck: read globals oversized_path
 include('json_oversized_path.lua')
-rewrites['json.mget'] = function(run, words)
+local function rewrite(run, words)
   if oversized_path(words[#words]) then return nil, oversized_path(words[#words]) end
   if #words < 4 then return run(unpack(words)) end
   local replies = {}

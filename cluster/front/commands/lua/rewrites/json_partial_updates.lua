@@ -1,7 +1,7 @@
 -- A sum can overflow only if the increment is at least half the distance between the two largest doubles.
--- luacheck: globals rewrites, read globals is_refused lacks nested_matches unsafe_path
+-- luacheck: read globals is_refused lacks nested_matches unsafe_path
 include('json_path_checks.lua')
-rewrites['json.arrpop'] = function(run, words)
+local function rewrite(run, words)
   local name, key, path = words[1]:lower(), words[2], tostring(words[3])
   if name == 'json.arrpop' and path:lower() == 'format' and words[4] then
     return nil, "ERR 'json.arrpop' with FORMAT is refused: replicas would not execute it; omit the option"
@@ -15,7 +15,4 @@ rewrites['json.arrpop'] = function(run, words)
     or name:find('arr') and nested_matches(words, key, path, 'array')
   if refusal then return nil, refusal end
   include('json_log_failure.lua')
-end
-for name in ('arrinsert arrtrim numincrby nummultby numpowby'):gmatch('%a+') do
-  rewrites['json.' .. name] = rewrites['json.arrpop']
 end

@@ -1,13 +1,10 @@
--- luacheck: globals rewrites, read globals oversized_path
+-- luacheck: read globals oversized_path
 include('json_oversized_path.lua')
-rewrites['json.get'] = function(run, words)
+local function rewrite(run, words)
   local name = words[1]:lower()
   local first = name == 'json.debug' and 4 or 3
   for at = first, name == 'json.get' and #words or first do
     if oversized_path(words[at]) then return nil, oversized_path(words[at]) end
   end
   return run(unpack(words))
-end
-for name in ('arrindex arrlen debug objkeys objlen resp strlen type'):gmatch('%a+') do
-  rewrites['json.' .. name] = rewrites['json.get']
 end

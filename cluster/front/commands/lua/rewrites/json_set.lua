@@ -1,7 +1,7 @@
--- luacheck: globals rewrites, read globals from_root is_refused nested_matches overlaps unsafe_path
+-- luacheck: read globals from_root is_refused nested_matches overlaps unsafe_path
 include('json_path_checks.lua')
 include('json_overlaps.lua')
-rewrites['json.set'] = function(run, words)
+local function rewrite(run, words)
   if #words > 7900 then
     return nil, 'ERR JSON.MSET that repeats a key or has .. or a filter in a path takes at most 2600 \z
       updates: send several commands'
@@ -21,4 +21,3 @@ rewrites['json.set'] = function(run, words)
   end
   return run(unpack(words))
 end
-rewrites['json.merge'], rewrites['json.mset'] = rewrites['json.set'], rewrites['json.set']

@@ -1,7 +1,7 @@
 -- The engine logs an HDEL of the expired fields first. If the hash has no others, that deletes the key on a
 -- replica, and its expiry time with it. Lua cannot pass more than 8,000 arguments.
--- luacheck: globals rewrites, read globals is_refused lacks
-function rewrites.hsetex(run, words)
+-- luacheck: read globals is_refused lacks
+local function rewrite(run, words)
   local key, keeps = words[2], false
   for at = 3, #words do
     local option = tostring(words[at]):lower()

@@ -1,5 +1,5 @@
--- luacheck: globals rewrites, read globals in_chunks is_refused lacks too_large
-function rewrites.zrangestore(run, words)
+-- luacheck: read globals in_chunks is_refused lacks too_large
+local function rewrite(run, words)
   local stores, seen = words[1]:lower() == 'zrangestore', {}
   local to, from = words[2], words[stores and 3 or 2]
   for at = 6, #words do seen[tostring(words[at]):lower()] = at end
@@ -32,4 +32,3 @@ function rewrites.zrangestore(run, words)
   in_chunks('zadd', to, items)
   return #members
 end
-rewrites.zremrangebylex = rewrites.zrangestore

@@ -1,5 +1,5 @@
--- luacheck: globals rewrites, read globals is_refused
-rewrites['cms.merge'] = function(run, words)
+-- luacheck: read globals is_refused
+local function rewrite(run, words)
   if is_refused(words, 4) then return run(unpack(words)) end
   local count = tonumber(words[3])
   if count and (count < 1 or count > #words - 3) then return nil, 'CMS: wrong number of keys' end

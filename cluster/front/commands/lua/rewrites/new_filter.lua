@@ -1,7 +1,7 @@
 -- The module recognizes the options of the INSERT commands by their first letters, and those of the RESERVE
 -- commands at any position. Each sub-filter halves the error rate, which must not reach 0. Lua cannot pass
 -- more than 8,000 arguments, so many items are inserted in parts.
--- luacheck: globals rewrites, read globals too_big
+-- luacheck: read globals too_big
 include('filter_size.lua')
 local function insert_in_parts(run, words, items_at)
   local replies = {}
@@ -15,7 +15,7 @@ local function insert_in_parts(run, words, items_at)
   end
   return replies
 end
-rewrites['bf.reserve'] = function(run, words)
+local function rewrite(run, words)
   local name = words[1]:lower()
   local is_bloom, is_insert = name:find('^bf'), name:find('insert')
   local rate, capacity, expansion, bucket, items_at = 0.01, 100, 1, 2
@@ -47,7 +47,4 @@ rewrites['bf.reserve'] = function(run, words)
   if refusal then return nil, refusal end
   if items_at and #words > 7000 then return insert_in_parts(run, words, items_at) end
   return run(unpack(words))
-end
-for name in ('bf.insert cf.reserve cf.insert cf.insertnx'):gmatch('%S+') do
-  rewrites[name] = rewrites['bf.reserve']
 end

@@ -1,6 +1,6 @@
--- luacheck: globals rewrites, read globals too_big
+-- luacheck: read globals too_big
 include('filter_size.lua')
-rewrites['cms.initbydim'] = function(run, words)
+local function rewrite(run, words)
   local width, depth = tonumber(words[3]) or 0, tonumber(words[4]) or 0
   if words[1]:lower() == 'cms.initbyprob' and width > 0 and depth > 0 then
     width, depth = math.ceil(2 / width), math.ceil(math.log(depth) / math.log(0.5))
@@ -9,4 +9,3 @@ rewrites['cms.initbydim'] = function(run, words)
   if refusal then return nil, refusal end
   return run(unpack(words))
 end
-rewrites['cms.initbyprob'] = rewrites['cms.initbydim']

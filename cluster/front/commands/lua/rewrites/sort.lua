@@ -1,7 +1,7 @@
 -- The SORT without STORE only measures the result: it compares by locale, and STORE compares bytes. An empty
 -- result is logged as DEL, because a DEL after the SORT would change nothing and so would not be logged.
--- luacheck: globals rewrites, read globals in_chunks is_refused lacks too_large
-function rewrites.sort(run, words)
+-- luacheck: read globals in_chunks is_refused lacks too_large
+local function rewrite(run, words)
   if is_refused(words, 2) then return run(unpack(words)) end
   local preview, seen, at, to = {words[1], words[2], 'get', '#'}, {}, 3
   while at <= #words do

@@ -1,7 +1,7 @@
--- luacheck: globals rewrites, read globals from_root is_refused overlaps
+-- luacheck: read globals from_root is_refused overlaps
 include('json_from_root.lua')
 include('json_overlaps.lua')
-rewrites['json.mset'] = function(run, words)
+local function rewrite(run, words)
   if #words > 7900 then
     return nil, 'ERR JSON.MSET that repeats a key takes at most 2600 updates: send several commands'
   end

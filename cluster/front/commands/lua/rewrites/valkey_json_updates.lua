@@ -5,7 +5,7 @@
 -- a name is safe for ARRAPPEND and ARRINSERT.
 --
 -- The module's JSON.SET of a whole document removes the key's expiry time, so that is set again.
--- luacheck: globals rewrites, read globals from_root is_refused lacks
+-- luacheck: read globals from_root is_refused lacks
 include('json_from_root.lua')
 local function may_be_nested(key, path)
   local matches = redis.pcall('json.type', key, path)
@@ -17,7 +17,7 @@ end
 local function run_and_log_failure(words, key) -- luacheck: ignore 212 (the included code uses them)
   include('json_log_failure.lua')
 end
-rewrites['json.arrinsert'] = function(run, words)
+local function rewrite(run, words)
   if is_refused(words, 3) then return run(unpack(words)) end
   local name, key, path = words[1]:lower(), words[2], from_root(words[3])
   local grows, descends = name == 'json.arrappend' or name == 'json.arrinsert', path:find('..', 1, true)
@@ -36,7 +36,4 @@ rewrites['json.arrinsert'] = function(run, words)
   local reply, failure = run_and_log_failure(words, key)
   if failure and expiry >= 0 then redis.call('pexpireat', key, ('%.0f'):format(expiry)) end
   return reply, failure
-end
-for name in ('arrappend arrpop arrtrim clear numincrby nummultby'):gmatch('%a+') do
-  rewrites['json.' .. name] = rewrites['json.arrinsert']
 end

@@ -1,17 +1,8 @@
--- Both functions return whether a name is too long. 22 is the RDB type of a hash with expiring fields: a
--- count, then each field's name, value and 8 bytes of expiry. The engine reports a payload that is cut short.
--- luacheck: ignore 211/long_field 211/long_restored_field 211/sets_expiry
-local function long_field(name, words)
-  local expires, at = name:find('expire'), 3
-  while at <= #words and tostring(words[at]):lower() ~= 'fields' do
-    expires = expires or tostring(words[at]):lower():find('^[ep]x')
-    at = at + 1
-  end
-  for field = at + 2, expires and #words or 0, name == 'hsetex' and 2 or 1 do
-    if #tostring(words[field]) > __FIELD_BYTES_MAX__ then return true end
-  end
-end
-local function long_restored_field(payload)
+-- Returns whether RESTORE has a hash field that expires and whose name is too long. 22 is the RDB type of a
+-- hash with expiring fields: a count, then each field's name, value and 8 bytes of expiry. The engine reports
+-- a payload that is cut short.
+local function applies(_, words)
+  local payload = words[4]
   if type(payload) ~= 'string' or payload:byte(1) ~= 22 then return end
   local at = 2
   local function length()
@@ -37,4 +28,3 @@ local function long_restored_field(payload)
     at = at + 8
   end
 end
-local sets_expiry = {__COMMANDS__}

@@ -1,0 +1,207 @@
+"""Every example in the table of command rules has its result at every entry point, on a real engine."""
+
+import re
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import Mock
+
+import hiredis
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.errors import Err, ReplyError
+from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Replacement
+from azimuth.cluster.front.commands.rule_table import RULES, by_command, for_engine
+from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
+from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.session.effect_limits import limit_effects, pop_refusal, pop_size_check
+from azimuth.cluster.front.session.restore import RESTORES, RestoreConverter
+from azimuth.cluster.front.session.translation import translated
+from azimuth.cluster.node.migration.command_filter import CommandFilter
+from azimuth.cluster.node.migration.errors import CannotFollow
+from azimuth.cluster.node.migration.record import Source
+from azimuth.cluster.node.migration.scope import Scope
+from azimuth.cluster.rdb.parser import Parser, Refused
+from azimuth.cluster.runtime.migration.links import ANY_TYPE, SourceLinks
+from azimuth.cluster.types import SLOT_COUNT
+from tests.native.scripted_front import ScriptedFront
+from tests.support import modules
+from tests.support.stock_engine import stock_engine, valkey_binary
+
+HAS_MODULES = all(Path(path).is_file() for path in (modules.JSON, modules.BLOOM))
+LIBRARY = (
+    b"#!lua name=lib\nredis.register_function('f', function(_, args) return redis.pcall(unpack(args)) end)"
+)
+
+
+class EntryPoints:
+    """The product's code for each entry point, in front of a stock engine.
+
+    Each method yields the words that reach the engine and the reply, once for each way to send the command.
+    """
+
+    def __init__(self, engine, table):
+        self.engine, self.table = engine, table
+        self._scripts = Scripts(dict, lambda: table)
+        self._library = self._scripts.library_for_engine(LIBRARY)
+        scope = Scope(Source("source"), [(0, SLOT_COUNT - 1)], 1, is_first_shard=True)
+        links = SourceLinks(Mock(), Path(), (), Mock())
+        self._filter = CommandFilter(scope, table, links, Mock(), publishes=False)
+
+    def python(self, words):
+        command = limit_effects(Command(words, encode_command(words)))
+        spec = self.table.lookup(command.args)
+        if spec.disposition is Disposition.REFUSED:
+            raise Err(spec.refusal)
+        if spec.name in RESTORES:
+            converter = RestoreConverter(Mock(), Mock())
+            while (converted := converter.convert(command, self.table)) is None:
+                pass
+            command = converted
+        is_pop = spec.name == "spop"
+        if is_pop and (error := pop_refusal(b":%d\r\n" % self._execute(pop_size_check(words))[1])):
+            yield None, hiredis.ReplyError(error.decode())
+        else:
+            yield self._execute(translated(command, spec, Mock(table=self.table), Mock(), 2)[0])
+
+    def native(self, words):
+        front = ScriptedFront(self.table)
+        client = front.client()
+        front.send(client, encode_command(words))
+        if sent := front.sent(front.shared):
+            yield self._execute(sent)
+        else:
+            assert client in front.unread, "C has neither sent the command nor left it to Python"
+            yield from self.python(words)
+
+    def script(self, words):
+        for call in (b"redis.call('%b', unpack(ARGV))", b"_G.redis.pcall('%b', unpack(ARGV))"):
+            args = [b"EVAL", b"return " + call % words[0], b"0", *words[1:]]
+            command = Command(args, encode_command(args))
+            yield self._execute(self._scripts.for_engine(command, self.table.lookup(args), 0)[0])
+        assert self.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", self._library) == b"lib"
+        yield self._execute(encode_command([b"FCALL", b"f", b"0", *words]))
+
+    def followed_server(self, words):
+        [raw] = self._filter.select(words[0].lower(), words, encode_command(words), 0)
+        yield self._execute(raw)
+
+    def file(self, words):
+        self.engine.call(*words)
+        self.engine.call(b"CONFIG", b"RESETSTAT")
+        assert self.engine.call(b"SAVE") == b"OK"
+        file = Path(self.engine.call(b"CONFIG", b"GET", b"dir")[1].decode(), "dump.rdb")
+        reasons = [it.reason for it in Parser(ANY_TYPE).feed(file.read_bytes()) if isinstance(it, Refused)]
+        yield None, hiredis.ReplyError(reasons[0]) if reasons else b"OK"
+
+    def _execute(self, raw):
+        reader = hiredis.Reader()
+        reader.feed(raw)
+        words = reader.gets()
+        return words, self.engine.call(*words)
+
+
+@pytest.fixture(scope="module")
+def engines():
+    """The entry points for an engine with RedisJSON, and for one with valkey-json.
+
+    If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
+    """
+    with ExitStack() as stack:
+
+        def start(*paths):
+            options = [word for path in paths for word in ("--loadmodule", path)]
+            engine = stack.enter_context(stock_engine(valkey_binary(), *options))
+            return stack.enter_context(engine.connect())
+
+        first = start(modules.JSON, modules.BLOOM) if HAS_MODULES else start()
+        second = start(modules.VALKEY_JSON) if modules.VALKEY_JSON else first
+        commands = [command for command in second.call(b"COMMAND") if command[0].lower() != b"json.numpowby"]
+        yield [
+            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"))),
+            EntryPoints(second, CommandTable.from_engine(commands)),
+        ]
+
+
+def words_of(text, engine):
+    text = re.sub(r"<([^<>*]+)\*(\d+)>", lambda found: found[1] * int(found[2]), text)
+    return [engine.call(b"DUMP", b"k") if word == b"<dump>" else word for word in text.encode().split()]
+
+
+def calls_of(example):
+    names, _, arguments = example.command.partition(" ")
+    return [(name.lower(), f"{name} {arguments}") for name in names.split("|")]
+
+
+def results(entry_points, entry_point, example, call):
+    """Yield the sent words, the reply and the executed commands for each way to send `call`."""
+    engine = entry_points.engine
+
+    def prepare():
+        engine.call(b"FLUSHALL")
+        for command in example.given:
+            assert not isinstance(engine.call(*words_of(command, engine)), Exception), command[:80]
+        engine.call(b"CONFIG", b"RESETSTAT")
+
+    def executed():
+        return set(
+            re.findall(r"cmdstat_(\S+):calls=[1-9]", engine.call(b"INFO", b"commandstats").decode().lower())
+        )
+
+    prepare()
+    try:
+        for sent, reply in getattr(entry_points, entry_point.name.lower())(words_of(call, engine)):
+            yield sent, reply, executed()
+            if entry_point is EntryPoint.SCRIPT:
+                prepare()
+    except (ReplyError, CannotFollow) as error:
+        yield None, error, executed()
+
+
+@pytest.mark.parametrize(
+    ("rule", "entry_point"),
+    [
+        pytest.param(rule, entry_point, id=f"{rule.name}: {entry_point.value}")
+        for rule in RULES
+        for entry_point in EntryPoint
+        if rule.holds_at(entry_point)
+    ],
+)
+def test_examples_have_their_result_at_each_entry_point(engines, rule, entry_point):
+    if entry_point is EntryPoint.NATIVE and native.core is None:
+        pytest.skip("the native path is not built")
+    name = rule.commands[0]
+    suitable = [each for each in engines if any(for_engine({name: [rule]}, name, each.table))]
+    if not (suitable or HAS_MODULES):
+        pytest.skip("needs the engine modules: `make modules` installs them")
+    for example in rule.examples:
+        for name, call in calls_of(example):
+            for sent, reply, executed in results(suitable[0], entry_point, example, call):
+                if example.error:
+                    assert isinstance(reply, Exception) and example.error in str(reply), call
+                    assert name not in executed, call
+                    continue
+                assert not isinstance(reply, Exception), call
+                if isinstance(rule, EffectLimit):
+                    assert last_count(sent) < last_count(words_of(call, None)), call
+                else:
+                    assert example.runs in executed, call
+
+
+def last_count(words):
+    return int(words[len(words) - words[::-1].index(b"COUNT")])
+
+
+@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
+def test_each_command_of_a_rule_has_an_example(rule):
+    assert {name for example in rule.examples for name, _ in calls_of(example)} == set(rule.commands)
+    assert rule.holds_at(EntryPoint.PYTHON) and rule.holds_at(EntryPoint.NATIVE)
+    if isinstance(rule, Replacement) and "." not in rule.commands[0]:
+        assert rule.no_op is not None, "only the commands of modules have a common no-op"
+
+
+def test_a_command_has_at_most_one_replacement_on_an_engine(engines):
+    replacements = by_command(Replacement, EntryPoint.PYTHON)
+    for each in engines:
+        assert max(len(list(for_engine(replacements, name, each.table))) for name in replacements) == 1
