@@ -68,7 +68,7 @@ def load_file(stage: Stage) -> None:
     stage.settle()
 
 
-@pytest.mark.parametrize("seed", seeds(2, 10))
+@pytest.mark.parametrize("seed", seeds(1, 10))
 def test_followers_get_exactly_the_committed_stream_under_all_faults(seed: int) -> None:
     config = swarm.draw_config(seed)
     sim = Simulation(replace(config, followers=3, snapshot_bytes=config.snapshot_bytes or 1_000))

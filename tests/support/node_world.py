@@ -17,7 +17,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
-from azimuth.cluster.raft import MemoryStorage, RaftConfig
+from azimuth.cluster.raft import MemoryStorage, RaftConfig, invariants
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
@@ -264,18 +264,26 @@ class World:
         while self._events and self._events[0][0] <= end:
             self._step()
         self.now = end
+        self._check_logs()
 
     def run_until(self, condition: Callable[[], bool], within_us: int = 10_000_000) -> None:
         end = self.now + within_us
         while not condition():
             assert self._events and self._events[0][0] <= end, "the condition never came true"
             self._step()
+        self._check_logs()
 
     def _step(self) -> None:
         when, _, callback, only = heapq.heappop(self._events)
         self.now = max(self.now, when)
         callback()
         for member in (only,) if only else self.members.values():
+            if member.alive:
+                invariants.check_roles(member.node.raft, member.node.raft._leadership)
+
+    def _check_logs(self) -> None:
+        """Check the invariants that scan the log, which would take too long after every step."""
+        for member in self.members.values():
             if member.alive:
                 member.node.raft.check_invariants()
 
