@@ -125,6 +125,81 @@ def test_safe_update_of_several_values_runs(front, command, reply):
     assert front("direct", command) == reply
 
 
+def nested_arrays(levels):
+    return "[" * levels + "]" * levels
+
+
+def is_loadable(engine):
+    return engine.call(b"RESTORE", b"copy", b"0", engine.call(b"DUMP", b"k"), b"REPLACE") == b"OK"
+
+
+@only_real
+@pytest.mark.parametrize(
+    ("document", "command", "error"),
+    [
+        ("[]", f"JSON.ARRAPPEND k $ 1 {nested_arrays(128)}", "nesting limit"),
+        ('{"a":[]}', f"JSON.ARRINSERT k a 0 {nested_arrays(127)}", "nesting limit"),
+        ('{"a":' * 60 + '{"b":[]}' + "}" * 60, f"JSON.ARRAPPEND k $..b {nested_arrays(67)}", "nesting limit"),
+        ("[0]", "JSON.NUMMULTBY k $[0] 2e308", "store a NaN"),
+        ("[2e308]", "JSON.NUMMULTBY k $[0] 0", "store a NaN"),
+        ('{"a":-2e308}', "JSON.NUMMULTBY k $.a 1e-400", "store a NaN"),
+        ("[2e308]", "JSON.NUMINCRBY k $[0] -2e308", "store a NaN"),
+        ("{}", f'JSON.SET k $["{"a/" * 130}"] 1', "contains / or ~"),
+        ("{}", "JSON.MSET k $." + "a/" * 130 + " 1", "contains / or ~"),
+        ("{}", 'JSON.SET k $["' + "a\\u002F" * 130 + '"] 1', "contains / or ~"),
+        ("{}", "JSON.SET k $." + "a/" * 130 + "\0.b 1", "contains / or ~"),
+    ],
+    ids=lambda text: text[:24].replace("\0", ""),
+)
+def test_update_that_would_make_a_document_unloadable_is_refused(pair, front, document, command, error):
+    front("direct", f"JSON.SET k $ {document}")
+    before = documents(pair.primary)
+    for way in WAYS:
+        assert error in str(front(way, command)), way
+    assert documents(pair.primary) == before
+    assert not isinstance(pair.primary.call(*command.encode().split()), Exception)
+    assert not is_loadable(pair.primary), "the module itself accepts the update"
+
+
+@only_real
+@pytest.mark.parametrize(
+    "command",
+    [
+        'JSON.SET k $["user/1700000000"] 1', "JSON.SET k $.*['https://example.org/a'] 1",
+        "JSON.SET k ~x 1 NX", "JSON.MSET k $.n 1 k $.tree.a/b 2", "JSON.ARRAPPEND k $..*\0.a 7",
+    ],
+)  # fmt: skip
+def test_new_name_with_a_slash_or_a_path_with_a_null_byte_is_refused(pair, front, command):
+    front("direct", DOCUMENT)
+    before = documents(pair.primary)
+    for way in WAYS:
+        assert "is refused" in str(front(way, command)), way
+    assert documents(pair.primary) == before
+
+
+@only_real
+@pytest.mark.parametrize(
+    "command",
+    [
+        'JSON.SET k $["a/b"] 2', 'JSON.SET k $["a/b"].new 2', 'JSON.SET k $["a/b"]["new"] 2',
+        'JSON.SET k $["c/d"] 2 XX', 'JSON.SET k $["\\u00e9"] 2', 'JSON.SET missing $["c/d"] 2',
+        "JSON.NUMMULTBY k $.n 0", "JSON.NUMMULTBY k $.missing 0", "JSON.NUMINCRBY k n 1e-05",
+        f"JSON.ARRAPPEND k $.a {nested_arrays(126)}", f"JSON.ARRINSERT k $.a 0 [{'[],' * 200}1]",
+        "JSON.ARRINSERT k $.a[*] 0 1", "JSON.GET k $.a[0:9999999999:1]",
+    ],
+    ids=lambda text: text[:40],
+)  # fmt: skip
+def test_unusual_but_safe_command_has_the_reply_and_effect_of_the_module(pair, front, command):
+    document = 'JSON.SET k $ {"a/b":{},"a":[],"n":2,"huge":2e308}'
+    front("direct", document)
+    expected = str(pair.primary.call(*command.encode().split())), documents(pair.primary)
+    front("direct", document)
+    assert (str(front("direct", command)), documents(pair.primary)) == expected
+    for probe in module_rewrites.probes(command.encode().split()):
+        pair.primary.call(*parsed(probe))
+    assert documents(pair.primary) == expected[1] and is_loadable(pair.primary)
+
+
 def random_update(rng):
     words = json_command(rng)
     if words[0] in ("JSON.MERGE", "JSON.NUMPOWBY", "JSON.MGET"):

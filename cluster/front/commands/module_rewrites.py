@@ -78,6 +78,8 @@ def probes(args: Sequence[bytes]) -> list[bytes]:
         return [encode_command([args[0], key, b"$.azimuth"]) for key in dict.fromkeys(args[1:-1])]
     if args[0].lower() == b"json.mset":
         return [encode_command([args[0], key, _INVALID, b""]) for key in dict.fromkeys(args[1::3])]
+    if args[0].lower() == b"json.set":  # valkey-json takes the invalid path for the name of a new member
+        return [encode_command([*args[:2], _INVALID, b""])]
     if args[0].lower() == b"json.debug":
         return [encode_command(args[:3])]
     return [encode_command([*args[:2], _INVALID, *(word[:16] for word in args[3:8])])]

@@ -96,6 +96,8 @@ _DOCUMENT: Final = ('JSON.SET k $ {"a":[{"a":[1]}]}',)
 _long_field: Final = partial(Example, given=(f"HSET k {_LONG_FIELD} 1",), error=EXPIRING_FIELD_REFUSAL)
 _huge_index: Final = partial(Example, given=_DOCUMENT, error="array index out of range")
 _nested_matches: Final = partial(Example, given=_DOCUMENT, error="may lie inside each other")
+_ENDLESS: Final = "$.a[0:1:4294967296]"
+_huge_step: Final = partial(Example, given=_DOCUMENT, error="step of a slice")
 _huge_filter: Final = partial(Example, error="would allocate")
 
 # -- rules that need several rows, because C or Python recognizes their commands differently ---------------
@@ -123,12 +125,12 @@ _new_filter: Final = partial(
     engine=_has_redis_bloom,
     lua=_lua("lua/rewrites/new_filter.lua"),
 )
-_valkey_json_update: Final = partial(
+_valkey_json_step: Final = partial(
     Replacement,
-    reason="valkey-json does not log a failure halfway, and uses freed memory for nested matches.",
-    exempt=_ABOUT_CALLS,
-    engine=_has_valkey_json,
-    lua=_lua("lua/rewrites/valkey_json_updates.lua"),
+    reason="valkey-json may never finish a slice with a huge step, so that is refused.",
+    applies=valkey_json_guards.may_have_huge_step,
+    lua=_lua("lua/rewrites/valkey_json_steps.lua"),
+    native=Rule.VALKEY_JSON_STEP,
 )
 
 RULES: Final[tuple[CommandRule, ...]] = (
@@ -385,40 +387,65 @@ RULES: Final[tuple[CommandRule, ...]] = (
         ),
     ),
     # -- valkey-json; valkey_json_guards.py describes its defects --
-    _valkey_json_update(
-        name="valkey-json update that may fail halfway",
-        commands=("json.arrinsert", "json.numincrby", "json.nummultby"),
-        applies=json_guards.may_match_several,
-        native=Rule.JSON_PATH,
+    _valkey_json_step(
+        name="valkey-json slice with a huge step",
+        commands=(
+            *("json.arrindex", "json.arrlen", "json.debug", "json.del", "json.forget", "json.get"),
+            *("json.objkeys", "json.objlen", "json.resp", "json.strappend", "json.strlen", "json.toggle"),
+            "json.type",
+        ),
+        exempt={**_ABOUT_CALLS, EntryPoint.FOLLOWED_SERVER: "a server replicates only what it has finished"},
+        engine=_has_valkey_json,
         examples=(
-            _nested_matches("JSON.ARRINSERT k $..* 0 1"),
-            Example("JSON.NUMINCRBY|JSON.NUMMULTBY k $.a[0].a[*] 2", _DOCUMENT, runs="pexpiretime"),
+            _huge_step(f"JSON.ARRLEN|JSON.GET|JSON.OBJKEYS|JSON.OBJLEN|JSON.RESP|JSON.STRLEN k {_ENDLESS}"),
+            _huge_step(f"JSON.DEL|JSON.FORGET|JSON.TOGGLE|JSON.TYPE k {_ENDLESS}"),
+            _huge_step(f'JSON.ARRINDEX|JSON.STRAPPEND k {_ENDLESS} "a"'),
+            _huge_step(f"JSON.DEBUG MEMORY k {_ENDLESS}"),
         ),
     ),
-    _valkey_json_update(
-        name="valkey-json removal from nested arrays",
-        commands=("json.arrpop", "json.arrtrim"),
-        applies=valkey_json_guards.may_have_nested_matches,
-        native=Rule.JSON_PATH,
-        examples=(_nested_matches("JSON.ARRPOP k $..a"), _nested_matches("JSON.ARRTRIM k $..a 0 0")),
-    ),
-    _valkey_json_update(
-        name="valkey-json ARRAPPEND or CLEAR of nested matches",
-        commands=("json.arrappend", "json.clear"),
-        applies=valkey_json_guards.may_have_nested_matches,
-        native=Rule.JSON_UPDATE,
-        examples=(_nested_matches("JSON.ARRAPPEND k $..* 1"), _nested_matches("JSON.CLEAR k $..a")),
+    _valkey_json_step(
+        name="valkey-json MGET with a huge step",
+        commands=("json.mget",),
+        exempt=_ABOUT_READS,
+        engine=lambda table: _has_valkey_json(table) and not _checks_first_key_only("json.mget", table),
+        examples=(_huge_step(f"JSON.MGET k k {_ENDLESS}"),),
     ),
     Replacement(
-        name="valkey-json MSET with overlapping paths",
-        commands=("json.mset",),
-        reason="The paths would crash the module, and are refused.",
+        name="valkey-json update of arrays or numbers",
+        commands=(
+            *("json.arrappend", "json.arrinsert", "json.arrpop", "json.arrtrim", "json.clear"),
+            *("json.numincrby", "json.nummultby"),
+        ),
+        reason="valkey-json does not log a failure halfway, uses freed memory for nested matches, and can "
+        "store a document that it cannot load.",
         exempt=_ABOUT_CALLS,
         engine=_has_valkey_json,
-        applies=valkey_json_guards.repeats_key,
-        lua=_lua("lua/rewrites/valkey_json_mset.lua"),
-        native=Rule.JSON_UPDATE,
-        examples=(Example("JSON.MSET k $ [1] k $.a 2", _DOCUMENT, error="may overlap"),),
+        applies=valkey_json_guards.may_be_unsafe_update,
+        lua=_lua("lua/rewrites/valkey_json_updates.lua"),
+        native=Rule.VALKEY_JSON_UPDATE,
+        examples=(
+            _nested_matches("JSON.ARRINSERT k $..* 0 1"),
+            _nested_matches("JSON.ARRAPPEND k $..* 1"),
+            _nested_matches("JSON.ARRPOP|JSON.CLEAR k $..a"),
+            _nested_matches("JSON.ARRTRIM k $..a 0 0"),
+            _huge_step(f"JSON.ARRPOP|JSON.CLEAR k {_ENDLESS}"),
+            Example("JSON.NUMINCRBY|JSON.NUMMULTBY k $.a[0].a[*] 2", _DOCUMENT, runs="pexpiretime"),
+            Example("JSON.NUMINCRBY|JSON.NUMMULTBY k $.a[0].a[0] 2e308", _DOCUMENT, error="store a NaN"),
+        ),
+    ),
+    Replacement(
+        name="valkey-json value at overlapping or unusual paths",
+        commands=("json.set", "json.mset"),
+        reason="The paths would crash the module or make a document that it cannot load, and are refused.",
+        exempt=_ABOUT_CALLS,
+        engine=_has_valkey_json,
+        applies=valkey_json_guards.may_be_unsafe_set,
+        lua=_lua("lua/rewrites/valkey_json_set.lua"),
+        native=Rule.VALKEY_JSON_SET,
+        examples=(
+            Example("JSON.MSET k $ [1] k $.a 2", _DOCUMENT, error="may overlap"),
+            _huge_step(f"JSON.SET|JSON.MSET k {_ENDLESS} 1"),
+        ),
     ),
     # -- RedisBloom; filter_guards.py describes the limits --
     _new_filter(

@@ -40,7 +40,7 @@ def native_commands(table: CommandTable) -> Iterator[NativeCommand]:
 
 def _describe(spec: CommandSpec, table: CommandTable) -> NativeCommand:
     name, key_specs = spec.full_name, _key_specs(spec)
-    rules = list(rule_table.for_engine(_RULES, name, table))
+    rules = list(rule_table.for_engine(_RULES, spec.name, table))
     checks = {_TRANSLATED.get(name), *(rule.native for rule in rules)}
     needed = [check for check in Rule if check in checks and check is not Rule.NONE]
     options = [*_PYTHON_OPTIONS.get(name, ()), *(word for rule in rules for word in rule.native_options)]

@@ -16,6 +16,7 @@
 enum { EFFECT_BYTES_MAX = 48 << 20, CLAIM_BYTES = 240, AUTOCLAIM_DEFAULT_COUNT = 100, CURSOR_BYTES_MAX = 48 };
 enum { COMPARED_KEYS_MAX = 256 }; /* the search for a repeated key takes quadratic time */
 enum { HUGE_NUMBER_DIGITS = 19, PATH_PARTS_MAX = 1000 }; /* as in commands/json_guards.py */
+enum { HUGE_STEP_DIGITS = 10, LEVELS_MAX = 128, ORDINARY_NUMBER_BYTES_MAX = 30 }; /* as in valkey_json_guards.py */
 
 /* Append the request's arguments from position `first` up to, but not including, `end`. */
 static void append_arguments(Buffer *out, const Request *request, int first, int end) {
@@ -117,6 +118,52 @@ static bool may_be_unsafe_update(const Request *request) {
             if (args[other].size == args[key].size && memcmp(args[other].data, args[key].data, args[key].size) == 0)
                 return true;
     }
+    return false;
+}
+
+/* Return how many bytes of `text` are among `letters`. */
+static size_t count_letters(Slice text, const char *letters) {
+    size_t count = 0;
+    for (size_t at = 0; at < text.size; at++)
+        for (const char *letter = letters; *letter != 0; letter++)
+            count += text.data[at] == *letter;
+    return count;
+}
+
+/* Return whether a JSON path may have a slice with a huge step: two colons, and enough digits after them. */
+static bool may_have_huge_step(Slice path) {
+    return count_letters(path, ":") >= 2 && count_letters(path, "0123456789") >= HUGE_STEP_DIGITS;
+}
+
+static bool may_read_with_huge_step(const Request *request) {
+    for (int at = 2; at < request->count; at++)
+        if (may_have_huge_step(request->args[at]))
+            return true;
+    return false;
+}
+
+/* Return whether commands/valkey_json_guards.py may have to check JSON.SET or JSON.MSET. */
+static bool may_be_unsafe_valkey_set(const Request *request) {
+    for (int at = 2; at < request->count; at += 3)
+        if (count_letters(request->args[at], "/~\\") > 0 || may_have_huge_step(request->args[at]))
+            return true;
+    return slice_is(request->args[0], "json.mset") && may_be_unsafe_update(request);
+}
+
+/* Return whether commands/valkey_json_guards.py may have to check an update of arrays or numbers. */
+static bool may_be_unsafe_valkey_update(const Request *request) {
+    const Slice *args = request->args, last = args[request->count - 1];
+    if (request->count < 3)
+        return false;
+    if (may_match_several(args[2]))
+        return true;
+    if (slice_is(args[0], "json.numincrby") || slice_is(args[0], "json.nummultby"))
+        return last.size > ORDINARY_NUMBER_BYTES_MAX || count_letters(last, "-.0123456789") < last.size ||
+               count_letters(last, "123456789") == 0;
+    size_t steps_max = 1 + count_letters(args[2], ".[");
+    for (int at = 3; at < request->count; at++)
+        if (steps_max + count_letters(args[at], "[{") >= LEVELS_MAX)
+            return true;
     return false;
 }
 
@@ -294,6 +341,12 @@ HandoffReason check_translation(Front *front, Request *request) {
         return may_read_oversized_path(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_JSON_UPDATE:
         return may_be_unsafe_update(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_VALKEY_JSON_STEP:
+        return may_read_with_huge_step(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_VALKEY_JSON_SET:
+        return may_be_unsafe_valkey_set(request) ? REASON_ARGUMENTS : REASON_NONE;
+    case RULE_VALKEY_JSON_UPDATE:
+        return may_be_unsafe_valkey_update(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_NEW_FILTER:
         return has_unusual_options(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_RESTORE:

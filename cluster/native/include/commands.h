@@ -42,6 +42,9 @@ typedef enum {
     RULE_JSON_PATH,    /* left to Python if its path may have several matches */
     RULE_JSON_UPDATE,  /* left to Python if it repeats a key, or a path has `..`, a filter or a huge number */
     RULE_JSON_READ,    /* left to Python if an argument has a huge number */
+    RULE_VALKEY_JSON_STEP,   /* left to Python if an argument may have a slice with a huge step */
+    RULE_VALKEY_JSON_SET,    /* likewise, or if it repeats a key, or a name in a path may have `/` or `~` */
+    RULE_VALKEY_JSON_UPDATE, /* left to Python for several matches, a deep value or an unusual number */
     RULE_NEW_FILTER,   /* left to Python if it has unusual options */
     RULE_RESTORE,
 } CommandRule;

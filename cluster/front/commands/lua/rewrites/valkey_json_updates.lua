@@ -5,8 +5,30 @@
 -- a name is safe for ARRAPPEND and ARRINSERT.
 --
 -- The module's JSON.SET of a whole document removes the key's expiry time, so that is set again.
--- luacheck: read globals from_root is_refused lacks
-include('json_from_root.lua')
+--
+-- `too_deep` lets the module check the values inside one more array. The empty last value is invalid, so that
+-- command changes nothing.
+-- luacheck: read globals cjson.decode huge_step is_refused lacks module_path
+include('valkey_json_path.lua')
+local function too_deep(name, words)
+  local trial = {unpack(words)}
+  for at = name == 'json.arrinsert' and 5 or 4, #trial do trial[at] = '[' .. trial[at] .. ']' end
+  trial[#trial + 1] = ''
+  local reply = redis.pcall(unpack(trial))
+  return type(reply) == 'table' and reply.err and reply.err:find('nesting') and reply.err
+end
+local function not_a_number(name, words, key, path)
+  local operand = tonumber(tostring(words[4]):match('^%s*([-+.%deE]+)') or '')
+  local refusal = 'OVERFLOW ' .. name:upper() .. ' is refused: a number is beyond the range of a double, so \z
+    valkey-json could store a NaN and not load it again'
+  if operand and math.abs(operand) == math.huge then return refusal end
+  if operand ~= 0 or name ~= 'json.nummultby' then return end
+  if lacks(words, {'json.get', key}) then return lacks(words, {'json.get', key}) end
+  local matches = redis.pcall('json.get', key, path)
+  for _, match in pairs(type(matches) == 'string' and cjson.decode(matches) or {}) do
+    if match == math.huge or match == -math.huge then return refusal end
+  end
+end
 local function may_be_nested(key, path)
   local matches = redis.pcall('json.type', key, path)
   if type(matches) ~= 'table' or #matches < 2 then return false end
@@ -19,14 +41,18 @@ local function run_and_log_failure(words, key) -- luacheck: ignore 212 (the incl
 end
 local function rewrite(run, words)
   if is_refused(words, 3) then return run(unpack(words)) end
-  local name, key, path = words[1]:lower(), words[2], from_root(words[3])
+  local name, key, path = words[1]:lower(), words[2], module_path(words[3])
   local grows, descends = name == 'json.arrappend' or name == 'json.arrinsert', path:find('..', 1, true)
+  if huge_step(path) then return nil, huge_step(path) end
   if descends and not (name:find('num') or grows and path:find('%.[%a_][%w_]*$')) then
     local refusal = lacks(words, {'json.type', key}) or may_be_nested(key, path) and 'ERR ' .. name:upper()
       .. ' is refused: matches of the path may lie inside each other, which can crash valkey-json; use \z
       paths without .. and update the innermost values first'
     if refusal then return nil, refusal end
   end
+  local unloadable = grows and too_deep(name, words)
+    or name:find('num') and not_a_number(name, words, key, path)
+  if unloadable then return nil, unloadable end
   local may_fail_halfway = name:find('num') or name == 'json.arrinsert'
   if not (may_fail_halfway and (descends or path:find('[*,:?]'))) then return run(unpack(words)) end
   local refusal = lacks(words, {'json.get', key}, {'json.set', key, '$', ''}, {'pexpiretime', key})
