@@ -37,6 +37,7 @@ from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX, EXPIRING_FIELD_
 _Kind = TypeVar("_Kind", bound=CommandRule)
 
 RESTORES: Final = ("restore", "restore-asking")
+MARK_PREFIX: Final = "azimuth.time."  # as in shard/archive/marks.py, which the front may not import
 
 _lua: Final = partial(
     load_lua,
@@ -45,6 +46,7 @@ _lua: Final = partial(
     FIELD_BYTES_MAX=EXPIRING_FIELD_BYTES_MAX,
     FILTER_BYTES_MAX=filter_guards.FILTER_BYTES_MAX,
     FILTER_MB_MAX=filter_guards.FILTER_BYTES_MAX >> 20,
+    MARK_PREFIX=MARK_PREFIX,
     PATH_PARTS_MAX=json_guards.PATH_PARTS_MAX,
 )
 
@@ -134,6 +136,18 @@ _valkey_json_step: Final = partial(
 )
 
 RULES: Final[tuple[CommandRule, ...]] = (
+    # -- commands that only a node may send --
+    Refusal(
+        name="SPUBLISH of a time mark",
+        commands=("spublish",),
+        reason="The archive would take the message for the primary's clock and for its own position.",
+        message=f"channels whose names begin with {MARK_PREFIX} are reserved for the nodes; use another name",
+        exempt={**_ABOUT_CALLS, EntryPoint.FOLLOWED_SERVER: "command_filter.py drops the source's marks"},
+        applies=lambda args: len(args) > 1 and args[1].startswith(MARK_PREFIX.encode()),
+        lua=_lua("lua/refusals/time_mark.lua"),
+        native=Rule.SPUBLISH,
+        examples=(Example(f"SPUBLISH {MARK_PREFIX}c1 1", error="reserved for the nodes"),),
+    ),
     # -- values that the cluster must not hold --
     Refusal(
         name="long name of an expiring field",

@@ -267,6 +267,13 @@ static bool is_plain_restore(const Request *request) {
     return version == RDB_VALKEY_VERSION || (version <= RDB_COMMON_VERSION && payload[0] < RDB_FIRST_LISTPACK_TYPE);
 }
 
+/* -- channels -------------------------------------------------------------------------------------------- */
+
+static bool may_be_reserved(Slice channel) {
+    static const char PREFIX[] = "azimuth.";
+    return channel.size >= sizeof PREFIX - 1 && memcmp(channel.data, PREFIX, sizeof PREFIX - 1) == 0;
+}
+
 /* -- cursors --------------------------------------------------------------------------------------------- */
 
 /* Write the cursor that clients get for the engine's `position` to `text`, and return it. */
@@ -351,6 +358,8 @@ HandoffReason check_translation(Front *front, Request *request) {
         return has_unusual_options(request) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_RESTORE:
         return is_plain_restore(request) ? REASON_NONE : REASON_ARGUMENTS;
+    case RULE_SPUBLISH:
+        return may_be_reserved(args[1]) ? REASON_ARGUMENTS : REASON_NONE;
     case RULE_SCAN:
     case RULE_KEY_SCAN:
         if (front->policy.cursor_mark[0] == 0 || slice_number(args[cursor_place(request)]) < 0)

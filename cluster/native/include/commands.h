@@ -47,6 +47,7 @@ typedef enum {
     RULE_VALKEY_JSON_UPDATE, /* left to Python for several matches, a deep value or an unusual number */
     RULE_NEW_FILTER,   /* left to Python if it has unusual options */
     RULE_RESTORE,
+    RULE_SPUBLISH, /* left to Python if the channel may be reserved */
 } CommandRule;
 
 enum {
