@@ -51,6 +51,9 @@ _OF_THIS_MOMENT: Final = _names(
     "xpending"
 )
 _RANDOM: Final = _names("hrandfield hscan randomkey scan srandmember sscan zrandmember zscan")
+_BEFORE_LOGIN: Final = Allowed(
+    "has other words", stock=rb"-ERR Protocol error: unauthenticated", node=rb"-ERR Protocol error"
+)
 ALLOWED: Final = (
     Allowed("describes the server", _OF_THIS_SERVER, _SUCCESS, _SUCCESS),
     Allowed("depends on the time", _OF_THIS_MOMENT, _SUCCESS, _SUCCESS),
@@ -62,7 +65,13 @@ ALLOWED: Final = (
     Allowed("reports NOPERM at EXEC", stock=rb"-NOPERM ", node=rb"\+QUEUED"),
     Allowed("reports NOPERM at EXEC", b"EXEC", rb"-EXECABORT ", rb"-EXECABORT [^:]*: NOPERM "),
     Allowed("names another of two errors", stock=rb"-NOPERM ", node=rb"-(CROSSSLOT|MOVED|READONLY|ERR) "),
-    Allowed("has other words", stock=rb"-ERR Protocol error: unauthenticated", node=rb"-ERR Protocol error"),
+    _BEFORE_LOGIN,
+    Allowed(  # Valkey takes a NUL byte for a known letter
+        "refuses NUL in a name",
+        rb"CLIENT (KILL|LIST).* (NOT-)?(CAPA|FLAGS) \x00",
+        node=rb"-ERR Unknown (capa|flags?) [^\r]*\x00",
+        diverges=True,
+    ),
     Allowed("has other words", b"WAIT", *[rb"-ERR \w+ cannot be used with replica instances"] * 2),
     Allowed("has other words", b"CLIENT SETINFO", *[rb"-ERR (?i:lib-\w+) cannot contain spaces"] * 2),
     Allowed("names another of two errors", stock=rb"-", node=rb"-ERR Can't execute '[^']*': only "),
@@ -259,6 +268,9 @@ def compare_streams(stock: bytes, node: bytes) -> str:
         if place >= len(theirs) or ours[place] != theirs[place]:
             if theirs[place : place + 1] == [b"+QUEUED\r\n"] and ours[place].startswith(_NO_CLUSTER):
                 return "is refused"  # so the node aborts the transaction, and the data diverges
+            rest = b"".join(theirs[place:])
+            if re.match(_BEFORE_LOGIN.stock, rest) and re.match(_BEFORE_LOGIN.node, ours[place]):
+                return _BEFORE_LOGIN.reason if place + 1 == len(ours) else ""
             reasons = (why for why, pattern in _ALLOWED_IN_STREAMS.items() if re.match(pattern, ours[place]))
             if not (found := next(reasons, "")):
                 break

@@ -130,11 +130,14 @@ class Pair:
         self._nodes: dict[str, NodeId] = {}
         self._resets = 0
         for user, rules in USERS.items():
-            change_access(
-                cluster.launcher, "user create", {"name": user, "rules": rules, "passwords": [_PASSWORD_HASH]}
-            )
+            self.create_user(user, rules)
         self.require_login(True)
         self.find_roles()
+
+    def create_user(self, name: str, rules: str) -> None:
+        """Create a user with `PASSWORD` in the cluster, but not in the stock servers."""
+        user = {"name": name, "rules": rules, "passwords": [_PASSWORD_HASH]}
+        change_access(self.cluster.launcher, "user create", user)
 
     def command_docs(self) -> Any:
         with self._stocks["primary"][0].connect() as connection:

@@ -55,3 +55,10 @@ def test_node_may_outlive_valkeys_connection_only_until_a_protocol_error() -> No
     refused, error = b"-NOAUTH Authentication required.\r\n", b"-ERR Protocol error: too big\r\n"
     assert differing_command("GET a|GET b", [CLOSED, CLOSED], [refused, error]) is None
     assert differing_command("GET a|GET b", [CLOSED, CLOSED], [refused, refused]) == "GET a"
+
+
+def test_limit_before_login_may_have_other_words_in_a_stream_but_must_end_it() -> None:
+    theirs = b"-ERR Protocol error: unauthenticated bulk length\r\n"
+    ours = b"-ERR Protocol error: invalid bulk length\r\n"
+    assert compare_streams(theirs, ours) == "has other words"
+    assert compare_streams(theirs, ours + OK) == compare_streams(theirs, OK) == ""
