@@ -90,7 +90,7 @@ class TimeMarker:
         if entry.kind is not EntryKind.EFFECTS:
             return
         payload, position = entry.payload, HEADER_BYTES
-        for mark in self._format.candidates(payload):
+        for mark in self._format.marks(payload, HEADER_BYTES):
             if payload[position : mark.start] not in (b"", SELECT_0):
                 self._on_write()
             if self._only_marks_from is None:

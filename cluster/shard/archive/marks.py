@@ -80,10 +80,10 @@ class MarkFormat:
                 yield Mark(seconds * 1000 - (-micros // 1000), MarkKind(kind), archived, start, found.end())
             start = effects.find(self._head, start + 1)
 
-    def marks(self, effects: bytes) -> Iterator[Mark]:
-        """Yield the marks among the commands of one log entry. Text inside a value or inside a transaction is
-        not a mark, because the stream cannot be cut there."""
-        reader, position, in_transaction = hiredis.Reader(), 0, False
+    def marks(self, effects: bytes, start: int = 0) -> Iterator[Mark]:
+        """Yield the marks among the commands of one log entry, which begin at `effects[start]`. Text inside a
+        value or inside a transaction is not a mark, because the stream cannot be cut there."""
+        reader, position, in_transaction = hiredis.Reader(), start, False
         for mark in self.candidates(effects):
             for begin in range(position, mark.start, _FEED_BYTES):
                 reader.feed(effects[begin : min(begin + _FEED_BYTES, mark.start)])
