@@ -125,11 +125,13 @@ class Engine(OpensLanes, Protocol):
     immediately, and results arrive through `EngineEvents`.
 
     `busy_reply` is the RESP error that clients get while a script blocks the engine, and is empty otherwise.
-    `run_id` is the value from INFO, set once the engine has booted.
+    `run_id` is the value from INFO. `splits_script_errors` is whether a line break in a script's error
+    reaches the reply, which is then not valid RESP. Both are set once the engine has booted.
     """
 
     busy_reply: bytes
     run_id: str
+    splits_script_errors: bool
 
     def boot(self) -> None:
         """Start the engine without data, as a replica of this node. On success the engine reports

@@ -23,6 +23,7 @@ from azimuth.cluster.front.engine.native_commands import native_commands
 from azimuth.cluster.front.engine.native_core import (
     ClientState,
     Core,
+    Kind,
     LostReplies,
     NativeRoute,
     NativeState,
@@ -158,10 +159,12 @@ class NativePath:
 
     # -- state passed to the core -------------------------------------------------------------------------
 
-    def learn(self, table: CommandTable) -> None:
-        """Copy the engine's command table to C."""
+    def learn(self, table: CommandTable, *, runs_scripts: bool = True) -> None:
+        """Copy the engine's command table to C. Without `runs_scripts`, C leaves clients' scripts to Python,
+        which can delimit their replies (reply_frames.py)."""
         for command in native_commands(table):
-            self.core.learn(command)
+            is_left = command.name in SCRIPTED and not runs_scripts
+            self.core.learn(command._replace(kind=Kind.PYTHON) if is_left else command)
 
     def reset(self, offset: Offset) -> None:
         """Reset the native path after the engine was promoted to primary. `offset` is the replication offset

@@ -38,6 +38,7 @@ from azimuth.cluster.runtime.valkey.parameters import AUTO, PARAMETERS
 from azimuth.cluster.runtime.valkey.pipe_load import load_through_pipe
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
+from azimuth.cluster.runtime.valkey.script_errors import splits_script_errors
 from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.types import Offset
 
@@ -161,6 +162,9 @@ class EngineInstance:
         version = version_in_info(info)
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]
+        self.engine.splits_script_errors = await splits_script_errors(self.process.socket)
+        await self._ask("SCRIPT", "FLUSH")
+        await self._ask("CONFIG", "RESETSTAT")  # or INFO would show clients that script and its error
         try:  # Valkey 8.1 and later only
             # When it loads via a file, Valkey 9.1 notices the end of the transfer up to 1 s late, in its
             # cron.
@@ -184,7 +188,12 @@ class EngineInstance:
             self.process.pid = int(info["process_id"])
         self._manage_memory()
         self.engine.run_id = info["run_id"]
-        self.log.info("engine_booted", version=version, pid=self.process.pid)
+        self.log.info(
+            "engine_booted",
+            version=version,
+            pid=self.process.pid,
+            splits_script_errors=self.engine.splits_script_errors,
+        )
         self.state = State.REPLICA
         self.engine.trouble, self.engine.deaths_in_a_row = "", 0
         self._later(self.engine.ping_interval_s, self._tick)

@@ -65,6 +65,7 @@ class EngineState:
     on_modules_loaded: Callable[[object], None] = lambda command_table: None
     import_mode: bool | None = field(default=None, init=False)  # None: it was never turned on
     run_id: str = field(default="", init=False)
+    splits_script_errors: bool = field(default=False, init=False)
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why the engine last died; "" once it has booted again
     deaths_in_a_row: int = field(default=0, init=False)  # without having booted in between

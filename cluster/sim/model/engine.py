@@ -96,6 +96,7 @@ class ModelEngine:
     ) -> None:
         self.events = events
         self.run_id = "0" * 40  # all model engines scan in the same order
+        self.splits_script_errors = False
         self.busy_reply = b""  # the model runs no long scripts, but a test can set a BUSY reply
         self.parameters: dict[bytes, bytes] = {}
         self.import_mode = False
