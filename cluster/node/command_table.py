@@ -54,6 +54,6 @@ class CommandTableUpdater:
             self._reply, together=not clients.cluster_enabled, allowed=self._allowed
         )
         if clients.native_path is not None:
-            clients.native_path.learn(table)
+            clients.native_path.learn(table, runs_scripts=not clients.lanes.encloses_scripts)
         if self._users.engine is not None:
             self._users.engine.learn(table)

@@ -81,7 +81,7 @@ class FlushLog(Part):
             return
         was_pending = bool(self._pending)
         for payload in (entry.payload for entry in entries if entry.kind is EntryKind.EFFECTS):
-            marks = list(self._marks.candidates(payload)) if mark_ms else []
+            marks = list(self._marks.marks(payload, HEADER_BYTES)) if mark_ms else []
             for command, position in _flushes_in(payload):
                 before_ms = next((it.time_ms for it in reversed(marks) if it.end < position), mark_ms)
                 began_ms = (

@@ -85,9 +85,7 @@ ALLOWED: Final = (
     Allowed("names another of two errors", _names("sort sort_ro"), rb"-", rb"-ERR .* denied in Cluster"),
     Allowed("names another of two errors", b"WAIT", rb"-ERR \w+ cannot be used with replica", rb"-ERR "),
     Allowed("names another of two errors", b"MSETEX", rb"-", rb"-(MOVED|CROSSSLOT) "),
-    Allowed(
-        "has other words", _names("commandlog publish restore-asking slowlog"), rb"-NOPERM ", rb"-NOPERM "
-    ),
+    Allowed("has other words", _names("publish restore-asking"), rb"-NOPERM ", rb"-NOPERM "),
     Allowed(
         "needs the primary", _names("eval evalsha fcall spublish"), node=rb"-(READONLY|MOVED) ", diverges=True
     ),

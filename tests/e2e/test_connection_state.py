@@ -9,6 +9,7 @@ from azimuth.cluster import native
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.compat.conversations import PASSWORD
 from tests.compat.servers import Connection, Pair, a_pair
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -83,3 +84,20 @@ def test_library_error_with_line_breaks_is_one_reply(pair: Pair) -> None:
             replies = client.call([load, (b"MULTI",), load, (b"EXEC",), (b"GET", b"{k}missing")])
         assert b"a  +FORGED  +FORGED" in replies[0] and replies[3].startswith(b"-INDOUBT ")
         assert replies[4] == b"$-1\r\n"
+
+
+@pytest.mark.parametrize(("log", "kind"), [("SLOWLOG", ""), ("COMMANDLOG", "slow")])
+def test_length_of_a_command_log_needs_only_the_permission_for_len(pair: Pair, log: str, kind: str) -> None:
+    name, length = log.lower(), f"{log} LEN {kind}"
+    for denied in ("get", "len"):
+        user = f"no-{name}-{denied}"
+        pair.create_user(user, f"~* +@all -{name}|{denied}")
+        for role in ("primary", "replica"):
+            with connect(pair, role) as client:
+                wait_until(lambda: call(client, f"AUTH {user} {PASSWORD}") == [b"+OK\r\n"], user)  # noqa: B023
+                alone, _, _, in_transaction = call(client, length, "MULTI", length, "EXEC")
+            if denied == "get":
+                assert alone.startswith(b":") and in_transaction.startswith(b"*1\r\n:")
+            else:
+                assert alone.startswith(b"-NOPERM ") and f"'{name}|len'".encode() in alone
+                assert in_transaction.startswith(b"-EXECABORT ")

@@ -37,6 +37,7 @@ from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import OK, Command
+from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.cluster_changes import (
     CHANGES_SETTINGS,
     Confirmation,
@@ -172,6 +173,10 @@ class Dispatcher:
         spec = host.table.lookup(command.args)
         self.last_command = spec.full_name
         if host.holds_all and spec.full_name != "client|unpause":  # or no client could end the pause
+            self._pipeline.wait_for_primary(command)
+            return
+        counts_entries = spec.full_name in slow_log.LENGTHS and not host.is_forwarding
+        if counts_entries and self._sender.may_count_log_entries(spec) is None:
             self._pipeline.wait_for_primary(command)
             return
         if spec.name in RESTORES:

@@ -17,6 +17,7 @@ from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
+from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.pipeline import Pipeline
@@ -197,6 +198,13 @@ class Sender:
 
     # -- translation (translation.py) ----------------------------------------------------------------------
 
+    def may_count_log_entries(self, spec: CommandSpec) -> bool | None:
+        """Return `slow_log.may_count_entries` for this client."""
+        assert self._host.table is not None, "the command was looked up"
+        return slow_log.may_count_entries(
+            spec, self._host.table, partial(self._host.users.may, self._client.user)
+        )
+
     def translate(self, command: Command, spec: CommandSpec) -> tuple[bytes, Rewrite | None]:
         """Translate a command for the local engine. Returns the encoded command, and a function that rewrites
         the reply (or None)."""
@@ -205,6 +213,8 @@ class Sender:
             return relay.for_engine(command.args), None
         if spec.full_name in ("client|getredir", "client|trackinginfo"):
             return command.raw, self._tracking.with_target_id
+        if spec.full_name in slow_log.LENGTHS and not self.may_count_log_entries(spec):
+            return command.raw, None
         if spec.full_name == "script|flush" and (loader := server.script_loader) is not None:
             return command.raw, partial(_flush_cache, loader.cache, loader.cache.begin_flush())
         if spec.full_name in ABOUT_SCRIPTS:

@@ -16,7 +16,7 @@ from azimuth.cluster.front.commands.determinism import as_typed
 from azimuth.cluster.front.commands.scripts import without_slots
 from azimuth.cluster.front.engine.lane import SLOW_US, client_of
 from azimuth.cluster.front.engine.native_path import SCRIPTED
-from azimuth.cluster.front.protocol.command_table import Disposition, policy
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition, policy
 from azimuth.cluster.front.protocol.resp import (
     encode_array,
     encode_bulk,
@@ -28,6 +28,7 @@ from azimuth.cluster.front.protocol.resp import (
 LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
 )
+LENGTHS: Final = frozenset({"commandlog|len", "slowlog|len"})
 CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # the name of the connection that compares members
 DEFAULT_COUNT: Final = b"10"  # the default count of SLOWLOG GET
 NOTED_MAX: Final = 512
@@ -47,6 +48,15 @@ def for_engine(args: list[bytes]) -> bytes:
     if args[1].lower() == b"reset" or count is None or count < -1:
         return encode_command(args)  # the engine reports invalid arguments
     return encode_command([args[0], b"GET", b"-1", *args[3:]])
+
+
+def may_count_entries(
+    spec: CommandSpec, table: CommandTable, may: Callable[[CommandSpec], bool | None]
+) -> bool | None:
+    """Return whether a user may run both the LEN command `spec` and the GET that replaces it, or None if that
+    is not known yet. If not, the engine must get LEN itself, so that it checks the right permission."""
+    answers = [may(spec), may(table.specs[spec.name].subcommands[b"get"])]
+    return None if None in answers else all(answers)
 
 
 def is_from_check(entry: Sequence[Any]) -> bool:

@@ -173,11 +173,24 @@ class Lanes:
             on_slow=self.slow_clients.note,
             slow_us=self.slow_clients.slow_us,
             now_us=self._context.host.now_us,
-            frames=ReplyFrames(self._context.settings.node_token) if route is Route.PRIMARY else None,
+            frames=self._frames(route, has_pushes=pushes_to is not None),
         )
         if isinstance(lane, PushingLane) and pushes_to is not None:
             lane.push_to(pushes_to)
         return lane
+
+    @property
+    def encloses_scripts(self) -> bool:
+        """Whether the replies to scripts must be delimited, because their errors may not be valid RESP."""
+        engine = self._context.replica.engine
+        return engine is not None and engine.splits_script_errors
+
+    def _frames(self, route: Route, *, has_pushes: bool) -> ReplyFrames | None:
+        """Return the reply delimiter for a new lane, or None if all of its replies are valid RESP."""
+        if route is Route.LEADER or not (route is Route.PRIMARY or self.encloses_scripts):
+            return None
+        secret = self._context.settings.node_token
+        return ReplyFrames(secret, encloses_scripts=self.encloses_scripts, has_pushes=has_pushes)
 
     def _on_boundary(self, offset: Offset) -> None:
         self._context.replica.on_boundary(offset, is_awaited=True)
