@@ -12,6 +12,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, change_text
 from azimuth.cluster.front.engine.users import known_users
 from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import (
     OK,
     encode_bulk,
@@ -160,14 +161,14 @@ def _by_database(value: bytes, view: ClientsView) -> Matches:
 def _by_user(value: bytes, view: ClientsView) -> Matches:
     name = value.decode(errors="replace")
     if name not in known_users(view.access):
-        raise Err(f"No such user '{name}'")
+        raise Err(f"No such user '{as_error_text(value)}'")
     return lambda one: one.user == name
 
 
 def _by_type(value: bytes, view: ClientsView) -> Matches:
     kind = value.decode(errors="replace").lower()
     if kind not in _TYPES:
-        raise Err(f"Unknown client type '{kind}'")
+        raise Err(f"Unknown client type '{as_error_text(value)}'")
     if kind in ("replica", "slave"):
         return lambda one: one.is_psync_client
     return lambda one: not one.is_psync_client and ("pubsub" if "P" in one.flags else "normal") == kind
