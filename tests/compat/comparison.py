@@ -66,6 +66,13 @@ ALLOWED: Final = (
     Allowed("reports NOPERM at EXEC", b"EXEC", rb"-EXECABORT ", rb"-EXECABORT [^:]*: NOPERM "),
     Allowed("names another of two errors", stock=rb"-NOPERM ", node=rb"-(CROSSSLOT|MOVED|READONLY|ERR) "),
     _BEFORE_LOGIN,
+    Allowed(  # to route a command, Valkey reads 1.5 keys as 1; the primary then rejects that number
+        "names another of two errors",
+        rb"(EVAL \S+|SINTERCARD) \d+\.\d",
+        rb"-(MOVED|CROSSSLOT) ",
+        rb"\+QUEUED|-ERR ",
+        diverges=True,
+    ),
     Allowed(  # Valkey takes a NUL byte for a known letter
         "refuses NUL in a name",
         rb"CLIENT (KILL|LIST).* (NOT-)?(CAPA|FLAGS) \x00",
