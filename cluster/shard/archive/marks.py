@@ -25,7 +25,8 @@ MARK_SCRIPT: Final = (
 LEAD_MS: Final = 15
 SELECT_0: Final = b"*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n"  # may precede a mark
 _FEED_BYTES: Final = 16 << 10  # feed hiredis small pieces, because it repeatedly moves the rest of its buffer
-_MESSAGE: Final = rb"\$\d{2,3}\r\n(\d{1,12}) (\d{1,6}) ([012]) (\d{1,19}) (\d{1,19}) (\d{1,15})\r\n"
+# The digits of the times are limited so that every time is a valid date.
+_MESSAGE: Final = rb"\$\d{2,3}\r\n(\d{1,11}) (\d{1,6}) ([012]) (\d{1,19}) (\d{1,19}) (\d{1,14})\r\n"
 
 
 class MarkKind(IntEnum):

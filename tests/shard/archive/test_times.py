@@ -98,3 +98,8 @@ def test_a_primary_whose_clock_was_an_hour_ahead_does_not_hide_that_hour() -> No
     for second in range(13, 21):
         log.second(second)
     assert keys_at(log, 20_000)[-1] == "k20"
+
+
+@pytest.mark.parametrize("message", [b"999999999999 0 0 0 0 0", b"1 0 0 0 0 999999999999999"])
+def test_message_with_a_time_beyond_all_dates_is_not_a_mark(message: bytes) -> None:
+    assert list(MarkFormat("c1").marks(pack([b"SPUBLISH", b"azimuth.time.c1", message]))) == []
