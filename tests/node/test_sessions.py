@@ -74,7 +74,7 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
 def test_pipeline_of_publishes_on_a_replica_does_not_crash_the_node(world: World, replica: Member) -> None:
     publisher = world.client(replica)
     publisher.session.receive(pack(("PUBLISH", "ch", "m")) * 500)
-    world.run(SECOND)
+    world.run_until(lambda: len(publisher.replies) == 500)  # each waits for a confirmation of the users
     assert publisher.replies == [0] * 500
 
 
