@@ -17,6 +17,10 @@ class DumpCheck(Protocol):
         """Raise SnapshotInvalid unless the bytes read so far are a whole, undamaged snapshot."""
         ...
 
+    def close(self) -> None:
+        """Release the validator's resources. It is always called last, also after an error."""
+        ...
+
 
 class EngineForks(Protocol):
     """The operations that fork the serving engine, be it a replica or a primary. Methods return immediately,
