@@ -11,7 +11,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.stopped_settings import Edit
 from azimuth.cluster.control.settings import Settings, change_settings, read_settings
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node.command_table import ALLOWED_COMMANDS
+from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.runtime.settings.commands import allowed_commands, command_name
 from azimuth.cluster.shard.settings import Changes, Values
 

@@ -1,5 +1,8 @@
-"""The table of all commands. A command is imported only when it is called or listed, because importing all of
-them takes a second."""
+"""The table of all commands.
+
+A command is imported only when it is called, because importing all of them takes a second. `--version`,
+`--help` and the completion of a command's name import nothing but click and this module.
+"""
 
 import importlib
 import sys
@@ -7,12 +10,9 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 import click
+from click.shell_completion import CompletionItem
 
 from azimuth import __version__
-from azimuth.cli.audit import audited
-from azimuth.cli.pod_guard import refused_in_pods
-from azimuth.cli.policies import POLICIES, Support
-from azimuth.cli.supervised import with_current_layout
 
 PLACES: Final = {  # "module:attribute"; for a group, the last module that adds commands to it
     "acl": "security.users:acl_group",
@@ -51,15 +51,62 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "upgrade": "cluster.operations:upgrade",
     "user": "security.users:user_group",
 }
-SECTIONS: Final = {  # of `azimuth --help`; every command that is not hidden is in one of them
-    "Run a cluster": ("up", "status", "down", "serve"),
-    "Test with faults": ("demo", "scenario", "example", "chaos", "sim", "bench"),
-    "Fail and repair parts of a cluster": ("az", "node", "region", "failover"),
-    "Scale and configure": ("shard", "replica", "slots", "parameters", "commands", "upgrade", "kubernetes"),
-    "Back up and migrate": ("snapshot", "replication"),
-    "Secure": ("user", "acl", "iam", "network", "certs", "keys"),
-    "Monitor": ("events", "logs", "metrics", "check", "cost"),
+# The sections of `azimuth --help`, with every command that is not hidden. Each summary repeats the first
+# sentence of the command's docstring, so that listing the commands imports none. A test compares them.
+SECTIONS: Final = {
+    "Run a cluster": {
+        "up": "Start a cluster on this machine and return when every shard serves.",
+        "status": "Show the health of the cluster, and each node's role, term, offsets, lag, engine and "
+        "address.",
+        "down": "Stop every node and keep the data.",
+        "serve": "Serve a console for the browser, and the API of Amazon MemoryDB, until Ctrl-C.",
+    },
+    "Test with faults": {
+        "demo": "Kill zones while clients write, and count what was lost.",
+        "scenario": "Run scenarios: files that say what breaks when, and what must hold.",
+        "example": "Run example applications, and kill a zone while they work.",
+        "chaos": "Break a real cluster at random, then check that nothing was lost.",
+        "sim": "Run the cluster in a simulator, where a seed repeats every run exactly.",
+        "bench": "Measure Azimuth and its alternatives on this machine, in turns; figures are medians.",
+    },
+    "Fail and repair parts of a cluster": {
+        "az": "Kill, pause or isolate a whole availability zone, and bring it back.",
+        "node": "Kill, pause, start or replace one node, or run it under a supervisor.",
+        "region": "Kill or pause a whole region, bring it back, or move the primaries to it.",
+        "failover": "Make another node the primary of a shard, without an error for any client.",
+    },
+    "Scale and configure": {
+        "shard": "Add shards to a running cluster, or remove them.",
+        "replica": "Add or remove replicas, while clients keep working.",
+        "slots": "Show which shard owns which slots, and move them while clients work.",
+        "parameters": "Show and change settings of the engines, the same on all nodes.",
+        "commands": "Allow Redis commands that a newer engine or an unknown module adds.",
+        "upgrade": "Restart the nodes one at a time with the installed version, while clients keep working.",
+        "kubernetes": "The commands that Jobs run inside Kubernetes.",
+    },
+    "Back up and migrate": {
+        "snapshot": "Save all data under a name, and restore them into a new cluster.",
+        "replication": "Follow a running Redis, Valkey or Azimuth, and take over from it without losing a "
+        "write.",
+    },
+    "Secure": {
+        "user": "Manage users, their passwords and their rights.",
+        "acl": "Manage access control lists.",
+        "iam": "Let programs log in as they do at Amazon MemoryDB: with a token instead of a password.",
+        "network": "Choose the networks from which clients may connect.",
+        "certs": "Create or renew the certificates of a cluster, and show when they expire.",
+        "keys": "Encrypt the data on disk, and rotate the master key.",
+    },
+    "Monitor": {
+        "events": "Show the cluster's history, oldest first: failovers, lost and recovered nodes and zones,"
+        " changed members, moved slots, snapshots.",
+        "logs": "Print a log, one JSON object a line.",
+        "metrics": "Print the metrics of all nodes and engines, in Prometheus' text format.",
+        "check": "Compare every key between each primary and its replicas, while clients work.",
+        "cost": "Estimate this cluster's monthly cost on Amazon MemoryDB and on ElastiCache.",
+    },
 }
+SUMMARIES: Final = {name: summary for section in SECTIONS.values() for name, summary in section.items()}
 
 
 def leaves(name: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
@@ -73,6 +120,11 @@ def leaves(name: str, command: click.Command) -> Iterator[tuple[str, click.Comma
 
 def apply_policy(full_name: str, command: click.Command) -> None:
     """Wrap the callback of `command` as its row in `POLICIES` requires."""
+    from azimuth.cli.audit import audited
+    from azimuth.cli.pod_guard import refused_in_pods
+    from azimuth.cli.policies import POLICIES, Support
+    from azimuth.cli.supervised import with_current_layout
+
     assert full_name in POLICIES, f"`azimuth {full_name}` needs a row in cli/policies.py"
     policy = POLICIES[full_name]
     if policy.support is Support.WORKS:
@@ -113,14 +165,18 @@ class Commands(Mapping[str, click.Command]):
 
 
 class GroupWithSections(click.Group):
-    """A group whose help page lists its commands by task."""
+    """A group whose help page lists its commands by task, and which lists them without importing them."""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, PLACES))  # aligns the summaries of all sections
-        for title, names in SECTIONS.items():
-            rows = [(name.ljust(width), self.commands[name].get_short_help_str()) for name in names]
+        for title, summaries in SECTIONS.items():
             with formatter.section(title):
-                formatter.write_dl(rows)
+                formatter.write_dl([(name.ljust(width), summary) for name, summary in summaries.items()])
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        names = sorted(name for name in SUMMARIES if name.startswith(incomplete))
+        options = click.Command.shell_complete(self, ctx, incomplete)
+        return [*(CompletionItem(name, help=SUMMARIES[name]) for name in names), *options]
 
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 100}

@@ -4,7 +4,7 @@ Exit codes: 0 success (also when there was nothing to do), 1 failure, 2 usage er
 129 SIGHUP. `demo` exits with 1 if a guarantee was violated, `bench` only if it could not measure. No
 traceback is printed unless AZIMUTH_DEBUG is set.
 
-Importing the commands (cli/commands.py) is slow. So this module imports only built-in modules at the top, and
+Importing a command (cli/commands.py) is slow. So this module imports only built-in modules at the top, and
 a signal that arrives during the import takes effect right after it.
 """
 
@@ -124,8 +124,10 @@ def run_command(ending: Ending) -> int:
     from azimuth.cluster.errors import AzimuthError
 
     asked_for_help = getattr(click.exceptions, "NoArgsIsHelpError", ())  # click 8.2
-    ending.ready()
     try:
+        if len(sys.argv) > 1:
+            cli.commands.get(sys.argv[1])  # imports the command, which a signal must not interrupt
+        ending.ready()
         code = cli.main(prog_name="azimuth", standalone_mode=False)
         sys.stdout.flush()
         return code if isinstance(code, int) else 0

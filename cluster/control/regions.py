@@ -4,7 +4,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import Settings, change_settings, effective_config
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.node.preferred_region import SETTING
+from azimuth.cluster.node.setting_names import PREFERRED_REGION
 
 
 def effective_topology(launcher: Launcher) -> Topology:
@@ -28,4 +28,4 @@ def prefer_region(launcher: Launcher, name: str) -> Settings:
                 f"shard {unable[0]} has no node with an engine in {name}: add one with "
                 f"`azimuth replica add {unable[0]} --az {topology.regions.named(name).azs[0]}`"
             )
-    return change_settings(launcher, lambda values: {SETTING: name})
+    return change_settings(launcher, lambda values: {PREFERRED_REGION: name})

@@ -19,6 +19,7 @@
 | `records` | log records in envelopes |
 | `script_replication` | replication of the script cache |
 | `search` | search across shards |
+| `setting_names` | the names of the settings that the node reads |
 | `shard_memory` | the automatic `maxmemory` of the shard's members |
 | `users` | logins |
 | `shard_host` | the node's services for functions and slot migration |
@@ -26,7 +27,20 @@
 | `host` | the node's interface to its shell |
 """
 
-from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
-from azimuth.cluster.node.node import Node
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
+    from azimuth.cluster.node.node import Node
 
 __all__ = ["Host", "Node", "NodeSettings", "SnapshotSetup", "SnapshotShell"]
+_MODULES: Final = dict.fromkeys(__all__, "host") | {"Node": "node"}
+
+
+def __getattr__(name: str) -> object:
+    """Import an exported class on first use. The command line needs a few small modules of this package, and
+    importing the whole node with them would double its start-up time."""
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -1,14 +1,11 @@
 """Keeps a node's command table current: it depends on the engine, and on the commands that the operator has
 allowed by name."""
 
-from typing import Final
-
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.clients.manager import Clients
+from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.users import Admission
-
-ALLOWED_COMMANDS: Final = "commands.allow"  # the setting: full names in lower case, separated by spaces
 
 
 class CommandTableUpdater:

@@ -22,7 +22,7 @@ import msgpack
 from azimuth.cluster.node.authority import Confirmation, decode_confirmation
 from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.migration.record import PREFIX as MIGRATION_PREFIX
-from azimuth.cluster.node.parameters import PREFIX as PARAMETER_PREFIX
+from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.routing.gossip import Gossip, ParameterChange

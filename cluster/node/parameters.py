@@ -1,14 +1,12 @@
 """The engine parameters in effect on a node: the defaults, overridden by the cluster-wide settings."""
 
 from collections.abc import Mapping
-from typing import Final
 
 from azimuth.cluster.front.commands.config import TIMEOUT
+from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_memory import ShardMemory
 from azimuth.cluster.types import Subscribers
-
-PREFIX: Final = "parameters."  # of the settings that are engine parameters
 
 
 class Parameters:
@@ -40,11 +38,13 @@ class Parameters:
         self.values = {**self.values, **values}
         self.on_change.notify(self.values, True)
         if self._settings is not None and values:
-            self._settings.set({PREFIX + name: value for name, value in values.items()})
+            self._settings.set({PARAMETER_PREFIX + name: value for name, value in values.items()})
 
     def _update(self) -> None:
         settings = {} if self._settings is None else self._settings.values
-        values = {name: settings.get(PREFIX + name, default) for name, default in self._defaults.items()}
+        values = {
+            name: settings.get(PARAMETER_PREFIX + name, default) for name, default in self._defaults.items()
+        }
         if values != self.values:
             self.values = values
             self.on_change.notify(values, False)

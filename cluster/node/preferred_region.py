@@ -15,11 +15,11 @@ from typing import Final
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.setting_names import PREFERRED_REGION
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId, ShardId
 
-SETTING: Final = "preferred_region"  # the cluster-wide setting; "" means that no region is preferred
 BACKOFF_MAX: Final = 16  # the longest wait, as a multiple of `primaries_return_after_s`
 STABLE_AFTER: Final = 2 * BACKOFF_MAX  # likewise: the time without an attempt that resets the backoff
 
@@ -48,7 +48,7 @@ class PreferredRegion:
     def name(self) -> str:
         """The preferred region, or "" if there is none."""
         regions = self._context.topology.regions
-        name = self._settings().get(SETTING, regions.preferred)
+        name = self._settings().get(PREFERRED_REGION, regions.preferred)
         return name if name in regions.names else ""
 
     @property

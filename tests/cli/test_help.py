@@ -6,7 +6,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from azimuth.cli.commands import SECTIONS, cli
+from azimuth.cli.commands import SECTIONS, SUMMARIES, cli
 
 GROUPS = [(), *((name,) for name, command in cli.commands.items() if isinstance(command, click.Group))]
 
@@ -19,6 +19,10 @@ def test_every_visible_command_is_in_exactly_one_section():
     listed = [name for names in SECTIONS.values() for name in names]
     assert sorted(listed) == sorted(name for name, command in cli.commands.items() if not command.hidden)
     assert re.findall(r"^(\w.*):$", help_of(), re.M) == ["Options", *SECTIONS]
+
+
+def test_each_listed_summary_is_the_first_sentence_of_the_commands_help():
+    assert {name: cli.commands[name].get_short_help_str() for name in SUMMARIES} == SUMMARIES
 
 
 def test_compile_is_hidden_and_still_runs():

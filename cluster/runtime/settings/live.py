@@ -4,7 +4,7 @@ import time
 from collections.abc import Mapping
 
 from azimuth.cluster.node import Node
-from azimuth.cluster.node.command_table import ALLOWED_COMMANDS
+from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.runtime.config import ClusterConfig
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.iam import IamKey, verifies

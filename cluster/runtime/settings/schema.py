@@ -15,9 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.config import TIMEOUT
-from azimuth.cluster.node.command_table import ALLOWED_COMMANDS
-from azimuth.cluster.node.parameters import PREFIX
-from azimuth.cluster.node.preferred_region import SETTING as PREFERRED_REGION
+from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS, PARAMETER_PREFIX, PREFERRED_REGION
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
 from azimuth.cluster.runtime.security.iam import IamKey
@@ -25,7 +23,7 @@ from azimuth.cluster.runtime.settings.commands import allowed_commands
 from azimuth.cluster.runtime.valkey.parameters import PARAMETERS, checked
 from azimuth.cluster.shard.settings import Changes, Values
 
-PARAMETER: Final = PREFIX
+PARAMETER: Final = PARAMETER_PREFIX
 NETWORK_ALLOW: Final = "network.allow"  # networks, separated by spaces
 SNAPSHOT: Final = "snapshots."
 IAM_KEY: Final = "iam."

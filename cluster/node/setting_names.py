@@ -1,0 +1,10 @@
+"""The names of the cluster-wide settings that a node reads itself.
+
+They have a module of their own, so that the command line can use them without importing the node.
+"""
+
+from typing import Final
+
+ALLOWED_COMMANDS: Final = "commands.allow"  # full names in lower case, separated by spaces
+PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
+PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
