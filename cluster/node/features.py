@@ -28,6 +28,7 @@ class Feature(StrEnum):
     PROBES = "probes"  # psync/probes.py
     CONFIRMATIONS = "confirmations"  # authority.py
     NODE_TOKEN = "node-token"  # front/engine/node_tokens.py
+    SNAPSHOT_COPIES = "snapshot-copies"  # snapshot_copies.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 
 
