@@ -207,6 +207,12 @@ class HandoffLog(Guarded):
         self._thread.wanted = boundary
         lib.thread_wake(self._thread)
 
+    @locked
+    def announce_commit(self) -> None:
+        """Make a leader's next turn send the commit index, unless the followers have it."""
+        self._log.awaited_commit = self._log.committed
+        lib.thread_wake(self._thread)
+
     def release_disk(self) -> int:
         """Wait until the C extension's disk thread is idle, so that Python can write the WAL again. Returns
         the offset up to which the WAL segment is pre-filled with zeros. Raises OSError if a write failed."""

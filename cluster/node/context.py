@@ -30,6 +30,7 @@ class HandoffManager(Protocol):
     def on_quiescent(self) -> bool: ...
     def on_boundary(self, offset: Offset) -> None: ...
     def refresh(self) -> None: ...
+    def announce_commit(self) -> None: ...
 
 
 class NodeContext(ABC):
@@ -74,6 +75,15 @@ class NodeContext(ABC):
         while Python replicates the log itself."""
         if self.handoff_manager is not None:
             self.handoff_manager.refresh()
+
+    def announce_commit(self) -> None:
+        """Make a leader send its commit index now to the followers that do not have it. They would otherwise
+        get it with the next entry or tick."""
+        if self.handoff_manager is not None and self.raft.reclaim is not None:
+            self.handoff_manager.announce_commit()
+        else:
+            self.raft.announce_commit()
+            self.touch()
 
     def _use(self, topology: Topology) -> None:
         self.topology = self.shard_map.topology = topology

@@ -165,6 +165,9 @@ class LogHandoff:
     def on_boundary(self, offset: Offset) -> None:
         self._core.note_boundary(offset)
 
+    def announce_commit(self) -> None:
+        self._core.announce_commit()
+
     def on_called(self) -> None:
         """Handle a wakeup from the C extension. If the extension has urgent Raft replication progress to
         report, fetch it now instead of at the next tick."""

@@ -29,6 +29,7 @@ from azimuth.cluster.front.engine.users import EngineUsers
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.archive.archiver import Archiver
 from azimuth.cluster.node.archive.session import NodeParts
 from azimuth.cluster.node.authority import ChangeAuthority
@@ -208,6 +209,8 @@ class Node(NodeContext):
         )
         self.psync = PsyncServer(self, lanes, settings, self._sender_for(Feature.PROBES))
         gossip.add_handler(Feature.PROBES, self.psync.probes.on_message)
+        self._applied = AppliedIndexes(self, self._sender_for(Feature.APPLIED))
+        gossip.add_handler(Feature.APPLIED, self._applied.on_message)
         self.clients: Clients = Clients(
             self,
             sessions=sessions,
@@ -219,6 +222,7 @@ class Node(NodeContext):
             authority=self._authority,
             search=self.search,
             psync=self.psync,
+            applied=self._applied,
             process_facts=process_facts,
         )
 
@@ -246,6 +250,7 @@ class Node(NodeContext):
             settings,
             self.modules,
             self.clients,
+            self._applied,
             Balancing(self, self._rng, self.transfer, lambda: settings.values),
             self.auto_replace,
             gossip,
@@ -973,6 +978,7 @@ class Node(NodeContext):
 
     def on_offset(self, offset: Offset) -> None:
         self.replica.on_offset(offset)
+        self._applied.on_engine_offset()
 
     def on_promoted(self, offset: Offset) -> None:
         if self.clients.native_path is not None:

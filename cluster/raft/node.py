@@ -482,6 +482,12 @@ class RaftNode(RaftState):
             commit_index=self.log.commit_index,
         )
 
+    def announce_commit(self) -> None:
+        """Schedule a heartbeat for each follower that has not been sent the commit index. Does nothing unless
+        this member is the leader."""
+        if self._leadership is not None:
+            self._leadership.announce_commit()
+
     def final_heartbeats(self) -> list[tuple[NodeId, Message]]:
         """Return the last heartbeats of a leader that is about to stop. They give followers the commit index
         without waiting for the next leader."""

@@ -41,6 +41,7 @@ from azimuth.cluster.sim.result.evaluate import evaluate
 from azimuth.cluster.sim.result.observations import Observations
 from azimuth.cluster.sim.scenario.schema import Expect, Scenario
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
+from azimuth.cluster.sim.waiting_client import WaitingClient
 from azimuth.cluster.sim.workloads.base import Request, Workload
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Result, Violation
 from azimuth.cluster.sim.workloads.kinds import KINDS, LISTEN
@@ -153,6 +154,8 @@ class Simulation(SimCluster):
         if self.is_azimuth:
             for number in range(self.config.replica_readers):
                 ReplicaReader(self, number).start()
+            if self.config.replica_readers:
+                WaitingClient(self).start()
             self.followers = start_followers(self)
 
     def _safety_phase(self) -> None:

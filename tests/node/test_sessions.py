@@ -548,7 +548,7 @@ def test_transaction_may_contain_commands_that_the_front_answers(world: World, c
     assert before == [b"OK"] + [b"QUEUED"] * len(commands)
     assert isinstance(done, list)
     assert done[:3] == [b"OK", b"OK", b"n"] and "out of range" in str(done[3])
-    assert done[4] in (1, 2) and done[5] == b"v"
+    assert done[4:] == [0, b"v"], "WAIT does not block here, and no replica has reported the write yet"
     assert (
         exchange(world, client, ("MULTI",), ("CLIENT", "REPLY", "OFF"), ("EXEC",))[-1]
         .args[0]

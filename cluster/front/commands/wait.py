@@ -1,7 +1,7 @@
 """Parses the arguments of WAIT and WAITAOF, and encodes their replies.
 
-An acknowledged write is already on disk on a majority of the shard's nodes. So both commands count the same
-thing: the nodes that have the client's writes in their log on disk.
+An acknowledged write is already on disk on a majority of the shard's nodes. WAIT counts the replicas that
+have also applied it, so that reads on them see it. WAITAOF counts the nodes that have it in their log.
 """
 
 from typing import NamedTuple
@@ -14,6 +14,10 @@ class Wanted(NamedTuple):
     replicas: int
     timeout_ms: int  # 0: no timeout
     here: int | None = None  # WAITAOF's `numlocal`; None for WAIT
+
+    @property
+    def is_about_disks(self) -> bool:
+        return self.here is not None
 
     def is_met(self, replicas: int, *, here: bool) -> bool:
         return replicas >= self.replicas and here >= (self.here or 0)

@@ -141,8 +141,8 @@ class ReplicaOffsets(Protocol):
         caller must have validated. `on_done` receives the reply."""
         ...
 
-    def with_all(self) -> int:
-        """Return the number of replicas that have all the data that this node has committed."""
+    def reply_now(self, words: list[bytes]) -> bytes:
+        """Return the reply to a WAIT or WAITAOF that may not block. Raises Err for invalid arguments."""
         ...
 
 

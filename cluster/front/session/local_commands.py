@@ -12,7 +12,7 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
 from azimuth.cluster.front.commands.sentinel import answer as answer_sentinel
-from azimuth.cluster.front.commands.wait import replica_error, wanted
+from azimuth.cluster.front.commands.wait import replica_error
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.engine.users import DEFAULT, known_users
 from azimuth.cluster.front.protocol.command_table import (
@@ -267,7 +267,7 @@ def wait(session: Session, args: list[bytes], view: NodeView) -> bytes:
     """Answer WAIT or WAITAOF inside a transaction, where they return at once."""
     if not view.is_primary:
         raise replica_error(args)
-    return wanted(args).reply(view.replicas.with_all(), here=True)
+    return view.replicas.reply_now(args)
 
 
 def readonly(session: Session, args: list[bytes], view: NodeView) -> bytes:

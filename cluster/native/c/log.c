@@ -382,7 +382,8 @@ void log_turn(Log *log, int64_t now_us) {
     }
     batch_effects(log, now_us);
     bool has_new_commit = is_infrequent_commit(log, now_us) && log->sent_commit < log->committed;
-    if (log->stops == NULL && (has_new_commit || now_us >= silent_until_us(log)))
+    bool is_awaited = log->sent_commit < log->awaited_commit;
+    if (log->stops == NULL && (has_new_commit || is_awaited || now_us >= silent_until_us(log)))
         send_heartbeat(log, now_us);
     if (now_us > log->lease_until_us)
         log->stops = "no majority answers";

@@ -78,6 +78,7 @@ typedef struct {
     int64_t disk_idle_us; /* when the disk last had nothing to write */
     /* Used on the leader: */
     uint64_t first_round, sent_commit; /* `sent_commit` is the commit index last sent to the followers */
+    uint64_t awaited_commit;         /* a commit index that is sent without delay, because a client is in WAIT */
     int64_t last_sent_us;            /* when the followers were last sent a message */
     uint64_t counted;           /* the last commit index that `is_infrequent_commit` saw */
     int64_t busy_until_us;      /* rate limit: each new commit adds COMMIT_NOTICE_US */

@@ -39,6 +39,7 @@ from azimuth.cluster.front.session.host import (
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.clients.client_ids import ClientIds
 from azimuth.cluster.node.clients.fallback_reasons import fallback_reason
@@ -90,6 +91,7 @@ class Clients(Part):
         authority: Authority,
         search: SearchService,
         psync: PsyncServer,
+        applied: AppliedIndexes,
         process_facts: Callable[[], Mapping[str, object]],
     ) -> None:
         """Set up client handling. This object adds and removes the entries of `sessions`, which other parts
@@ -112,7 +114,7 @@ class Clients(Part):
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
         self.write_refusal = ""  # set during a migration from another server (node/migration/manager.py)
         host, is_plain = context.host, not context.cluster_enabled
-        self.replicas = Replicas(context, partial(psync.info, of_all_members=is_plain))
+        self.replicas = Replicas(context, applied, partial(psync.info, of_all_members=is_plain))
         # The inputs from which the native path's slots were last computed
         self._native_slot_inputs: tuple[object, ...] = ()
         self._hosts: Counter[str] = Counter()  # sessions per client host
@@ -401,7 +403,7 @@ class Clients(Part):
 
     def unblock(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         lane = self.shared_lane(Route.PRIMARY if self.is_primary else Route.REPLICA, 2, session.user, 0)
-        unblock(session, lane, self.sessions, self.replicas.with_all, words, on_done)
+        unblock(session, lane, self.sessions, self.replicas.reply_now, words, on_done)
 
     def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
         return ask_leader_too(self.sessions[session.id], args, self)

@@ -2,10 +2,12 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cache
 
 from azimuth.cluster.front.commands.info import ReplicaInfo, Replication
 from azimuth.cluster.front.commands.wait import Wanted, wanted
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.types import Index
 
@@ -20,8 +22,12 @@ class _AwaitsReplicas:
 
 
 class Replicas:
-    def __init__(self, context: NodeContext, psync_clients: Callable[[], list[ReplicaInfo]]) -> None:
+    def __init__(
+        self, context: NodeContext, applied: AppliedIndexes, psync_clients: Callable[[], list[ReplicaInfo]]
+    ) -> None:
         self._context = context
+        self._applied = applied
+        applied.on_reported.add(self.poll)
         self._psync_clients = psync_clients
         self._awaiting: list[_AwaitsReplicas] = []  # pending WAIT commands
 
@@ -55,13 +61,30 @@ class Replicas:
             offset=stream.offset,
         )
 
-    def with_all(self) -> int:
-        """Return how many other members have all committed entries. Returns 0 unless this node is the
-        leader."""
+    def reply_now(self, words: list[bytes]) -> bytes:
+        """Return the reply to a WAIT or WAITAOF that may not block. Raises Err for invalid arguments."""
+        how_many = wanted(words)
         self._context.refresh()
-        raft = self._context.raft
-        matched = raft.match_indexes().items() if raft.is_leader else ()
-        return sum(node != self._context.node_id and match >= raft.commit_index for node, match in matched)
+        held, here = self._count(self._context.raft.commit_index, how_many.is_about_disks)
+        return how_many.reply(held, here=here)
+
+    def _count(self, index: Index, is_about_disks: bool) -> tuple[int, bool]:
+        """Return how many other members count as having the entry `index`, and whether it is on this node's
+        disk.
+
+        With `is_about_disks`, these are the members that have logged the entry. Otherwise they are the
+        replicas that have applied it. Journal-only members are added once all replicas have, so that they
+        never make up for a stale one.
+        """
+        context = self._context
+        logged = {node for node, match in context.raft.match_indexes().items() if match >= index}
+        here = context.node_id in logged
+        if is_about_disks:
+            return len(logged) - here, here
+        held = self._applied.count(index)
+        if held == len(self._applied.replicas()):
+            held += sum(node.journal_only and node.id in logged for node in context.shard.nodes)
+        return held, here
 
     def wait_for(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None:
         """Start a client's WAIT command. `words` holds the command's arguments.
@@ -85,14 +108,15 @@ class Replicas:
     def poll(self) -> None:
         """Answer every pending WAIT that is satisfied or has timed out."""
         waiting, self._awaiting = self._awaiting, []
-        matches = self._context.raft.match_indexes()
-        own = matches.pop(self._context.node_id, Index(0))
+        count = cache(self._count)  # many clients wait for the same index
         now_us = self._context.host.now_us()
         for each in waiting:
             if not self._context.is_primary or not each.still_asks():
                 continue  # the client was already answered
-            held, here = sum(match >= each.index for match in matches.values()), own >= each.index
+            held, here = count(each.index, each.wanted.is_about_disks)
             if each.wanted.is_met(held, here=here) or (each.until_us is not None and now_us >= each.until_us):
                 each.on_done(each.wanted.reply(held, here=here))
             else:
                 self._awaiting.append(each)
+        if indexes := [each.index for each in self._awaiting if not each.wanted.is_about_disks]:
+            self._applied.request(max(indexes))

@@ -8,7 +8,6 @@ handles.
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from azimuth.cluster.front.commands.wait import wanted
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.resp import Command, encode_command, encode_integer, strict_integer
@@ -22,7 +21,7 @@ def unblock(
     caller: Client,
     lane: ClientLane,
     sessions: Mapping[int, Session],
-    replicas: Callable[[], int],
+    wait_reply: Callable[[list[bytes]], bytes],
     words: list[bytes],
     on_done: Callable[[bytes], None],
 ) -> None:
@@ -31,7 +30,7 @@ def unblock(
     `words` holds the command's arguments, and `lane` is the engine connection to run it on.
 
     A client that is blocked in WAIT is unblocked here, because the node implements WAIT without the engine.
-    That client's reply is `replicas()`, the number of up-to-date replicas.
+    `wait_reply` returns that client's reply for the arguments of its command.
     """
     number = strict_integer(words[2])
     target = sessions.get(number or 0)
@@ -54,7 +53,7 @@ def unblock(
             on_done(reply)
         elif isinstance(blocked_by, Command) and blocked_by.args[0].lower() in (b"wait", b"waitaof"):
             target.pipeline.pending_request = None
-            so_far = wanted(blocked_by.args).reply(replicas(), here=True)
+            so_far = wait_reply(blocked_by.args)
             target.deliver(_UNBLOCKED if words[-1].lower() == b"error" else so_far, 1)
             on_done(encode_integer(1))
         else:

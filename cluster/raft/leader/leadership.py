@@ -106,6 +106,12 @@ class Leadership:
                     node.messages.append((peer, TimeoutNow(node.term)))  # the first one may have been lost
         return True
 
+    def announce_commit(self) -> None:
+        """Schedule a heartbeat for each follower that has not been sent the commit index."""
+        for progress in self.progress.values():
+            if progress.sent_commit < self._log.commit_index:
+                progress.heartbeat_due = self.send_wanted = True
+
     def _has_lost_quorum(self) -> bool:
         """Return whether no quorum has responded within the maximum election timeout (check-quorum, Raft
         thesis 6.2)."""

@@ -238,8 +238,8 @@ class AsyncFront:
         return {}
 
     def reset(self) -> None: ...
-    def with_all(self) -> int:
-        return 0
+    def reply_now(self, words: list[bytes]) -> bytes:
+        raise Err("no workload waits for replicas")
 
     def unpause_clients(self) -> None: ...
     def pause_clients(self, pause_us: int, *, writes_only: bool) -> None:

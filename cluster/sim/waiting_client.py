@@ -1,0 +1,98 @@
+"""A client that sends WAIT to a primary, and checks the reply against the replicas' engines.
+
+If WAIT returns n, then n replicas have applied everything that the primary had committed when WAIT was sent.
+So at most the other replicas may serve older data. The workloads' clients do the writing.
+"""
+
+import random
+from functools import partial
+
+from azimuth.cluster.node.features import Feature
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.sim.client import Connection, Pending
+from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.model.parser import pack
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.sim.workloads.history import STALE_READ, Op, Violation
+
+PAUSE_US = 100_000
+TIMEOUTS_MS = (1, 30, 300)
+
+
+def check_wait(sim: SimCluster, primary: Machine, offset: int, count: int) -> Violation | None:
+    """Check that `primary` may now answer `count` to a WAIT that must cover the stream up to `offset`.
+
+    The progress of replicas is only assumed if they or the primary run an old release, so those pass.
+    """
+    assert isinstance(primary.node, AzimuthNode)
+    node = primary.node.inner
+    members = (one for one in node.shard.nodes if not (one.journal_only or one.joining))
+    replicas = [sim.machines[one.id] for one in members if one.id != primary.id]
+    stale = [
+        one.id for one in replicas if node.features.has(one.id, Feature.APPLIED) and _is_stale(one, offset)
+    ]
+    if len(stale) <= max(0, len(replicas) - count):
+        return None
+    text = f"WAIT returned {count}, but reads on {', '.join(stale)} miss writes before offset {offset}"
+    return Violation(STALE_READ, primary.id, text)
+
+
+def _is_stale(machine: Machine, offset: int) -> bool:
+    node = machine.node
+    if not isinstance(node, AzimuthNode) or node.replica.serving is not Serving.REPLICA:
+        return False
+    if node.engine is None or node.inner.installing:
+        return False
+    match node.engine.role():
+        case [b"slave", *_, int(applied)]:
+            return applied < offset
+    return False
+
+
+class WaitingClient:
+    """A client that sends one WAIT after another, each on a new connection to a random shard's primary."""
+
+    def __init__(self, sim: SimCluster) -> None:
+        self.sim = sim
+        self.number = -1
+        self._rng = random.Random(f"waiting client {sim.config.seed}")
+        self._connection: Connection | None = None
+        self._offset = 0  # committed when the WAIT was sent
+
+    def start(self) -> None:
+        sim, rng = self.sim, self._rng
+        if not sim.accepting:
+            return
+        shard = rng.choice(sim.shards)
+        primary = sim.primary_of(shard)
+        if primary is None or not isinstance(primary.node, AzimuthNode):
+            sim.world.after(PAUSE_US, self.start)
+            return
+        self._offset = primary.node.replica.commit_offset
+        words = [b"WAIT", b"%d" % rng.randint(0, sim.config.replicas), b"%d" % rng.choice(TIMEOUTS_MS)]
+        op = Op(-1, self.number, "", "WAIT", "", None, sim.world.now)
+        self._connection = Connection(self, primary)
+        self._connection.send(Pending(op, shard, pack(words), 1))
+        sim.world.after(sim.config.op_timeout_us, partial(self.on_closed, self._connection))
+
+    def delay(self) -> int:
+        return 50 + int(self.sim.config.client_delay_us * self._rng.random() ** 2)
+
+    def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
+        """Check the reply at the instant the primary sends it. A node that has become a follower of a plain
+        cluster only passes the reply on."""
+        if isinstance(reply, int) and machine.node is not None and machine.node.leads:
+            violation = check_wait(self.sim, machine, self._offset, reply)
+            if violation is not None:
+                self.sim.violate(violation)
+
+    def on_reply(self, pending: Pending, reply: object) -> None:
+        if self._connection is not None:
+            self.on_closed(self._connection)
+
+    def on_closed(self, connection: Connection) -> None:
+        if connection is self._connection:
+            self._connection = None
+            connection.shut()
+            self.sim.world.after(int(PAUSE_US * self._rng.random()), self.start)
