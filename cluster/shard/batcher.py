@@ -10,9 +10,8 @@ engine executes in a row.
 Group commit: while an entry is in flight, new effects accumulate for the next entry. Once they reach
 `gather_bytes` they are proposed at once, with up to `inflight_max` entries in flight. The fixed cost of an
 entry (a frame, a sync and an ack per peer) far exceeds the cost of its bytes, so a few large entries are
-faster. Clients whose replies were just released tend to send their next commands together. An entry is
-therefore delayed, by about a millisecond at most, while it is smaller than three quarters of the bytes that
-were uncommitted at recent commits. A single client never waits, because it sends as much as it did before.
+faster. With no entry in flight, effects are proposed at once. Only the native path also waits for writes that
+are under way, because only its lanes distinguish writes from reads.
 
 Between distant members, entries are also proposed at fixed intervals (pipelining.py).
 """
@@ -64,7 +63,6 @@ class EffectBatcher:
         gather_bytes: int = 32 << 10,
         entry_bytes_target: int = 1 << 20,
         entry_bytes_max: int = ENTRY_BYTES_MAX,
-        hold: Callable[[], None] | None = None,
         hand_off: Callable[[], bool] | None = None,
         request_scan: Callable[[], None] = lambda: None,
         pipelining: Pipelining | None = None,
@@ -72,8 +70,6 @@ class EffectBatcher:
         """Create a batcher that groups replicated commands into Raft entries. It uses these callbacks:
 
         * `propose` appends a payload to the Raft log and returns its index, or None if that is refused.
-        * `hold` is called when the batcher delays an entry to collect more commands. It must schedule `flush`
-          in about a millisecond. If `hold` is None, there is no such delay.
         * `hand_off` is called before each proposal if all earlier entries are committed. It returns True if
           the C extension will take over the Raft log. The batcher then skips the proposal, and tries again on
           the next commit or tick.
@@ -89,9 +85,6 @@ class EffectBatcher:
         self.is_handed_off = False
         self._inflight_max = inflight_max
         self.gather_bytes = gather_bytes
-        self._hold = hold
-        self._holding = self._flushing = False
-        self._usual_bytes = 0  # decaying maximum of the uncommitted bytes at recent commits
         self._committed = Offset(0)
         self.major_minor = UNKNOWN  # version of the engine that produces the effects
         self._entry_bytes_target = min(entry_bytes_target, entry_bytes_max)
@@ -114,8 +107,6 @@ class EffectBatcher:
         self._boundaries.clear()
         self.oversized = False
         self._scanner = None
-        self._holding = False
-        self._usual_bytes = 0
         self.inflight.clear()
         self.proposed = self.tapped = self._committed = self._scanned = offset
         self.crc = crc
@@ -161,16 +152,14 @@ class EffectBatcher:
         inflight = self.inflight
         while inflight and inflight[0][2] <= end:
             inflight.popleft()
-        # The clients that get their replies now will send again, together with those that arrived meanwhile.
-        self._usual_bytes = max(self.tapped - self._committed, self._usual_bytes * 7 // 8)
         self._committed = end
         self.maybe_propose(term)
 
     def maybe_propose(self, term: Term) -> bool:
         """Propose the buffered commands as one Raft entry if one is due, and return whether it was proposed.
 
-        No entry is due while too much data is uncommitted, or while the batcher waits to collect more
-        commands.
+        No entry is due while too much data is uncommitted, or while an entry is in flight and few effects
+        have accumulated.
         """
         if not self._boundaries or len(self.inflight) >= self._inflight_max:
             return False
@@ -184,11 +173,10 @@ class EffectBatcher:
         if self.inflight and self._pipelining is not None:
             if not self._pipelining.is_due(gathered_bytes):
                 return False
-        elif gathered_bytes < self.gather_bytes and (self.inflight or self._hold_for_more(gathered_bytes)):
+        elif self.inflight and gathered_bytes < self.gather_bytes:
             return False
         if not self.inflight and self._hand_off is not None and self._hand_off():
             return False
-        self._holding = False
         end = self._take_boundary()
         if end is None:
             return False
@@ -242,9 +230,8 @@ class EffectBatcher:
     def resume(self, end: StreamEnd, inflight: Iterable[tuple[Index, Term, Offset]]) -> None:
         """Resume batching in Python after the C extension has stopped managing the Raft log. `end` holds the
         replication data that is not proposed yet. `inflight` lists the uncommitted entries."""
-        usual_bytes = self._usual_bytes
         self.reset(end.proposed, end.crc)
-        self.is_handed_off, self._usual_bytes = False, usual_bytes
+        self.is_handed_off = False
         self.inflight.extend(inflight)
         self._chunks.append(end.effects)
         self.tapped = Offset(end.proposed + len(end.effects))
@@ -263,24 +250,6 @@ class EffectBatcher:
             parts.append(chunk)
             size -= len(chunk)
         return parts[0] if len(parts) == 1 else b"".join(parts)
-
-    def _hold_for_more(self, gathered_bytes: int) -> bool:
-        """Return whether to delay the next log entry to collect more commands. An entry is delayed if it
-        would be much smaller than recent ones. Also schedules the `flush` that ends the delay."""
-        if self._flushing or self._hold is None or gathered_bytes * 4 >= self._usual_bytes * 3:
-            return False
-        if not self._holding:
-            self._holding = True
-            self._hold()
-        return True
-
-    def flush(self, term: Term) -> None:
-        """End the batching delay and propose the buffered commands as a log entry. Does nothing if no entry
-        is being delayed."""
-        if self._holding:
-            self._flushing = True
-            self.maybe_propose(term)
-            self._flushing = self._holding = False
 
     def _take_boundary(self) -> Offset | None:
         """Choose the replication offset at which the next log entry ends.

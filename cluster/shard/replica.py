@@ -62,7 +62,6 @@ from azimuth.cluster.types import Clock, Index, Log, NodeId, Offset, Term
 
 FEED_CHUNK_BYTES = 1 << 20
 OFFSET_POLL_US = 1_000
-ENTRY_HOLD_US = 1_500
 SCAN_PAUSE_US = 100
 REBOOT_BACKOFF_US = 500_000
 DRAIN_LIMIT_US = 2_000_000
@@ -104,7 +103,6 @@ class ShardReplica:
         interval_us = raft.config.entry_interval_us
         self.batcher = EffectBatcher(
             self._propose,
-            hold=self._hold_entry,
             hand_off=lambda: host.maybe_hand_off(),
             request_scan=lambda: host.call_later(SCAN_PAUSE_US, self._scan_effects),
             pipelining=Pipelining(interval_us, clock) if interval_us else None,
@@ -417,7 +415,6 @@ class ShardReplica:
     def _follow_drain(self) -> None:
         """Poll until all in-flight commands have finished (the drain). Polling is needed because no event
         signals this, and waiting for the next tick would block writes for too long."""
-        self._end_hold()
         self._maybe_finish_drain()
         if self.draining_to is not None and not self._transferring:
             self._host.call_later(DRAIN_POLL_US, self._follow_drain)
@@ -760,13 +757,6 @@ class ShardReplica:
             return None
         self._host.touch()
         return index
-
-    def _hold_entry(self) -> None:
-        self._host.call_later(ENTRY_HOLD_US, self._end_hold)
-
-    def _end_hold(self) -> None:
-        if self.serving is Serving.PRIMARY and self._leader_term is not None:
-            self.batcher.flush(self._leader_term)
 
     def on_tap_lost(self) -> None:
         """Restart the engine because the connection that carries its replication stream was lost. The engine

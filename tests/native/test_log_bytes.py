@@ -158,12 +158,24 @@ def test_infrequent_commits_are_announced_immediately_and_frequent_ones_are_not(
         if number > 1:
             core.receive_for_log(-1, EFFECT, now_us)
             core.note_boundary(100 + number * len(EFFECT))
-        assert core.turn_log(False, now_us).batch or core.turn_log(False, now_us + 3_000).batch
+        assert core.turn_log(False, now_us).batch
         answer = AppendResponse(TERM, True, Index(10 + number), TERM, 0)
         core.receive_for_log(0, framed(number, answer), now_us + 3_000)
         sent = core.turn_log(True, now_us + 3_000).outgoing[1]
         announced.append(bool(sent) and decode_frame(sent[14:]).messages[0].commit_index == 10 + number)
     assert announced == [True] * 12 + [False] * 8 + [True]  # one per 4 ms soon exceeds the rate limit
+
+
+def test_commit_that_a_client_waits_for_is_announced_despite_the_rate_limit() -> None:
+    core = leader()
+    core._log.busy_until_us = 1_000_000
+    core.turn_log(False, 5_000)
+    core.receive_for_log(0, framed(1, AppendResponse(TERM, True, Index(11), TERM, 0)), 6_000)
+    assert core.turn_log(True, 6_000).outgoing == [b"", b""]
+    core.announce_commit()
+    sent = core.turn_log(False, 6_000).outgoing
+    assert [decode_frame(data[14:]).messages[0].commit_index for data in sent] == [11, 11]
+    assert core.turn_log(False, 6_000).outgoing == [b"", b""]
 
 
 def test_follower_reports_every_commit_when_python_asks() -> None:

@@ -145,7 +145,7 @@ void log_count_answers(Log *log) {
     int committed = 0;
     while (committed < log->inflight_count && log->inflight[committed].index <= index)
         committed++;
-    uint64_t before = log->committed_offset, tapped = log->proposed + buffer_size(&log->effects);
+    uint64_t before = log->committed_offset;
     log->committed = index;
     if (committed > 0)
         log->committed_offset = log->inflight[committed - 1].end;
@@ -153,7 +153,6 @@ void log_count_answers(Log *log) {
               "the committed offset never goes back, and covers only proposed effects");
     log->inflight_count -= committed;
     memmove(log->inflight, log->inflight + committed, (size_t)log->inflight_count * sizeof *log->inflight);
-    log->usual_bytes = tapped - before > log->usual_bytes * 7 / 8 ? tapped - before : log->usual_bytes * 7 / 8;
 }
 
 /* Handle a follower's response. Returns false unless it is a valid success in the current term. */
@@ -178,21 +177,12 @@ void log_boundary(Log *log, uint64_t offset) {
         log->boundaries[log->boundaries_count < BOUNDARIES_MAX ? log->boundaries_count++ : BOUNDARIES_MAX - 1] = offset;
 }
 
-/* Return whether to delay the next entry. It waits while it is under 3/4 of the usual size, since more writes
-   are probably about to arrive. It then waits for the writes that the engine is executing, which would otherwise
-   wait for a whole further round of syncs. */
-static bool should_delay(Log *log, uint64_t gathered, int64_t now_us) {
-    if (log->holds_until_us == 0) {
+/* Return whether to delay the next entry for writes that are under way, which would otherwise wait for a whole further
+   round of syncs. The delay ends as soon as there are none, and after HOLD_US at the latest. */
+static bool should_delay(Log *log, int64_t now_us) {
+    if (log->holds_until_us == 0)
         log->holds_until_us = now_us + HOLD_US;
-        log->awaited = 0;
-    }
-    if (log->awaited == 0) {
-        if (gathered * 4 < log->usual_bytes * 3 && now_us < log->holds_until_us)
-            return true;
-        log->awaited = log->last_write;
-        log->holds_until_us = now_us + ENGINE_HOLD_US;
-    }
-    return log->executed < log->awaited && now_us < log->holds_until_us;
+    return log->has_writes_under_way && now_us < log->holds_until_us;
 }
 
 /* Send AppendEntries to every follower. `entry` is NULL for a heartbeat. */
@@ -248,7 +238,7 @@ static void batch_effects(Log *log, int64_t now_us) {
         log->is_stuck = fits == 0 && buffer_size(&log->effects) > 2 * ENTRY_BYTES_MAX;
         uint64_t gathered = whole > 0 ? log->boundaries[whole - 1] - log->proposed : 0;
         bool is_due = is_entry_due(log, gathered, now_us), waits = gathered == 0 || (log->inflight_count > 0 && !is_due);
-        if (!waits && !is_due && should_delay(log, gathered, now_us))
+        if (!waits && !is_due && should_delay(log, now_us))
             return;
         log->holds_until_us = 0;
         if (waits)

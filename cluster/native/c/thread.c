@@ -250,9 +250,8 @@ void thread_turn_log(DataThread *thread, int64_t now_us) {
     log->has_clients = thread->front.policy.has_clients;
     if (log->leads) {
         log_boundary(log, thread->front.boundary);
-        log->last_write = thread->front.writes_submitted;
-        if (thread->front.boundary <= thread->front.uncommitted.tapped)
-            log->executed = thread->front.writes_executed;
+        log->has_writes_under_way = thread->front.writes_executed < thread->front.writes_submitted ||
+                                    thread->front.uncommitted.tapped < thread->front.boundary;
     }
     log_turn(log, now_us);
     if (log->leads) {

@@ -19,8 +19,7 @@ enum {
     PIPELINED_GATHER_BYTES = 512 << 10, /* replaces GATHER_BYTES if there is an `entry_interval_us` */
     ENTRY_BYTES_MAX = 1000 << 10, /* so that a message fits into one HTTP/2 frame */
     RECORDS_BYTES_MAX = 8 << 20,  /* beyond this, Python must fetch the records */
-    HOLD_US = 1000,        /* how long an entry waits for more writes from clients */
-    ENGINE_HOLD_US = 2000, /* how much longer it waits for the engine to execute them */
+    HOLD_US = 2000,        /* how long an entry waits at most for writes that are under way */
     SLOW_DISK_US = 200000, /* per batch; then Python commits without this disk, or stops the node if it failed */
     STRAY_US = 10000,      /* after this long with effects but no boundary, ask for the engine's offset */
     COMMIT_NOTICE_US = 10000,       /* longest delay before followers are sent a commit that no entry follows */
@@ -91,13 +90,10 @@ typedef struct {
     char major_minor[3];
     Proposal inflight[INFLIGHT_MAX_ENTRIES];
     int inflight_count;
-    uint64_t usual_bytes;
     /* Between distant members: the interval at which entries are proposed beside those in flight (0: none), and when
        the last one was proposed. See shard/pipelining.py. */
     int64_t entry_interval_us, proposed_us;
-    /* Command numbers, as counted by the front: the newest write, the newest command whose effects have arrived, and
-       the command that the next entry waits for (0 if not chosen yet). */
-    uint64_t last_write, executed, awaited;
+    bool has_writes_under_way; /* the front has accepted writes whose effects have not arrived yet */
     int64_t holds_until_us; /* the next entry is delayed until then; 0 if it is not delayed */
     int64_t stray_since_us; /* since when effects have waited without a boundary, as after an expiry; 0 if none do */
 } Log;
