@@ -179,12 +179,28 @@ __attribute__((target("sse4.2"))) static uint32_t crc32c_fast(uint32_t crc, cons
         crc = __builtin_ia32_crc32qi(crc, *data++);
     return crc;
 }
+#elif defined(__AARCH64EL__)
+#include <sys/auxv.h>
+
+/* The instructions are optional in ARMv8.0. Inline assembly enables them in the same way for GCC and Clang. */
+static uint32_t crc32c_fast(uint32_t crc, const uint8_t *data, size_t size) {
+    for (uint64_t word; size >= 8; data += 8, size -= 8) {
+        memcpy(&word, data, 8);
+        __asm__ volatile(".arch_extension crc\n\tcrc32cx %w0, %w0, %x1" : "+r"(crc) : "r"(word));
+    }
+    for (; size > 0; size--)
+        __asm__ volatile(".arch_extension crc\n\tcrc32cb %w0, %w0, %w1" : "+r"(crc) : "r"((uint32_t)*data++));
+    return crc;
+}
 #endif
 
 uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
     const uint8_t *at = data;
 #if defined(__x86_64__)
     if (__builtin_cpu_supports("sse4.2"))
+        return ~crc32c_fast(~crc, at, size);
+#elif defined(__AARCH64EL__)
+    if (getauxval(AT_HWCAP) & HWCAP_CRC32)
         return ~crc32c_fast(~crc, at, size);
 #endif
     for (crc = ~crc; size > 0; size--)
