@@ -71,6 +71,20 @@ MUTANTS = (
         test=ON_NODES + "test_search_finds_pipelined_writes_and_a_replica_finds_all[three shards]",
     ),
     Mutant(
+        why="the state of an index is reused although the index is being filled again",
+        file=CHECK,
+        old="parts[#parts + 1] = name .. counters",
+        new="parts[#parts + 1] = nil",
+        test=DEFINING + "test_check_notices_a_new_scan_although_the_stamp_is_unchanged",
+    ),
+    Mutant(
+        why="the state of an index is reused after a change that CONFIG RESETSTAT has hidden",
+        file=CHECK,
+        old="local parts, stats = {stamp},",
+        new="local parts, stats = {},",
+        test=DEFINING + "test_check_notices_a_new_definition_after_the_statistics_are_reset",
+    ),
+    Mutant(
         why="a timeout returns partial results",
         file=CHECK,
         old="~= 'fail' then",

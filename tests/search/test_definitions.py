@@ -1,9 +1,11 @@
 """Tests that index definitions are recorded in a real engine, read back, and copied to another one."""
 
+import re
 import time
 from random import Random
 
 import hiredis
+import msgpack
 import pytest
 
 from azimuth.cluster.errors import Err
@@ -16,7 +18,7 @@ from azimuth.cluster.front.search.definitions import (
     deletes_documents,
     prefixes_to_create,
 )
-from azimuth.cluster.front.search.index_state import command_to_check, read_state
+from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.replies import as_map
 from tests.search.engines import Shards, as_words, primary_and_replica
 from tests.search.random_queries import assert_error
@@ -278,6 +280,70 @@ def test_check_reports_an_index_that_is_being_filled(engines):
         engine.must(*command)
     assert read_state(engine.must("EXEC")[1]).is_filling
     wait_until(lambda: not state_of(engine, b"i").is_filling, "the index is filled")
+
+
+def known_state(engine, index=b"i"):
+    """Return the reply of a check once the index is filled."""
+    wait_until(lambda: not state_of(engine, index).is_filling, "the index is filled")
+    return engine.must(*command_to_check(index, ()))
+
+
+def test_check_reuses_the_state_of_an_unchanged_index(engines):
+    engine = engines[0]
+    change(engine, "FT.CREATE i PREFIX 1 a SCHEMA a TAG", stamp=b"7")
+    known = known_state(engine)
+    for command in ("HSET a1 a b", "FT.SEARCH i *", "FT.AGGREGATE i *", "FT.TAGVALS i a"):
+        engine.must(command)
+    calls = re.search(rb"(?i)ft\.info:calls=\d+,", engine.must("INFO commandstats"))[0]
+    assert engine.must(*command_to_check(b"i", (), known=known)) == known
+    assert calls in engine.must("INFO commandstats")
+    assert msgpack.unpackb(without_version(known), raw=True) == [b"i", b"7", [b"a"], False, 100]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["FT.ALTER i SCHEMA ADD b TAG"],
+        ["FT.SYNUPDATE i group x y"],
+        ["FT.DROPINDEX i", "FT.CREATE i PREFIX 1 a SCHEMA b TAG"],
+    ],
+)
+def test_check_notices_a_new_scan_although_the_stamp_is_unchanged(engines, commands):
+    engine = engines[0]
+    engine.must("HSET a1 a b")
+    change(engine, "FT.CREATE i PREFIX 1 a SCHEMA a TAG", stamp=b"7")
+    check = command_to_check(b"i", (), known=known_state(engine))
+    for command in ("MULTI", *commands):
+        engine.must(command)
+    engine.must(*check)
+    state = read_state(engine.must("EXEC")[-1])
+    assert state.is_filling and state.stamp == b"7"
+
+
+def test_check_notices_a_new_definition_after_the_statistics_are_reset(engines):
+    engine = engines[0]
+    change(engine, "FT.CREATE i PREFIX 1 a SCHEMA a TAG", stamp=b"7")
+    engine.must("CONFIG RESETSTAT")
+    check = command_to_check(b"i", (), known=known_state(engine))
+    change(engine, "FT.DROPINDEX i")
+    change(engine, "FT.CREATE i PREFIX 1 secret SCHEMA a TAG", stamp=b"8")
+    engine.must("CONFIG RESETSTAT")
+    assert read_state(engine.must(*check)).prefixes == (b"secret",)
+    engine.must("FLUSHALL")
+    assert read_state(engine.must(*check)) is None
+
+
+def test_state_of_an_alias_an_unstamped_or_an_unfilled_index_has_no_version(engines):
+    engine = engines[0]
+    engine.must("HSET a1 a b")
+    change(engine, "FT.CREATE i SCHEMA a TAG", stamp=b"7")
+    change(engine, "FT.ALIASADD alias i")
+    engine.must("FT.CREATE unstamped SCHEMA a TAG")
+    contents = [known_state(engine, b"alias"), known_state(engine, b"unstamped")]
+    for command in (["MULTI"], ["FT.ALTER i SCHEMA ADD b TAG"], command_to_check(b"i", ())):
+        engine.must(*command)
+    contents.append(engine.must("EXEC")[1])
+    assert list(map(without_version, contents)) == contents
 
 
 def test_timeout_is_an_error_after_the_check(engines):

@@ -24,7 +24,7 @@ class Shard:
         self.documents = name.encode()
         self.stamp, self.is_filling = b"1", False
         self.serves, self.foreign, self.copies, self.is_busy = True, False, False, False
-        self.executed = 0
+        self.executed, self.checks = 0, []
         self.queries = ShardQueries(self)
         self.now_us = world.now_us
 
@@ -49,7 +49,9 @@ class Shard:
     def transact(self, commands, protocol, on_reply):
         def execute():
             self.executed += 1
-            state = self.stamp and msgpack.packb([b"idx", self.stamp, [b"doc:"], self.is_filling, 40])
+            self.checks.append(commands[0])
+            state = self.stamp and msgpack.packb([b"idx", self.stamp, [b"doc:"], self.is_filling, 40, b"v"])
+            self.state = state
             reply = encode_array([encode_bulk(state), encode_bulk(self.documents)])
             on_reply(b"-EXECABORT\r\n" if self.is_busy else reply)
 
@@ -124,6 +126,15 @@ def world():
 def test_every_shard_executes_a_query_once(world):
     assert world.ask() == ["a", "b", "c"]
     assert [shard.executed for shard in world.shards.values()] == [1, 1, 1]
+
+
+def test_shard_passes_the_last_state_to_its_check_until_the_engine_stops_serving(world):
+    shard = world.shards["a"]
+    world.ask()
+    world.ask()
+    shard.queries.forget(has_engine_failed=False)
+    world.ask()
+    assert [shard.state in check for check in shard.checks] == [False, True, False]
 
 
 def test_query_about_definitions_goes_to_the_first_shard_only(world):

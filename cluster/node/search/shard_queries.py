@@ -20,12 +20,13 @@ from azimuth.cluster.front.protocol.module_commands import SEARCH_READS
 from azimuth.cluster.front.search import replies, valkey_search
 from azimuth.cluster.front.search.definition_store import command_to_read, read_definitions
 from azimuth.cluster.front.search.document_deletion import command_to_delete_documents
-from azimuth.cluster.front.search.index_state import command_to_check, read_state
+from azimuth.cluster.front.search.index_state import command_to_check, read_state, without_version
 from azimuth.cluster.front.search.plan import REPLY_BYTES_MAX, Words, reply_too_large
 from azimuth.cluster.node.search.messages import Message, ShardAnswer, ShardDelay, ShardQuery
 from azimuth.cluster.types import NodeId
 
 HELD_US: Final = 2_000_000  # a waiting query is dropped unless its sender repeats it within this time
+KNOWN_STATES_MAX: Final = 1_000  # the states of dropped indexes must not accumulate
 Slots = tuple[tuple[int, int], ...]
 
 
@@ -60,6 +61,7 @@ class ShardQueries:
         self._held: dict[tuple[NodeId, int], _Held] = {}
         self._running: set[tuple[NodeId, int]] = set()
         self._caught_up: set[bytes] = set()  # the indexes of valkey-search that have all replicated writes
+        self._known_states: dict[bytes, bytes] = {}  # by index: the last reply to its check, with a version
 
     def forget(self, *, has_engine_failed: bool) -> None:
         """Drop all queries, because the engine has stopped serving. Their senders will repeat them, except
@@ -69,6 +71,7 @@ class ShardQueries:
         self._held.clear()
         self._running.clear()
         self._caught_up.clear()
+        self._known_states.clear()
 
     def on_query(self, sender: NodeId, query: ShardQuery) -> None:
         host, key = self._host, (sender, query.number)
@@ -125,7 +128,8 @@ class ShardQueries:
         commands = [words] if words else []
         if (name := query.index_name) is not None:
             waits = self._host.has_valkey_search() and name not in self._caught_up
-            commands.insert(0, command_to_check(name, query.expiry_check, waits_for_queue=waits))
+            known = self._known_states.get(name, b"") if query.words else b""
+            commands.insert(0, command_to_check(name, query.expiry_check, waits_for_queue=waits, known=known))
         is_guarded = name is not None and valkey_search.is_query(words) and self._host.has_valkey_search()
         if is_guarded:
             commands = valkey_search.guarded(*commands)
@@ -153,11 +157,19 @@ class ShardQueries:
                 host.send(sender, ShardDelay(query.number, f"cannot check the index: {why}"))
                 return
             end = line_end + 2 + int(reply[at + 1 : line_end])
-            state, at = bytes(reply[line_end + 2 : end]), end + 2
+            content, at = bytes(reply[line_end + 2 : end]), end + 2
+            state = without_version(content)
+            if state != content:
+                self._remember_state(query.index_name, content)
             if host.has_valkey_search() and (index := read_state(state)) and not index.is_filling:
                 self._caught_up.add(query.index_name)
         result = reply_too_large().resp() if len(reply) > REPLY_BYTES_MAX else bytes(reply[at:])
         host.send(sender, ShardAnswer(query.number, slots, state, result))
+
+    def _remember_state(self, name: bytes, content: bytes) -> None:
+        if len(self._known_states) >= KNOWN_STATES_MAX:
+            self._known_states.clear()
+        self._known_states[name] = content
 
 
 def _only_reads(words: Words) -> bool:
