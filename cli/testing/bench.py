@@ -37,6 +37,20 @@ PAGE_NAME = "bench.html"
     "--data-mb", type=click.IntRange(min=1), default=1000, show_default=True, help="recovery: how much data."
 )
 @click.option(
+    "--sustained-mb",
+    type=click.IntRange(min=1),
+    default=500,
+    show_default=True,
+    help="sustained: how much data.",
+)
+@click.option(
+    "--sustained-seconds",
+    type=NumberRange(min=0.2),
+    default=60.0,
+    show_default=True,
+    help="sustained: how long each side is measured.",
+)
+@click.option(
     "--report",
     type=GivenPath(file_okay=False),
     metavar="DIR",
@@ -50,6 +64,8 @@ def bench(
     seconds: float,
     kills: int,
     data_mb: int,
+    sustained_mb: int,
+    sustained_seconds: float,
     report: Path | None,
     modules: tuple[str, ...],
     as_json: bool,
@@ -74,11 +90,16 @@ def bench(
     replica-get         GET on a replica
     follower-set        SET at a follower of a plain cluster
     follower-get        GET at a follower of a plain cluster
+    mixed-sizes         SET of 1 kB, INCR and EXPIRE on one connection; Valkey waits for no replica
+    ping-get            PING before each GET, as connection pools check
+    connect-get         a new connection for each GET, as PHP makes
+    tracking-get        GET with CLIENT TRACKING
     bullmq              BullMQ jobs; needs Node.js and `npm install bullmq ioredis`
     rq                  RQ jobs; needs `pip install rq`
     workloads           all of the above
 
     \b
+    sustained           a minute of 1 kB writes on 500 MB, and the peak memory; one round
     set-latency    P2   SET on one connection; also beside etcd, if it is installed
     failover       P6   the write gap when the primary's zone is killed, and at a planned failover
     simulator      P7   virtual seconds per CPU second
@@ -92,7 +113,7 @@ def bench(
 
     \b
     json-set            JSON.SET on 50 connections; needs --module
-    knn                 latency and recall of a vector search on 3 shards, beside one engine; needs --module
+    knn                 latency and recall of a vector search on 3 shards and on 1; needs --module
     modules             both; the default with --module
 
     \b
@@ -101,6 +122,7 @@ def bench(
         azimuth bench --only workloads --seconds 1
         azimuth bench --only script,queue --rounds 7 --json
         azimuth bench --only set,get,mixed --report out/
+        azimuth bench --only sustained --sustained-mb 2000
         azimuth bench --module rejson.so --module redisearch.so
     """
     from azimuth.cluster.live.bench.catalog import run_bench
@@ -111,7 +133,16 @@ def bench(
 
     wanted = None if only is None else [name.strip() for name in only.split(",")]
     make_report_directory(report)
-    settings = BenchSettings(rounds, seconds, kills, data_mb, curves=report is not None, modules=modules)
+    settings = BenchSettings(
+        rounds,
+        seconds,
+        kills,
+        data_mb,
+        curves=report is not None,
+        modules=modules,
+        sustained_mb=sustained_mb,
+        sustained_seconds=sustained_seconds,
+    )
     machine = describe()
     try:
         with spinner("measuring") as status:

@@ -2,6 +2,7 @@
 
 Rules (docs/reference/performance.md has the reasons):
 1. All sides alternate, round by round, so that noise affects them equally. Results are medians.
+   Only `sustained` runs each side once.
 2. The same load generator drives all sides with the same bytes. It runs in separate processes.
 3. The peers use the same Valkey binary as Azimuth's engine; etcd is Debian's.
 4. Percentiles are computed from every latency, not from samples.
@@ -11,7 +12,9 @@ Rules (docs/reference/performance.md has the reasons):
     catalog       the table of measurements
     run           settings, progress, and the loop that alternates the sides
     throughput    SET and GET, also with encryption and TLS
-    applications  scripts, transactions, queues, streams, pub/sub, replicas, followers and job libraries
+    applications  scripts, transactions, queues, streams, pub/sub, replicas, followers, connection
+                  handling and job libraries
+    sustained     a minute of writes to a full data set, and the peak memory
     failover, scaling, recovery    write gaps; idle cost; restart and catch-up
     targets       the interface of a system under load; see `azimuth`, `baselines` and `etcd`
     generator     the load generator and its launcher. Its parts are `load`, `workloads`, `connections`,

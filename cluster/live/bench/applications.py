@@ -1,14 +1,15 @@
 """Benchmarks of what applications send: scripts, transactions, queues, streams, pub/sub, replica reads,
-followers of a plain cluster, and job libraries."""
+followers of a plain cluster, the connection handling of client libraries, and job libraries."""
 
 from dataclasses import dataclass, replace
 
+from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import durable_valkey, syncing_valkey
 from azimuth.cluster.live.bench.load import Load
 from azimuth.cluster.live.bench.results import Result
 from azimuth.cluster.live.bench.run import Run
-from azimuth.cluster.live.bench.throughput import ops_per_s
+from azimuth.cluster.live.bench.throughput import NOT_AWAITED, ops_per_s
 from azimuth.cluster.runtime.valkey.binary import find_engine
 
 
@@ -22,6 +23,8 @@ class Application:
     connections: int = 50
     at_follower: bool = False  # clients connect to a follower of a plain cluster
     unit: str = "ops/s"
+    value_bytes: int = 100
+    peer_awaits_replica: bool = True  # WAITAOF stalls with few connections, which would favour Azimuth
 
 
 APPLICATIONS = {
@@ -37,6 +40,17 @@ APPLICATIONS = {
     "replica-get": Application("replica-get", "GET on a replica", 0.85),
     "follower-set": Application("set", "SET at a follower of a plain cluster", 1.3, at_follower=True),
     "follower-get": Application("get", "GET at a follower of a plain cluster", 0.45, at_follower=True),
+    "mixed-sizes": Application(
+        "mixed-sizes",
+        "SET 1 kB, then INCR, then EXPIRE",
+        0.7,
+        connections=1,
+        value_bytes=1000,
+        peer_awaits_replica=False,
+    ),
+    "ping-get": Application("ping-get", "PING, then GET", 0.85),
+    "connect-get": Application("connect-get", "connect, CLIENT SETINFO and GET, close", 0.5, connections=10),
+    "tracking-get": Application("tracking-get", "GET with CLIENT TRACKING", 0.5),
 }
 JOB_LIBRARIES = {"bullmq": "BullMQ, one process", "rq": "RQ, a producer and four workers"}
 JOBS_IN_FLIGHT = 50
@@ -45,11 +59,12 @@ JOBS_IN_FLIGHT = 50
 def measure_application(name: str, run: Run) -> list[Result]:
     """Compare the throughput of the workload `name` in APPLICATIONS with that of a durable Valkey."""
     chosen = APPLICATIONS[name]
-    load = Load(port=0, work=chosen.work, connections=chosen.connections)
-    description = f"{chosen.description}, {chosen.connections} connections"
+    load = Load(port=0, work=chosen.work, connections=chosen.connections, value_bytes=chosen.value_bytes)
+    description = f"{chosen.description}, {counted(chosen.connections, 'connection')}"
     with our_cluster(1, plain=chosen.at_follower) as ours, durable_valkey(find_engine(None)) as valkey:
         paused = PausedCluster(replace(ours, at_follower=chosen.at_follower))
-        found = run.compare(name, description, load, [paused, valkey])
+        peer = valkey if chosen.peer_awaits_replica else replace(valkey, name=NOT_AWAITED, confirm="")
+        found = run.compare(name, description, load, [paused, peer])
     return [found.result(ops_per_s, chosen.unit, chosen.target, at_least=True)]
 
 

@@ -30,6 +30,7 @@ from azimuth.cluster.live.bench.recovery import p10_recovery
 from azimuth.cluster.live.bench.results import NAMES, Comparison, Result
 from azimuth.cluster.live.bench.run import CURVE_CONNECTIONS, BenchSettings, Estimate, Run, Say
 from azimuth.cluster.live.bench.scaling import SHARDS, p8_growth
+from azimuth.cluster.live.bench.sustained import measure_sustained
 from azimuth.cluster.live.bench.throughput import (
     p1_durable_set,
     p2_one_connection,
@@ -98,8 +99,12 @@ MEASURES: dict[str, Measure] = {
     "recovery": Measure(
         p10_recovery, lambda settings: 30 + settings.data_mb * (0.05 + 0.04 * settings.rounds)
     ),
+    "sustained": Measure(
+        measure_sustained,
+        lambda settings: 10 + 0.1 * settings.sustained_mb + 2.3 * settings.sustained_seconds,
+    ),
     "json-set": Measure(measure_json_set, _rounds(2)),
-    "knn": Measure(measure_knn, lambda settings: 30 + 2 * settings.rounds * settings.seconds),
+    "knn": Measure(measure_knn, lambda settings: 50 + 4 * settings.rounds * settings.seconds),
     "encryption": Measure(p11_encrypted_set, _rounds(2)),
     "tls": Measure(p12_set_with_tls, _rounds(2)),
     "archiving": Measure(measure_archiving, _rounds(2)),

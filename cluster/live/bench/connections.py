@@ -93,6 +93,10 @@ def _keys_of(shard: Shard, load: Load) -> list[bytes]:
 def open_connections(load: Load) -> Iterator[list[Connection]]:
     """Yield the connections of `load`, divided among the shards and ready for the inner loop."""
     workload, rng, shards = WORKLOADS[load.work], random.Random(load.seed), find_shards(load)
+    if workload.reconnects and (load.tls or load.users or load.database):
+        raise BenchError(f"the workload {load.work} cannot use TLS, users or a database")
+    if workload.draws_keys and (len(shards) > 1 or load.pipeline > 1):
+        raise BenchError(f"the workload {load.work} needs a single shard, and no pipeline")
     keys = [_keys_of(shard, load) for shard in shards]
     connections = []
     with ExitStack() as stack:
@@ -112,6 +116,8 @@ def open_connections(load: Load) -> Iterator[list[Connection]]:
             connection.requests = [
                 each for _ in pipelines for each in builder.pipeline(workload, load.pipeline)
             ]
+            connection.reconnects = workload.reconnects
+            connection.key_count = load.key_count if workload.draws_keys else 0
             connections.append(connection)
         for number in range(workload.subscribers):
             subscriber = stack.enter_context(connect(load, shards[number % len(shards)].primary, number))
@@ -124,7 +130,7 @@ def fill(load: Load) -> None:
     """Write a value to every key that `load` uses."""
     for shard in find_shards(load):
         builder = RequestBuilder(random.Random(load.seed), _keys_of(shard, load), b"", load.value_bytes)
-        requests = [builder.request(["SET $key $value"], key) for key in builder.keys]
         with connect(load, shard.primary) as connection:
-            for first in range(0, len(requests), FILL_PIPELINE):
-                connection.call(joined(requests[first : first + FILL_PIPELINE]))
+            for first in range(0, len(builder.keys), FILL_PIPELINE):
+                keys = builder.keys[first : first + FILL_PIPELINE]
+                connection.call(joined([builder.request(["SET $key $value"], key) for key in keys]))

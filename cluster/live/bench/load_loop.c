@@ -1,6 +1,8 @@
 /* The load generator's inner loop. load_loop.py compiles and calls it, and has the same loop in Python. */
 
 #include <errno.h>
+#include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -11,18 +13,21 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { LINE_BYTES = 200, RECEIVE_BYTES = 1 << 16, EVENTS_MAX = 256 };
+enum { LINE_BYTES = 200, RECEIVE_BYTES = 1 << 16, EVENTS_MAX = 256, KEY_DIGITS = 12 };
 
 /* load_loop.py declares the next three structs again. */
 typedef struct {
-    const char *data;
+    char *data;
     int64_t size, replies, ends_operation;
+    int64_t key_number_offset; /* in `data`; used only if the plan has a `key_count` */
 } Request;
 
 typedef struct {
     int64_t socket;
     const Request *requests;
     int64_t requests_count; /* 0 for a subscriber */
+    int64_t reconnects;     /* after each operation */
+    int64_t key_count;      /* if not 0, the key of each request is replaced by a random one of so many */
 } Plan;
 
 typedef struct {
@@ -44,6 +49,8 @@ typedef struct {
 
 typedef struct {
     Outcome *outcome;
+    int epoll;
+    unsigned short random_state[3];
     int64_t warm_ns, duration_ns;
     int64_t end_ns; /* of the window; 0 until the window has opened */
     bool is_measuring;
@@ -63,9 +70,36 @@ static void fail(Loop *loop, const char *message, const char *detail) {
         snprintf(loop->outcome->error, sizeof loop->outcome->error, "%s%s", message, detail);
 }
 
+static bool watch(Loop *loop, Connection *connection) {
+    struct epoll_event event = {.events = EPOLLIN, .data.ptr = connection};
+    return epoll_ctl(loop->epoll, EPOLL_CTL_ADD, (int)connection->plan.socket, &event) == 0;
+}
+
+/* Replace the TCP connection by a new one to the same server. The file descriptor stays the same. */
+static void reconnect(Loop *loop, Connection *connection) {
+    struct sockaddr_storage server;
+    socklen_t size = sizeof server;
+    int old = (int)connection->plan.socket, fresh = -1, on = 1;
+    if (getpeername(old, (struct sockaddr *)&server, &size) < 0 ||
+        (fresh = socket(server.ss_family, SOCK_STREAM, 0)) < 0 ||
+        setsockopt(fresh, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on) < 0 ||
+        connect(fresh, (struct sockaddr *)&server, size) < 0 || dup2(fresh, old) < 0 || !watch(loop, connection))
+        fail(loop, "cannot connect again: ", strerror(errno));
+    if (fresh >= 0)
+        close(fresh);
+}
+
+static void write_random_key_number(Loop *loop, char *digits, int64_t key_count) {
+    int64_t number = (int64_t)(erand48(loop->random_state) * (double)key_count);
+    for (int at = KEY_DIGITS - 1; at >= 0; at--, number /= 10)
+        digits[at] = (char)('0' + number % 10);
+}
+
 static void send_request(Loop *loop, Connection *connection) {
     const Request *request = &connection->plan.requests[connection->current];
     connection->values_missing = request->replies;
+    if (connection->plan.key_count > 0)
+        write_random_key_number(loop, request->data + request->key_number_offset, connection->plan.key_count);
     for (int64_t at = 0; at < request->size;) {
         ssize_t sent = send((int)connection->plan.socket, request->data + at, (size_t)(request->size - at), MSG_NOSIGNAL);
         if (sent < 0 && errno != EINTR) {
@@ -114,6 +148,8 @@ static void on_value(Loop *loop, Connection *connection) {
             loop->sending--;
             return;
         }
+        if (connection->plan.reconnects)
+            reconnect(loop, connection);
     }
     connection->current = (connection->current + 1) % connection->plan.requests_count;
     send_request(loop, connection);
@@ -166,14 +202,14 @@ void run_load(const Plan *plans, int64_t count, int64_t warmup_ns, int64_t durat
               Outcome *outcome) {
     Loop loop = {.outcome = outcome, .warm_ns = now_ns() + warmup_ns, .duration_ns = duration_ns};
     Connection *connections = calloc((size_t)count, sizeof *connections);
-    int epoll = epoll_create1(EPOLL_CLOEXEC);
+    loop.epoll = epoll_create1(EPOLL_CLOEXEC);
+    memcpy(loop.random_state, &loop.warm_ns, sizeof loop.random_state); /* differs between generators */
     int64_t subscribers = 0;
-    if (connections == NULL || epoll < 0)
+    if (connections == NULL || loop.epoll < 0)
         fail(&loop, "the load generator cannot start: ", strerror(errno));
     for (int64_t i = 0; i < count && outcome->error[0] == 0; i++) {
         connections[i] = (Connection){.plan = plans[i], .began_ns = now_ns(), .values_missing = 1};
-        struct epoll_event event = {.events = EPOLLIN, .data.ptr = &connections[i]};
-        if (epoll_ctl(epoll, EPOLL_CTL_ADD, (int)plans[i].socket, &event) < 0) {
+        if (!watch(&loop, &connections[i])) {
             fail(&loop, "the load generator cannot start: ", strerror(errno));
         } else if (plans[i].requests_count == 0) {
             subscribers++;
@@ -184,14 +220,14 @@ void run_load(const Plan *plans, int64_t count, int64_t warmup_ns, int64_t durat
     }
     while (outcome->error[0] == 0 && (loop.sending > 0 || loop.all_deliveries < outcome->all_operations * subscribers)) {
         struct epoll_event events[EVENTS_MAX];
-        int ready = epoll_wait(epoll, events, EVENTS_MAX, (int)timeout_ms);
+        int ready = epoll_wait(loop.epoll, events, EVENTS_MAX, (int)timeout_ms);
         if (ready == 0)
             fail(&loop, loop.sending > 0 ? "the server stopped answering" : "subscribers did not get every message", "");
         for (int i = 0; i < ready; i++)
             receive(&loop, events[i].data.ptr);
     }
-    if (epoll >= 0)
-        close(epoll);
+    if (loop.epoll >= 0)
+        close(loop.epoll);
     free(connections);
 }
 

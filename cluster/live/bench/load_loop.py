@@ -11,6 +11,7 @@ start and the end must not count: while all connections wait in WAITAOF, Valkey 
 import atexit
 import ctypes
 import os
+import random
 import selectors
 import shlex
 import shutil
@@ -27,7 +28,7 @@ from typing import Any, NamedTuple
 import hiredis
 
 from azimuth.cluster.live.bench.errors import BenchError
-from azimuth.cluster.live.bench.workloads import Request
+from azimuth.cluster.live.bench.workloads import KEY_DIGITS, Request, key_number_offset
 
 RECEIVE_BYTES = 1 << 16
 REPLY_TIMEOUT_S = 10.0
@@ -45,7 +46,20 @@ class Connection:
 
     socket: socket.socket
     requests: Sequence[Request] = ()
+    reconnects: bool = False  # after each operation
+    key_count: int = 0  # if not 0, the key of each request is replaced by a random one of so many
     _reader: hiredis.Reader = field(default_factory=hiredis.Reader)
+
+    def reconnect(self) -> None:
+        """Replace the TCP connection by a new one to the same server. The file descriptor stays the same."""
+        try:
+            with socket.socket(self.socket.family) as new:
+                new.settimeout(self.socket.gettimeout())
+                new.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                new.connect(self.socket.getpeername())
+                os.dup2(new.fileno(), self.socket.fileno(), inheritable=False)
+        except OSError as error:
+            raise BenchError(f"cannot connect again: {error.strerror or error}") from None
 
     def send(self, request: Request) -> None:
         try:
@@ -107,6 +121,10 @@ class _Progress:
         self.current = (self.current + 1) % len(self.connection.requests)
         request = self.connection.requests[self.current]
         self.replies_missing = request.replies
+        if self.connection.key_count:
+            at, data = key_number_offset(request), request.data
+            number = b"%0*d" % (KEY_DIGITS, random.randrange(self.connection.key_count))
+            request = request._replace(data=data[:at] + number + data[at + KEY_DIGITS :])
         self.connection.send(request)
 
 
@@ -153,6 +171,10 @@ def run_in_python(connections: Sequence[Connection], warmup_s: float, seconds: f
                     if end_ns and now_ns >= end_ns:
                         sending -= 1
                         continue
+                    if progress.connection.reconnects:
+                        selector.unregister(key.fileobj)
+                        progress.connection.reconnect()
+                        selector.register(key.fileobj, selectors.EVENT_READ, progress)
                 progress.send_next()
     return Outcome(latencies_ns, deliveries, all_operations)
 
@@ -162,10 +184,11 @@ def run_in_python(connections: Sequence[Connection], warmup_s: float, seconds: f
 
 class _CRequest(ctypes.Structure):
     _fields_ = (
-        ("data", ctypes.c_char_p),
+        ("data", ctypes.POINTER(ctypes.c_char)),
         ("size", ctypes.c_int64),
         ("replies", ctypes.c_int64),
         ("ends_operation", ctypes.c_int64),
+        ("key_number_offset", ctypes.c_int64),
     )
 
 
@@ -174,6 +197,8 @@ class _CPlan(ctypes.Structure):
         ("socket", ctypes.c_int64),
         ("requests", ctypes.POINTER(_CRequest)),
         ("requests_count", ctypes.c_int64),
+        ("reconnects", ctypes.c_int64),
+        ("key_count", ctypes.c_int64),
     )
 
 
@@ -219,10 +244,17 @@ def run_in_c(library: str, connections: Sequence[Connection], warmup_s: float, s
     for plan, connection in zip(plans, connections, strict=True):
         connection.socket.setblocking(True)
         requests = [
-            _CRequest(each.data, len(each.data), each.replies, each.ends_operation)
+            _CRequest(
+                ctypes.create_string_buffer(each.data),
+                len(each.data),
+                each.replies,
+                each.ends_operation,
+                key_number_offset(each) if connection.key_count else 0,
+            )
             for each in connection.requests
         ]
         plan.socket, plan.requests_count = connection.socket.fileno(), len(requests)
+        plan.reconnects, plan.key_count = connection.reconnects, connection.key_count
         plan.requests = (_CRequest * len(requests))(*requests)
     numbers = len(plans), int(warmup_s * 1e9), int(seconds * 1e9), int(REPLY_TIMEOUT_S * 1000)
     loop.run_load(plans, *map(ctypes.c_int64, numbers), ctypes.byref(outcome))

@@ -19,13 +19,18 @@ class CommandCounts(NamedTuple):
     fallback: int
 
 
+def read_info(load: Load, port: int, section: str) -> dict[str, str]:
+    """Return the fields of one section of INFO from the server at `port`."""
+    with connect(load, (load.host, port)) as connection:
+        (info,) = connection.call(command("INFO", section))
+    return dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
+
+
 def count_commands(load: Load) -> CommandCounts:
     """Return the sums of the INFO counters of the nodes in `load.node_ports`."""
     native = fallback = 0
     for port in filter(None, load.node_ports.split(",")):
-        with connect(load, (load.host, int(port))) as connection:
-            (info,) = connection.call(command("INFO", "stats"))
-        fields = dict(line.split(":", 1) for line in info.decode().splitlines() if ":" in line)
+        fields = read_info(load, int(port), "stats")
         native += int(fields.get("native_commands", 0))
         fallback += int(fields.get("native_fallbacks", 0))
     return CommandCounts(native, fallback)

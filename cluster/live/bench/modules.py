@@ -6,6 +6,7 @@ import struct
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import cycle
 from statistics import median
 from typing import Any, Final
@@ -13,6 +14,7 @@ from typing import Any, Final
 import hiredis
 import redis
 
+from azimuth.cluster.control.local.up import counted
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import client, durable_valkey, plain_valkey
@@ -29,6 +31,7 @@ from azimuth.cluster.runtime.valkey.trial import identify_modules
 
 # By benchmark: what it needs, and the names under which such a module reports itself
 NEEDS: Final = {"json-set": ("JSON", {"ReJSON", "json"}), "knn": ("search", {"search"})}
+KNN_SHARDS: Final = {"knn": 3, "knn.one-shard": 1}  # by the name of the result
 VECTORS: Final = 10_000
 DIMENSIONS: Final = 128
 NEIGHBOURS: Final = 10
@@ -60,41 +63,57 @@ def measure_json_set(run: Run) -> list[Result]:
 
 
 def measure_knn(run: Run) -> list[Result]:
-    """Compare the latency and recall of an HNSW search on three shards with one engine that has all vectors.
-    The true neighbours come from a FLAT index on that engine."""
-    modules, rng = run.settings.modules, random.Random(1)
+    """Compare the latency and recall of an HNSW search on three shards, and on one, with one engine that has
+    all vectors. The true neighbours come from a FLAT index on that engine."""
+    rng, seconds, results = random.Random(1), run.settings.seconds, []
     vectors, queries = ([_random_vector(rng) for _ in range(count)] for count in (VECTORS, QUERIES))
     with (
-        our_cluster(3, modules=modules) as ours,
-        plain_valkey(find_engine(None), find_modules(modules)) as one,
+        plain_valkey(find_engine(None), find_modules(run.settings.modules)) as one,
+        _connect(one.port) as single,
     ):
         run.say(f"knn: indexing {VECTORS:,} vectors")
+        single.call(_create_index("HNSW"))
+        single.call(_create_index("FLAT"))
+        with client(one.port) as engine:
+            _store(engine, vectors)
+        exact = [single.neighbours("FLAT", query) for query in queries]
+        for name, shards in KNN_SHARDS.items():
+            run.say(f"{name}: indexing {VECTORS:,} vectors")
+            with _indexed_cluster(shards, run.settings.modules, vectors) as ours:
+                recalls = tuple(_recall(link, queries, exact) for link in (ours, single))
+                rounds = run.alternate(
+                    name, [partial(_latency_ms, link, queries, seconds) for link in (ours, single)]
+                )
+            size = f"{NEIGHBOURS} nearest of {VECTORS:,} vectors × {DIMENSIONS}"
+            work = f"{size}, HNSW, {counted(shards, 'shard')}, 1 connection"
+            results += [
+                compared(name, f"{work}: p50", "ms", 2.0, False, one.name, rounds),
+                # On one shard, both sides search the same kind of graph.
+                compared(
+                    f"{name}.recall",
+                    f"{work}: recall",
+                    "%",
+                    1.0 if shards > 1 else None,
+                    True,
+                    one.name,
+                    [recalls],
+                ),
+            ]
+    return results
+
+
+@contextmanager
+def _indexed_cluster(shards: int, modules: tuple[str, ...], vectors: Sequence[bytes]) -> Iterator["_Link"]:
+    """Start a cluster with an HNSW index of `vectors`, and yield a connection to its first primary."""
+    with our_cluster(shards, modules=modules) as ours:
         first = ours.primary()
         with _connect(first.port) as link:
             link.call(_create_index("HNSW"))
-        with _connect(one.port) as link:
-            link.call(_create_index("HNSW"))
-            link.call(_create_index("FLAT"))
-        with wait_for_client([(first.host, first.port)]) as cluster, client(one.port) as engine:
+        with wait_for_client([(first.host, first.port)]) as cluster:
             _store(cluster, vectors)
-            _store(engine, vectors)
         ours.wait_caught_up()
-        with _connect(ours.primary().port) as sharded, _connect(one.port) as single:
-            exact = [single.neighbours("FLAT", query) for query in queries]
-            recalls = tuple(_recall(link, queries, exact) for link in (sharded, single))
-            seconds = run.settings.seconds
-            rounds = run.alternate(
-                "knn",
-                [
-                    lambda: _latency_ms(sharded, queries, seconds),
-                    lambda: _latency_ms(single, queries, seconds),
-                ],
-            )
-    work = f"{NEIGHBOURS} nearest of {VECTORS:,} vectors × {DIMENSIONS}, HNSW, 3 shards, 1 connection"
-    return [
-        compared("knn", f"{work}: p50", "ms", 2.0, False, one.name, rounds),
-        compared("knn.recall", f"{work}: recall", "%", 1.0, True, one.name, [recalls]),
-    ]
+        with _connect(ours.primary().port) as link:
+            yield link
 
 
 def _random_vector(rng: random.Random) -> bytes:

@@ -28,6 +28,15 @@ class BenchSettings:
     data_mb: int = 1000
     curves: bool = False  # also measure latency over throughput, for the report
     modules: tuple[str, ...] = ()  # the values of `--module`, for the benchmarks of modules
+    sustained_mb: int = 500
+    sustained_seconds: float = 60.0
+
+
+def with_compiled_loop(load: Load) -> tuple[Load, str]:
+    """Return `load` with the compiled inner loop, and a warning for the results if that cannot be built."""
+    library, failure = compile_loop()
+    note = failure and f"the load generator ran in Python and may have been the bottleneck: {failure}"
+    return replace(load, library=library), note
 
 
 @dataclass(slots=True)
@@ -59,9 +68,7 @@ class Run:
         load = replace(load, seconds=seconds, warmup_s=min(load.warmup_s, WARMUP_SHARE * seconds))
         note = ""
         if compiled and load.work not in LIBRARIES:
-            library, failure = compile_loop()
-            load = replace(load, library=library)
-            note = failure and f"the load generator ran in Python and may have been the bottleneck: {failure}"
+            load, note = with_compiled_loop(load)
         if load.work in WORKLOADS and WORKLOADS[load.work].needs_keys:
             for side in sides:
                 side.fill(load)

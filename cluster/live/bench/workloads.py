@@ -20,6 +20,8 @@ SCRIPT = (
 )
 SCRIPT_SHA = hashlib.sha1(SCRIPT.encode(), usedforsecurity=False).hexdigest()
 CHANNEL = "news"
+KEY_PREFIX = b"key:"
+KEY_DIGITS = 12  # also in load_loop.c
 
 
 class RoundTrip(NamedTuple):
@@ -45,11 +47,15 @@ class Workload:
     needs_keys: bool = False  # every $key must exist before the run
     reads_replica: bool = False  # in a cluster, connect to a replica of each shard
     subscribers: int = 0  # connections that subscribe to CHANNEL; each delivery counts as an operation
-    needs_module: bool = False
+    reconnects: bool = False  # each operation uses a new connection
+    # Requests are prepared in advance, so they use only a few thousand keys. If this is set, the inner loop
+    # draws $key anew for each request, from all keys. That works with one shard only.
+    draws_keys: bool = False
 
 
 GET, SET = [read("GET $key")], [write("SET $key $value")]
-WORKLOADS = {
+# These need no module, and work with any number of shards, users and databases.
+CORE_WORKLOADS = {
     "set": Workload([SET]),
     "get": Workload([GET], needs_keys=True),
     "mixed": Workload([GET, GET, GET, GET, SET], needs_keys=True),
@@ -74,12 +80,22 @@ WORKLOADS = {
     ),
     "publish": Workload([[read("PUBLISH channel:$key $value")]]),
     "subscribers": Workload([[read(f"PUBLISH {CHANNEL} $value")]], subscribers=50),
+}
+WORKLOADS = {
+    **CORE_WORKLOADS,
+    "overwrite": Workload([SET], draws_keys=True),
+    "mixed-sizes": Workload(
+        [[write("SET job:{$key} $value"), write("INCR jobs:{$own}"), write("EXPIRE job:{$key} 600")]]
+    ),
+    "ping-get": Workload([[read("PING"), *GET]], needs_keys=True),
+    "connect-get": Workload(
+        [[read("CLIENT SETINFO LIB-NAME bench", "GET $key")]], needs_keys=True, reconnects=True
+    ),
+    "tracking-get": Workload([GET], setup=["HELLO 3", "CLIENT TRACKING ON"], needs_keys=True),
     "json-set": Workload(
-        [[write('JSON.SET $key $ {"id":12345,"tags":["red","green"],"seen":true,"text":"$value"}')]],
-        needs_module=True,
+        [[write('JSON.SET $key $ {"id":12345,"tags":["red","green"],"seen":true,"text":"$value"}')]]
     ),
 }
-CORE_WORKLOADS = [name for name, workload in WORKLOADS.items() if not workload.needs_module]
 
 
 class Request(NamedTuple):
@@ -95,7 +111,12 @@ def encode(*arguments: bytes) -> bytes:
 
 
 def key_name(number: int) -> bytes:
-    return b"key:%012d" % number
+    return b"%b%0*d" % (KEY_PREFIX, KEY_DIGITS, number)
+
+
+def key_number_offset(request: Request) -> int:
+    """Return where the number of the first key begins in the data of `request`."""
+    return request.data.index(KEY_PREFIX) + len(KEY_PREFIX)
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.report import page
 from azimuth.cluster.live.bench.results import Comparison, Result, compared
 from azimuth.cluster.live.bench.run import BenchSettings, Estimate, Run
+from azimuth.cluster.live.bench.sustained import memory_bytes
 from azimuth.cluster.live.bench.targets import Side
 from azimuth.cluster.live.harness.result import percentile as nearest_rank
 from azimuth.cluster.types import Az
@@ -218,6 +219,38 @@ def test_filling_gives_up_if_the_primary_refuses_every_write(monkeypatch: pytest
         ours = SimpleNamespace(primary=lambda: SimpleNamespace(host="127.0.0.1", port=peer.port))
         with pytest.raises(BenchError, match="waiting for an acknowledged write"):
             recovery.write(ours, 10, seed=0)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the proportional set size")
+def test_memory_includes_forks_and_counts_their_shared_pages_once() -> None:
+    program = """
+import os
+shared = b"s" * 40_000_000
+if os.fork():
+    os.wait()
+else:
+    own = b"o" * 20_000_000
+    print(os.getpid(), flush=True)
+    os.read(0, 1)
+"""
+    pipe = subprocess.PIPE
+    with subprocess.Popen([sys.executable, "-S", "-c", program], stdin=pipe, stdout=pipe) as parent:
+        child = int(parent.stdout.readline())
+        for pids in ([parent.pid], [parent.pid, child]):
+            assert 60e6 < memory_bytes(pids) < 95e6
+    assert memory_bytes([parent.pid]) == 0
+
+
+@pytest.mark.e2e
+@pytest.mark.nightly
+def test_sustained_run_reports_throughput_latency_and_memory() -> None:
+    words = ["bench", "--only", "sustained", "--sustained-mb", "2", "--sustained-seconds", "0.5", "--json"]
+    done = CliRunner().invoke(cli, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    rows = {row["name"]: row for row in json.loads(done.stdout)["results"]}
+    assert list(rows) == ["sustained", "sustained.p99", "sustained.p99.9", "sustained.memory"]
+    assert rows["sustained"]["ratio"] > 0
+    assert rows["sustained.memory"]["ours"] > 1 and rows["sustained.memory"]["reach"] == "≤ 1.5 × the data"
 
 
 @pytest.mark.e2e
