@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.compat.conversations import PASSWORD
 from tests.compat.servers import Connection, Pair, a_pair
@@ -101,3 +103,23 @@ def test_length_of_a_command_log_needs_only_the_permission_for_len(pair: Pair, l
             else:
                 assert alone.startswith(b"-NOPERM ") and f"'{name}|len'".encode() in alone
                 assert in_transaction.startswith(b"-EXECABORT ")
+
+
+@pytest.mark.parametrize("blocking", ["BLPOP {k}none 0", "WAIT 9 0", "WAITAOF 0 9 0"])
+def test_client_that_disconnects_in_a_blocking_command_is_released(pair: Pair, blocking: str) -> None:
+    def has_subscriber(role: str, value_bytes: int) -> bool:
+        with connect(pair, "primary") as observer:
+            return call(observer, f"PUBSUB NUMSUB {role}{value_bytes}")[0].endswith(b":1\r\n")
+
+    for role in ("primary", "replica") if pair.is_plain else ("primary",):
+        for value_bytes in (0, 3 << 20):
+            with connect(pair, role) as client:
+                call(client, "HELLO 3")
+                client.socket.sendall(f"SUBSCRIBE {role}{value_bytes}\r\n".encode())
+                wait_until(partial(has_subscriber, role, value_bytes), "the client has subscribed")
+                client.socket.recv(1 << 10)  # unread input would turn the close into a reset
+                commands = [blocking.encode().split(), [b"SET", b"{k}behind", b"v" * value_bytes]]
+                client.socket.sendall(b"".join(map(encode_command, commands)))
+            wait_until(lambda: not has_subscriber(role, value_bytes), "its subscription has ended")  # noqa: B023
+    with connect(pair, "primary") as observer:
+        assert call(observer, "EXISTS {k}behind") == [b":0\r\n"]

@@ -19,6 +19,7 @@ IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
 ANSWERED_ALONE = frozenset(
     {"wait", "waitaof", "hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
 )
+WAITS = frozenset({"wait", "waitaof"})  # these block until replicas have the client's writes
 LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
 NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}

@@ -14,6 +14,9 @@ from azimuth.cluster.front.protocol.resp import (
 from azimuth.cluster.front.session.host import Transport
 
 BUFFERED_BYTES_MAX: Final = 1 << 20  # above this, the socket of a stalled client is not read
+# The same for a client in a blocking command. Its disconnect arrives behind its input, and until the node
+# sees it, a pop can take an element. As BLOCKED_BYTES_MAX in thread.c.
+BLOCKED_BYTES_MAX: Final = 16 << 20
 
 # Limits before login, as in Valkey: enough for AUTH and HELLO, but too small to exhaust memory.
 BEFORE_AUTH: Final = ParserLimits(
@@ -102,10 +105,10 @@ class CommandQueue:
             self.held = None
         self._retries.extendleft(reversed(commands))
 
-    def update_reading(self, *, is_stalled: bool) -> None:
+    def update_reading(self, *, is_stalled: bool, is_blocked: bool) -> None:
         """Pause reading from the socket while a stalled client has too much unparsed input, and resume
         otherwise."""
-        is_full = is_stalled and self.buffered > BUFFERED_BYTES_MAX
+        is_full = is_stalled and self.buffered > (BLOCKED_BYTES_MAX if is_blocked else BUFFERED_BYTES_MAX)
         if is_full and not self._is_reading_paused:
             self._is_reading_paused = True
             self._transport.pause_reading()

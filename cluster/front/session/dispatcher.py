@@ -195,8 +195,14 @@ class Dispatcher:
             self._state_change.command = command
         if transaction is None:
             self._check_allowed_while_subscribed(spec)
+        if _waits_for_others(spec) and self._pipeline.commands.has_ended:  # the client counts as disconnected
+            self._pipeline.close_when_drained()
+            return
         if host.is_forwarding and _is_forwarded(spec):
-            self._send(command, spec, dedicated=True)
+            if _waits_for_others(spec):
+                self._execute_blocking(command, spec)
+            else:
+                self._send(command, spec, dedicated=True)
             return
         is_refused = disposition is Disposition.REFUSED
         if not is_refused and self._confirmation.maybe_hold(command, reach_of(spec, host)):
@@ -285,17 +291,13 @@ class Dispatcher:
 
     def _execute_blocking(self, command: Command, spec: CommandSpec) -> None:
         """Send a blocking or slow command on the dedicated lane, with no other command in flight."""
-        waits_for_others = "blocking" in spec.flags
-        if waits_for_others and self._pipeline.commands.has_ended:  # the client counts as disconnected
-            self._pipeline.close_when_drained()
-            return
         if self._pipeline.maybe_hold_until_drained(command):  # earlier replies must not wait for it
             return
         if spec.full_name in command_sets.IN_SLOTS and not self._node_commands.authorize(command, spec):
             return  # checked here, because the engine sees only SCAN
         if self._sender.send(command, spec, dedicated=True):
             self._pipeline.stall_until_drained()
-            self._replies.blocking = BlockingCommand(command, waits_for_others)
+            self._replies.blocking = BlockingCommand(command, _waits_for_others(spec))
 
     # -- transient errors of commands that change the connection's state (state_commands.py) ---------------
 
@@ -366,6 +368,12 @@ class Dispatcher:
         assert self._host.table is not None, "the permission was checked"
         self._lanes.close_dedicated()
         return self._node_commands.reply_to(command, self._host.table.lookup(command.args))
+
+
+def _waits_for_others(spec: CommandSpec) -> bool:
+    """Return whether a command may wait without end, for another client or for replicas."""
+    is_blocking = spec.disposition is Disposition.BLOCKING and "blocking" in spec.flags
+    return is_blocking or spec.name in command_sets.WAITS
 
 
 def _is_forwarded(spec: CommandSpec) -> bool:

@@ -89,7 +89,7 @@ class Pipeline:
         if self.stall is None:
             self.run()
         else:
-            self.commands.update_reading(is_stalled=True)
+            self._update_reading()
         self._output.memory.add(len(data))
 
     def run(self) -> None:
@@ -114,7 +114,12 @@ class Pipeline:
             self._start(command)
         if self._is_dismissed and not self._client.closed and self.stall not in (Stall.CLOSING, Stall.DRAIN):
             self._output.cork(False)
-        self.commands.update_reading(is_stalled=self.stall is not None)
+        self._update_reading()
+
+    def _update_reading(self) -> None:
+        self.commands.update_reading(
+            is_stalled=self.stall is not None, is_blocked=self.replies.blocked_in is not None
+        )
 
     @property
     def _is_running(self) -> bool:

@@ -13,6 +13,7 @@ enum {
     SMALL_READ_BYTES_MAX = 4 << 10, /* the first read on a dedicated lane, so that thousands of lanes stay small */
     LARGE_BYTES = 2 << 20, /* of buffered replies and effects; then Python asks for a grace period (node/grace.py) */
     UNTAKEN_BYTES_MAX = 128 << 10, /* of a client's waiting input; then reading pauses */
+    BLOCKED_BYTES_MAX = 16 << 20, /* the same in a blocking command, because a disconnect arrives behind the input */
     BACKPRESSURE_BYTES = 1 << 20,        /* of a client's unsent replies; then no more commands are accepted */
 };
 
@@ -77,7 +78,8 @@ static void lose_client(DataThread *thread, Client *client) {
 static bool may_read(const Client *client) {
     if (client->ended || client->closing)
         return false;
-    return client->holder == HANDED_OFF ? !client->python_notified : buffer_size(&client->input) < UNTAKEN_BYTES_MAX;
+    size_t bytes_max = client->blocking.waits ? BLOCKED_BYTES_MAX : UNTAKEN_BYTES_MAX;
+    return client->holder == HANDED_OFF ? !client->python_notified : buffer_size(&client->input) < bytes_max;
 }
 
 static bool has_unsent(const Client *client) { return wire_has_unsent(&client->wire, &client->out); }
