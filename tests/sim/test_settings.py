@@ -136,9 +136,9 @@ def test_follower_has_the_settings_before_it_installs_a_snapshot(monkeypatch: py
         on_update = ClusterSettings.on_update
 
         def without_replies(self: ClusterSettings, sender: str, data: bytes) -> None:
-            send, self.send = self.send, lambda peer, update: None
+            send, self._send = self._send, lambda peer, update: None
             on_update(self, sender, data)
-            self.send = send
+            self._send = send
 
         monkeypatch.setattr(ClusterSettings, "on_update", without_replies)
         stage.start(away)
