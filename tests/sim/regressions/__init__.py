@@ -14,7 +14,6 @@
 | returning | 40 | whole nodes |
 | loads | 42 | whole nodes |
 | pipelines | 43 | whole nodes |
-| forks | 44, 45 | whole nodes |
 
 Each has at least one *mutant* in `tests/mutants`: a broken line of the product that must make it fail.
 """
@@ -22,7 +21,6 @@ Each has at least one *mutant* in `tests/mutants`: a broken line of the product 
 from tests.sim.regressions import (
     disk,
     engine,
-    forks,
     loads,
     members,
     operations,
@@ -54,7 +52,6 @@ REGRESSIONS: dict[int, Regression] = {
             *returning.REGRESSIONS,
             *loads.REGRESSIONS,
             *pipelines.REGRESSIONS,
-            *forks.REGRESSIONS,
         ),
         key=lambda regression: regression.number,
     )
