@@ -56,7 +56,8 @@ class Gossiping(Part):
         """Send gossip to a random peer, and to a leader whose engine is loading if this node's is ready.
 
         Such a leader keeps leadership while it believes that all members are loading. The message that
-        announced the end of loading may have been lost, and random gossip is slow in a large cluster.
+        announced the end of loading may have been lost, and random gossip is slow in a large cluster. The
+        leader also repeats to its members that it is loading, because one may have been down.
         """
         context = self._context
         if context.peers:
@@ -64,6 +65,10 @@ class Gossiping(Part):
         leader, is_loading = context.raft.leader, context.shard_map.health.is_loading
         if leader is not None and is_loading(leader) and not is_loading(context.node_id):
             self.send(leader)
+        elif leader == context.node_id and self._loading:
+            for member in context.shard.nodes:
+                if member.id != leader:
+                    self.send(member.id)
 
     def on_serving_changed(self, serving: Serving) -> None:
         self.update_health(self._context.host.now_us())
