@@ -165,6 +165,7 @@ class EngineInstance:
         self.engine.splits_script_errors = await splits_script_errors(self.process.socket)
         await self._ask("SCRIPT", "FLUSH")
         await self._ask("CONFIG", "RESETSTAT")  # or INFO would show clients that script and its error
+        await self._ask("SCRIPT", "DEBUG", "NO")  # a marker in the statistics, for rescan.lua
         try:  # Valkey 8.1 and later only
             # When it loads via a file, Valkey 9.1 notices the end of the transfer up to 1 s late, in its
             # cron.

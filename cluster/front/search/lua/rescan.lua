@@ -4,8 +4,12 @@
 -- luacheck: read globals as_map describe text
 include('helpers.lua')
 local stats = redis.call('INFO', 'commandstats'):lower()
+-- The node resets the statistics at the engine's start, and then runs SCRIPT DEBUG, which clients cannot.
+local was_reset = stats:find('cmdstat_config|resetstat', 1, true)
+  and not stats:find('cmdstat_script|debug', 1, true)
 local function has_run(names)
-  for name in (names .. ' config|resetstat'):gmatch('%S+') do
+  if was_reset then return true end
+  for name in names:gmatch('%S+') do
     if stats:find('cmdstat_' .. name, 1, true) then return true end
   end
 end
