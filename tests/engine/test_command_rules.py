@@ -175,6 +175,8 @@ def test_examples_have_their_result_at_each_entry_point(engines, rule, entry_poi
     suitable = [each for each in engines if any(for_engine({name: [rule]}, name, each.table))]
     if not (suitable or HAS_MODULES):
         pytest.skip("needs the engine modules: `make modules` installs them")
+    if not (suitable or modules.VALKEY_JSON) and rule.name.startswith("valkey-json"):
+        pytest.skip("needs valkey-json: build it, and name its file in AZIMUTH_TEST_VALKEY_JSON")
     for example in rule.examples:
         for name, call in calls_of(example):
             for sent, reply, executed in results(suitable[0], entry_point, example, call):

@@ -133,7 +133,7 @@ def _killed_at(point: str, *, power: bool) -> list[str]:
 
 @played_on(lambda: Stage("counter"))
 def _feed_breaks_inside_an_entry(stage: Stage) -> None:
-    """Break a replica's feed after its engine has applied the first of five INCRs of one entry."""
+    """Break a replica's feed after its engine has applied the first of several INCRs of one entry."""
     stage.acked(stage.incr())
     stage.settle()
     primary = stage.primary()
@@ -142,8 +142,11 @@ def _feed_breaks_inside_an_entry(stage: Stage) -> None:
     feed = engine.feed
 
     def feed_one_command(data: bytes) -> None:
+        if data.count(b"*2") < 2:  # the first INCR may get an entry of its own
+            feed(data)
+            return
         del engine.feed
-        feed(data[: data.index(b"*2", 1) + 5])  # and a piece of the second
+        feed(data[: data.index(b"*2", data.index(b"*2") + 1) + 5])  # and a piece of the second
         engine.break_feed()
 
     engine.feed = feed_one_command  # type: ignore[method-assign]
@@ -151,6 +154,7 @@ def _feed_breaks_inside_an_entry(stage: Stage) -> None:
     for op in ops:
         stage.acked(op)
     stage.settle()
+    assert "feed" not in vars(engine), "no entry had several commands"
 
 
 @played_on(lambda: Stage("counter"))
