@@ -12,6 +12,7 @@ Index = NewType("Index", int)  # Raft log index, from 1; 0 = before the log
 Offset = NewType("Offset", int)  # position in a shard's effect stream, bytes; Valkey's replication offset
 
 SLOT_COUNT = 16384
+MARK_PREFIX = "azimuth.time."  # of the channels that carry the log archive's time marks
 
 
 class Clock(Protocol):

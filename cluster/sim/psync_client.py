@@ -136,7 +136,7 @@ class SimPsyncClient:
 
 
 class PsyncLink:
-    """One connection of a follower, which the node uses as a `ClientTransport`.
+    """One connection of a PSYNC client, which the node uses as a `ClientTransport`.
 
     The node's output is checked and applied at the instant it is written. A real follower would receive a
     prefix of it, which `SimPsyncClient.disconnect` imitates.

@@ -33,11 +33,11 @@ from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.bloom import BLOOM_ID, EXPANSION_1_REFUSAL
 from azimuth.cluster.rdb.values import EXPIRING_FIELD_BYTES_MAX, EXPIRING_FIELD_REFUSAL
+from azimuth.cluster.types import MARK_PREFIX
 
 _Kind = TypeVar("_Kind", bound=CommandRule)
 
 RESTORES: Final = ("restore", "restore-asking")
-MARK_PREFIX: Final = "azimuth.time."  # as in shard/archive/marks.py, which the front may not import
 
 _lua: Final = partial(
     load_lua,

@@ -13,13 +13,11 @@ CHANGES_ANY = frozenset({"flushall", "flushdb", "eval", "evalsha", "fcall"})
 HAS_SIDE_EFFECTS = frozenset({"client|unblock", "config|set", "function|kill", "script|flush", "script|kill"})
 OF_ALL_NODES = frozenset({"client|kill", "client|list"})
 IN_SLOTS = frozenset({"cluster|countkeysinslot", "cluster|getkeysinslot"})
+WAITS = frozenset({"wait", "waitaof"})  # these block until replicas have the client's writes
 # These wait until nothing else is in flight. WAIT covers every earlier write of its connection, HELLO and
 # RESET change the format of later replies, CLIENT REPLY turns replies on or off, and AUTH changes the user.
 # PSYNC and SYNC end all replies, and REPLCONF may send none.
-ANSWERED_ALONE = frozenset(
-    {"wait", "waitaof", "hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
-)
-WAITS = frozenset({"wait", "waitaof"})  # these block until replicas have the client's writes
+ANSWERED_ALONE = WAITS | {"hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
 LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
 NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}

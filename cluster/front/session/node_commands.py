@@ -75,7 +75,7 @@ class NodeCommands:
         if spec.full_name in command_sets.ANSWERED_ALONE and pipeline.maybe_hold_until_drained(command):
             pipeline.end_wait()
             return
-        if spec.name in ("wait", "waitaof"):
+        if spec.name in command_sets.WAITS:
             self._wait_for_replicas(command)
             return
         if self.selects_database(spec) and self._lanes.dedicated is not None:

@@ -49,7 +49,7 @@ class Workload:
     subscribers: int = 0  # connections that subscribe to CHANNEL; each delivery counts as an operation
     reconnects: bool = False  # each operation uses a new connection
     # Requests are prepared in advance, so they use only a few thousand keys. If this is set, the inner loop
-    # draws $key anew for each request, from all keys. That works with one shard only.
+    # draws a new $key for each request, from all keys. That works with one shard only.
     draws_keys: bool = False
 
 

@@ -10,6 +10,7 @@ from typing import Final
 
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
+from azimuth.cluster.front.protocol.command_sets import WAITS
 from azimuth.cluster.front.protocol.resp import Command, encode_command, encode_integer, strict_integer
 from azimuth.cluster.front.session.session import Session
 
@@ -51,7 +52,7 @@ def unblock(
             or not _is_same(_blocked_by(target), blocked_by)
         ):
             on_done(reply)
-        elif isinstance(blocked_by, Command) and blocked_by.args[0].lower() in (b"wait", b"waitaof"):
+        elif isinstance(blocked_by, Command) and blocked_by.args[0].lower().decode() in WAITS:
             target.pipeline.pending_request = None
             so_far = wait_reply(blocked_by.args)
             target.deliver(_UNBLOCKED if words[-1].lower() == b"error" else so_far, 1)

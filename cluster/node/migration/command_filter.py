@@ -37,8 +37,8 @@ from azimuth.cluster.node.migration.record import CHANNEL_PREFIX
 from azimuth.cluster.node.migration.renewals import RENEWING_NAMES, command_to_reindex
 from azimuth.cluster.node.migration.rewrites import REWRITES, Words
 from azimuth.cluster.node.migration.scope import OTHER_SOURCE, OURS, Scope
-from azimuth.cluster.shard.archive.marks import CHANNEL_PREFIX as MARK_PREFIX
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import MARK_PREFIX
 
 VALUE_BYTES_MAX: Final = 64 << 20  # the engine closes a connection that sends a longer argument
 _WITHOUT_EFFECT: Final = frozenset({b"ping", b"replconf", b"script"})

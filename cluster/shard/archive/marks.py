@@ -15,9 +15,8 @@ from typing import Final, NamedTuple
 
 import hiredis
 
-from azimuth.cluster.types import Index, Offset
+from azimuth.cluster.types import MARK_PREFIX, Index, Offset
 
-CHANNEL_PREFIX: Final = "azimuth.time."
 MARK_SCRIPT: Final = (
     b"local t = redis.call('TIME') return redis.call('SPUBLISH', ARGV[1], t[1] .. ' ' .. t[2] .. ARGV[2])"
 )
@@ -62,7 +61,7 @@ class MarkFormat:
     """The encoder and parser of one cluster's time marks."""
 
     def __init__(self, cluster_id: str) -> None:
-        self._channel = f"{CHANNEL_PREFIX}{cluster_id}".encode()
+        self._channel = f"{MARK_PREFIX}{cluster_id}".encode()
         self._head = b"*3\r\n$8\r\nSPUBLISH\r\n$%d\r\n%b\r\n" % (len(self._channel), self._channel)
         self._message = re.compile(_MESSAGE)
 
