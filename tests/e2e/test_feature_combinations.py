@@ -11,6 +11,7 @@ import pytest
 import redis
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.runtime.valkey.modules import MODULE_SETTINGS
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.point_in_time import pass_a_second, restored
 from tests.support import modules
@@ -165,6 +166,7 @@ def source():
         "--loadmodule",
         modules.BLOOM,
         *BLOOM_ARGUMENTS,
+        *(word for name, value in MODULE_SETTINGS.items() for word in (f"--{name}", value)),
     )
     with source_server(valkey_binary(), *loads, "--enable-debug-command", "yes", password=PASSWORD) as server:
         yield server

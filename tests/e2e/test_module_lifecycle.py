@@ -74,6 +74,22 @@ def test_module_is_added_under_load_and_works_only_once_every_node_has_it(make_c
     assert cluster.launcher.running() == {}
 
 
+@pytest.mark.parametrize("at_start", [True, False], ids=["module at the start", "module added later"])
+def test_no_engine_frees_json_documents_in_the_background(make_cluster, at_start) -> None:
+    cluster = make_cluster(modules=(JSON,) * at_start)
+    if not at_start:
+        azimuth(cluster.launcher.directory, "upgrade", "--module", JSON)
+    with cluster.node_client(cluster.primary()) as client:
+        for flush in (["FLUSHALL"], ["FLUSHALL", "ASYNC"], ["FLUSHDB", "ASYNC"]):
+            for in_transaction in (False, True):
+                pipeline = client.pipeline(in_transaction).execute_command("JSON.SET", "a", "$", '["x"]')
+                assert pipeline.execute_command(*flush).dbsize().execute()[1:] == [True, 0]
+    cluster.assert_replicas_agree()
+    for node in cluster.launcher.node_ids():
+        with cluster.node_client(node) as client:
+            assert client.info("memory")["lazyfreed_objects"] == 0
+
+
 def test_snapshot_is_verified_and_restored_with_its_modules_or_names_them(make_cluster, tmp_path) -> None:
     cluster = make_cluster(plain=True, modules=(JSON, BLOOM))
     directory, store = cluster.launcher.directory, str(tmp_path / "store")

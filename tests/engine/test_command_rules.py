@@ -10,7 +10,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import Err, ReplyError
-from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Replacement
+from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Example, Replacement
 from azimuth.cluster.front.commands.rule_table import RULES, by_command, for_engine
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
@@ -189,6 +189,17 @@ def test_examples_have_their_result_at_each_entry_point(engines, rule, entry_poi
                     assert last_count(sent) < last_count(words_of(call, None)), call
                 else:
                     assert example.runs in executed, call
+
+
+@modules.needs_modules
+@pytest.mark.parametrize("entry_point", [EntryPoint.PYTHON, EntryPoint.SCRIPT], ids=lambda each: each.value)
+@pytest.mark.parametrize("call", ["FLUSHALL", "FLUSHALL ASYNC", "FLUSHDB async"])
+def test_flush_frees_no_json_document_in_the_background(engines, entry_point, call):
+    engine = engines[0].engine
+    for _, reply, _ in results(engines[0], entry_point, Example(call, ("JSON.SET k $ [1]",)), call):
+        assert (reply, engine.call(b"DBSIZE")) == (b"OK", 0)
+        counts = re.findall(rb"lazyfree(?:d|_pending)_objects:(\d+)", engine.call(b"INFO", b"memory"))
+        assert counts == [b"0", b"0"]
 
 
 def last_count(words):

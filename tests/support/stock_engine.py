@@ -14,6 +14,7 @@ import hiredis
 
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.modules import MODULE_SETTINGS
 
 STARTED_WITHIN_S = 30.0
 ANSWERED_WITHIN_S = 20.0
@@ -78,7 +79,10 @@ class Connection:
 def stock_engine(binary: str, *options: str) -> Iterator[StockEngine]:
     directory = Path(tempfile.mkdtemp(prefix="azimuth-test-"))
     path = str(directory / "s")
-    command = [binary, "--port", "0", "--unixsocket", path, "--dir", str(directory), "--save", "", *options]
+    command = [binary, "--port", "0", "--unixsocket", path, "--dir", str(directory), "--save", ""]
+    if "--loadmodule" in options:
+        command += [word for name, value in MODULE_SETTINGS.items() for word in (f"--{name}", value)]
+    command += options
     with (directory / "log").open("wb") as log:
         process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
     try:

@@ -32,7 +32,7 @@ from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.runtime.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.runtime.valkey.modules import ModuleFile, module_options
 from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.value_types.comparison import without_compression
 from azimuth.cluster.value_types.table import value_type
@@ -379,4 +379,4 @@ def _command_line(
     argv = [str(binary)]
     for name, *values in options:
         argv += [f"--{name}", *values]
-    return argv + [module.option() for module in modules]
+    return argv + module_options(modules)

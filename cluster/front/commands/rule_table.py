@@ -400,6 +400,22 @@ RULES: Final[tuple[CommandRule, ...]] = (
             Example("JSON.ARRPOP k FORMAT EXPAND $.a", _DOCUMENT, error="with FORMAT is refused"),
         ),
     ),
+    Replacement(
+        name="asynchronous flush with RedisJSON",
+        commands=("flushall", "flushdb"),
+        reason="RedisJSON corrupts the engine's memory if another thread frees documents, so SYNC is used.",
+        exempt={**_ABOUT_CALLS, EntryPoint.FOLLOWED_SERVER: "stream_parser.py drops the option"},
+        engine=_has_redis_json,
+        applies=write_guards.flushes_in_background,
+        no_op=write_guards.rejected_flush,
+        safe_arity=1,
+        lua=_lua("lua/rewrites/synchronous_flush.lua"),
+        uses_helpers=False,
+        examples=(
+            Example("FLUSHALL ASYNC", _DOCUMENT, runs="flushall"),
+            Example("FLUSHDB async", _DOCUMENT, runs="flushdb"),
+        ),
+    ),
     # -- valkey-json; valkey_json_guards.py describes its defects --
     _valkey_json_step(
         name="valkey-json slice with a huge step",

@@ -27,6 +27,16 @@ def has_several_fields(args: Sequence[bytes]) -> bool:
     return len(args) - _first_field(args) > 1
 
 
+def flushes_in_background(args: Sequence[bytes]) -> bool:
+    """Return whether a FLUSHALL or FLUSHDB has the option ASYNC."""
+    return len(args) == 2 and args[1].lower() == b"async"
+
+
+def rejected_flush(args: Sequence[bytes]) -> list[bytes]:
+    """Return a FLUSHALL or FLUSHDB that can be queued, and then fails with a syntax error."""
+    return [args[0], b"?"]
+
+
 def keeps_ttl(args: Sequence[bytes]) -> bool:
     """Return whether an HSETEX command appears to have the option KEEPTTL. False positives are possible."""
     return any(word.lower() == b"keepttl" for word in args[2:OPTIONS_END])

@@ -396,7 +396,7 @@ class Migration(Part):
         names = sorted({name for position in record.positions for name in position.libraries})
         for number, old in enumerate(record.positions):
             yield from applier.execute([pack(record.marker(number, old._replace(replication_id="")))])
-        yield from applier.execute([pack([b"FLUSHALL", b"ASYNC"])])
+        yield from applier.execute([pack([b"FLUSHALL"])])
         self.on_indexes_changed()
         if names:
             markers = [record.marker(number, Position(copies=1)) for number in range(len(record.positions))]

@@ -273,7 +273,7 @@ class SourceReader:
             [], Position(copies=old.copies + 1, copy_reason=reason, libraries=old.libraries)
         )
         if old.copies and self._scope.is_only_source:
-            yield from self._applier.execute([pack([b"FLUSHALL", b"ASYNC"])])
+            yield from self._applier.execute([pack([b"FLUSHALL"])])
         elif old.copies and self._scope.has_slots:
             yield from self._delete_keys(range(self._scope.databases))
         if old.copies:

@@ -199,7 +199,7 @@ class StreamParser:
     def _flush_keys(self, transaction: Segment, name: bytes, databases: Sequence[int]) -> None:
         scope = self._scope
         if scope.is_only_source:
-            transaction.commands.append((databases[0], pack([name, b"ASYNC"])))
+            transaction.commands.append((databases[0], pack([name])))
         else:  # the keys are deleted before the transaction, so its earlier writes must not be repeated
             transaction.cleared += databases
             transaction.commands = [

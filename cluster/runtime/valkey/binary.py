@@ -15,7 +15,7 @@ from pathlib import Path
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.runtime.system.directory import expanded
-from azimuth.cluster.runtime.valkey.modules import ModuleFile
+from azimuth.cluster.runtime.valkey.modules import ModuleFile, module_options
 
 ENGINE_VARIABLE = "AZIMUTH_ENGINE"
 VALKEY_VERSION_MIN = (8, 0)
@@ -175,7 +175,7 @@ def command_line(
     argv = [str(binary)]
     for name, *values in options:
         argv += [f"--{name}", *values]
-    return argv + [module.option() for module in modules]
+    return argv + module_options(modules)
 
 
 def guarded(argv: Sequence[str], how: str = GUARD) -> list[str]:

@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import chain
 from typing import Final
 
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.runtime.valkey.modules import listed_modules, versions_of
+from azimuth.cluster.runtime.valkey.modules import MODULE_SETTINGS, listed_modules, versions_of
 from azimuth.cluster.runtime.valkey.state import EngineState
 
 RETRY_S: Final = 0.05
@@ -24,6 +25,8 @@ async def sync_modules(engine: EngineState, ask: Callable[..., Awaitable[object]
             wanted = engine.modules
             listed = listed_modules(await ask("MODULE", "LIST"), wanted) if wanted else ()
             absent = [file for file in wanted if file not in {module.file for module in listed}]
+            if absent:
+                await ask("CONFIG", "SET", *chain.from_iterable(MODULE_SETTINGS.items()))
             for file in absent:
                 await ask("MODULE", "LOAD", bytes(file.path), *file.arguments)
             commands = await ask("COMMAND")

@@ -7,7 +7,7 @@ between hosts, so nodes compare the names that the loaded modules report (shard/
 import os
 import re
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -17,6 +17,9 @@ from azimuth.cluster.runtime.system.directory import expanded
 # The path ends with the suffix of a shared library, so it may contain spaces without being quoted.
 _PATH_AND_ARGUMENTS: Final = re.compile(r"(.*?\.(?:so|dylib)(?:\.\d+)*)\s+(.*)", re.DOTALL)
 _ARGUMENTS_MAY_DIFFER: Final = frozenset({"search"})  # its arguments affect indexes and queries, but no key
+# The settings of an engine that has a module. RedisJSON 2.8 corrupts the engine's memory if a flush frees its
+# documents in a background thread. A module's name is unknown until it is loaded, so all modules get these.
+MODULE_SETTINGS: Final = {"lazyfree-lazy-user-flush": "no", "replica-lazy-flush": "no"}
 
 
 class ModuleFile(NamedTuple):
@@ -50,6 +53,12 @@ class InstalledModule(NamedTuple):
         """
         arguments = () if self.name in _ARGUMENTS_MAY_DIFFER else self.file.arguments
         return f"{self.name}({shlex.join(arguments)})" if arguments else self.name
+
+
+def module_options(modules: Sequence[ModuleFile]) -> list[str]:
+    """Return the command line options with which an engine loads `modules`."""
+    settings = [word for name, value in MODULE_SETTINGS.items() for word in (f"--{name}", value)]
+    return settings + [module.option() for module in modules] if modules else []
 
 
 def versions_of(installed: Iterable[InstalledModule]) -> dict[str, int]:

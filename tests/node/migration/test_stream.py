@@ -62,7 +62,7 @@ def kept(parser, *commands):
         ("SPUBLISH b x", ["SPUBLISH b x"]),
         ("SPUBLISH azimuth.following.{b} x", []),
         ("SPUBLISH azimuth.time.{b} x", []),
-        ("FLUSHALL", ["flushall ASYNC"]),
+        ("FLUSHALL", ["flushall"]),
     ],
 )
 def test_shard_keeps_its_part_of_a_command(table, command, expected):
