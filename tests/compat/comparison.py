@@ -25,11 +25,12 @@ class Allowed(NamedTuple):
     node: bytes = b""
     diverges: bool = False  # the two sides are in different states afterwards
     is_queued: bool = False  # applies only to an element of the reply to EXEC
-    condition: str = ""  # one of the two below
+    condition: str = ""  # one of those below
 
 
 KILLS_LINK: Final = "the dialogue has closed the stock replica's connection to its primary"
 _STEP_CLOSES: Final = "the node answers a later command of the pipeline with a protocol error"
+_HAS_MSETEX: Final = "the transaction has an MSETEX"
 
 
 def _names(text: str) -> bytes:
@@ -113,6 +114,9 @@ ALLOWED: Final = (
     Allowed("has other words", b"SELECT", rb"-ERR value is out of range", rb"-ERR DB index is out of range"),
     Allowed("checks the slots of MSETEX", b"MSETEX", rb":", rb"-(CROSSSLOT|MOVED) ", diverges=True),
     Allowed("checks the slots of MSETEX", b"MSETEX", rb"\+QUEUED", rb"-CROSSSLOT ", diverges=True),
+    Allowed(
+        "checks the slots of MSETEX", b"EXEC", node=rb"-CROSSSLOT ", diverges=True, condition=_HAS_MSETEX
+    ),
     Allowed("limits input after RESET", stock=rb"-NOAUTH ", node=rb"-ERR Protocol error", diverges=True),
     Allowed("omits the default user", rb"ACL GETUSER default$", rb"[*%]", rb"\$-1|_"),
     Allowed(
@@ -202,6 +206,7 @@ class DialogueComparison:
 
     def _compare_on(self, connection: int, command: Words, stock: bytes, node: bytes) -> None:
         name, queued = command[0].lower(), self._queued[connection]
+        self._conditions[_HAS_MSETEX] = any(words[0].lower() == b"msetex" for words in queued)
         if self._has_diverged:
             self.outcomes["follows a divergence"] += 1
             if node == b"(no reply)":

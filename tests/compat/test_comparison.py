@@ -37,6 +37,12 @@ def test_wrong_reply_inside_exec_is_attributed_to_its_command() -> None:
     assert differing_command("MULTI|TTL k|INCR k|EXEC", stock, node) == "INCR k"
 
 
+def test_exec_may_cross_slots_only_if_the_transaction_has_an_msetex() -> None:
+    stock, node = [OK, QUEUED, b"*1\r\n:1\r\n"], [OK, QUEUED, b"-CROSSSLOT Keys\r\n"]
+    assert differing_command("MULTI|MSETEX 1 a 1|EXEC", stock, node) is None
+    assert differing_command("MULTI|MSETNX a 1|EXEC", stock, node) == "EXEC"
+
+
 def test_missing_or_additional_reply_in_a_stream_is_a_difference() -> None:
     assert compare_streams(OK * 2, OK * 2) == EQUAL
     assert compare_streams(OK * 2, OK) == compare_streams(OK, OK * 2) == ""

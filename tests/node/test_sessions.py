@@ -600,6 +600,13 @@ def test_overlapping_pauses_use_the_longer_time_and_the_stricter_mode(
     assert exchange(world, client, ("CLIENT", "UNPAUSE")) == [b"OK"] and other.replies[-1] == b"OK"
 
 
+def test_paused_replica_redirects_writes_at_once(world: World, replica: Member) -> None:
+    client = world.client(replica)
+    assert client.call("CLIENT", "PAUSE", 60_000, "WRITE") == b"OK"
+    alone, _, queued = exchange(world, client, ("SET", "k", 1), ("MULTI",), ("SET", "k", 1))
+    assert str(alone).startswith("MOVED ") and str(queued).startswith("MOVED ")
+
+
 def test_client_list_filters_match_valkey(world: World, primary: Member, client: Client) -> None:
     other = world.client(primary)
     other.call("CLIENT", "SETNAME", "other")

@@ -446,17 +446,15 @@ class Clients(Part):
         replica = context.replica
         if write and self.write_refusal and self.is_primary:
             raise write_refused(self.write_refusal)
-        if self._holds_back(write=write):
-            return Route.WAIT
-        knows_users = context.users.lanes_open
+        may_run = not self._holds_back(write=write) and context.users.lanes_open  # a redirect never waits
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
             return Route.WAIT  # the data is being replaced, or the slot is migrating
         if replica.serving is Serving.PRIMARY:
             serves = replica.draining_to is None or self._is_unblocking()
-            return Route.PRIMARY if serves and knows_users else Route.WAIT
+            return Route.PRIMARY if serves and may_run else Route.WAIT
         if not write and (slot is None or readonly):
             if replica.serving is Serving.REPLICA:
-                return Route.REPLICA if knows_users else Route.WAIT
+                return Route.REPLICA if may_run else Route.WAIT
             if readonly and replica.is_loading and not context.awaits_file:
                 raise Loading("this replica is being rebuilt from the log")
         leader = context.raft.leader
