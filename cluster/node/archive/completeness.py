@@ -2,6 +2,9 @@
 
 from collections.abc import Sequence
 
+from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
+from azimuth.cluster.node.migration.completeness import why_ended_incomplete
+from azimuth.cluster.node.migration.record import decode
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.types import Index
 
@@ -15,10 +18,22 @@ class CompletenessLog:
     def on_committed(self, entries: Sequence[Entry], reason: str) -> None:
         """Record the `reason` that applies after `entries`. Where it is not known when the reason changed,
         the entries in question count as incomplete."""
-        if not entries or (self.changes and reason == self.changes[-1][1]):
+        if not entries:
             return
         first = entries[0].index if self.changes else Index(0)
-        self.changes.append((first if reason else Index(entries[-1].index + 1), reason))
+        # A member that catches up may apply a whole restore at once, so `reason` alone would not show it.
+        for entry in entries:
+            if record_in_noop(entry) is NoopRecord.MIGRATION:
+                record = decode(entry.payload)
+                if not record.definition.sources:  # the record of a restore
+                    self._add(entry.index, entry.index, why_ended_incomplete(record.reason))
+                    first = Index(entry.index + 1)
+        self._add(first, entries[-1].index, reason)
+
+    def _add(self, first: Index, last: Index, reason: str) -> None:
+        """Record that `reason` began to apply at one of the entries from `first` to `last`, if it is new."""
+        if not self.changes or reason != self.changes[-1][1]:
+            self.changes.append((first if reason else Index(last + 1), reason))
 
     def forget_before(self, index: Index) -> None:
         """Drop the changes that the entries from `index` on do not need."""
