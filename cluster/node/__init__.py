@@ -21,6 +21,7 @@
 | `search` | search across shards |
 | `setting_names` | the names of the settings that the node reads |
 | `shard_memory` | the automatic `maxmemory` of the shard's members |
+| `snapshot_copies` | requests for another member's snapshot |
 | `users` | logins |
 | `shard_host` | the node's services for functions and slot migration |
 | `context` | state shared by all of these |

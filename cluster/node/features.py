@@ -29,6 +29,7 @@ class Feature(StrEnum):
     CONFIRMATIONS = "confirmations"  # authority.py
     APPLIED = "applied"  # applied_indexes.py
     NODE_TOKEN = "node-token"  # front/engine/node_tokens.py
+    SNAPSHOT_COPIES = "snapshot-copies"  # snapshot_copies.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.engine.forks import EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
@@ -123,6 +124,7 @@ class SnapshotSetup:
     found: Opened
     recovering: bool = False  # its disk was lost: cluster/raft/recovery.py
     history_store: HistoryStore | None = None  # None if the shell has formed the shard itself
+    forks: EngineForks | None = None  # None: every snapshot is built in a second engine
 
 
 @dataclass(frozen=True, slots=True)

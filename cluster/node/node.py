@@ -58,6 +58,7 @@ from azimuth.cluster.node.records import LogRecords
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_host import FunctionsPart, ShardHost, SlotMovesPart
+from azimuth.cluster.node.snapshot_copies import SnapshotCopies
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import LogStorage, RaftNode, Ready, Role
 from azimuth.cluster.raft.membership import decode_membership
@@ -186,6 +187,8 @@ class Node(NodeContext):
             self, gossip, None if setup is None else setup.history_store, self._record_accepted_loss
         )
         self.auto_replace = AutoReplace(self)
+        self.snapshot_copies = SnapshotCopies(self, self._sender_for(Feature.SNAPSHOT_COPIES))
+        gossip.add_handler(Feature.SNAPSHOT_COPIES, self.snapshot_copies.on_request)
 
         sessions: dict[int, Session] = {}
         turns = Turns(host.call_soon, self.grace.expect)
@@ -317,10 +320,17 @@ class Node(NodeContext):
                 found=found,
                 raft=self.raft,
                 replica=self.replica,
-                spread=self._spread,
+                forks=self._snapshot_setup.forks,
+                copies=self.snapshot_copies,
+                spread=self._snapshot_spread(),
                 log=log,
             )
         self._follow_members()
+
+    def _snapshot_spread(self) -> float:
+        """Return a random number in [0, 1) that is not close to that of another member of the shard."""
+        members = sorted({self.node_id, *(node.id for node in self.shard.nodes)})
+        return (members.index(self.node_id) + self._spread / 2) / len(members)
 
     def _origin(self) -> Origin:
         """Return the metadata for a new snapshot: the cluster id, the shard id, the committed slot
@@ -412,6 +422,8 @@ class Node(NodeContext):
             self.file_due_us = self.host.now_us() + load_timeout_us(0)  # until the LOAD is committed
         elif serving in (Serving.PRIMARY, Serving.REPLICA):  # some node serves, or is about to
             self.file_due_us = min(self.file_due_us, self.host.now_us() + self.settings.unavailable_wait_us)
+        if self.snapshots is not None:
+            self.snapshots.on_serving_changed(serving)
         for part in self.parts:
             part.on_serving_changed(serving)
         self.clients.retry_soon()
@@ -671,6 +683,8 @@ class Node(NodeContext):
         if slots_changed:
             self._update_origin()
             self.moves.on_committed(leads=self.raft.is_leader)
+        if self.snapshots is not None:
+            self.snapshots.on_committed()
 
     def _on_durable(self, ready: Ready) -> None:
         send = self.host.send

@@ -144,6 +144,8 @@ class ShardReplica:
         self._demoted_at: Offset | None = None
         self._fed_offset = Offset(0)  # end offset of the effects written to the feed
         self._transferring = False
+        self._feed_limit: Index | None = None  # last entry that may be fed during a pause
+        self._paused_boundaries: list[Offset] | None = None  # withheld from the batcher during a pause
 
     # -- lifecycle --
 
@@ -556,8 +558,9 @@ class ShardReplica:
             self._log.warning("engine_left_behind", fed_index=self._fed_index)
             self._replace_engine()
             return
-        while self._fed_index < self.stream.index and not engine.feed_full_up():
-            entries = self.raft.entries(Index(self._fed_index + 1), self.stream.index, FEED_CHUNK_BYTES)
+        last_index = self.stream.index if self._feed_limit is None else self._feed_limit
+        while self._fed_index < last_index and not engine.feed_full_up():
+            entries = self.raft.entries(Index(self._fed_index + 1), last_index, FEED_CHUNK_BYTES)
             effects: list[bytes] = []
             for entry in entries:
                 check_passable(entry)
@@ -579,6 +582,37 @@ class ShardReplica:
         data = payload[HEADER_BYTES + skip :]
         self._fed_offset = Offset(self._fed_offset + len(data))
         return data
+
+    # -- pausing the stream for a fork (snapshot/fork_job.py) ------------------------------------------
+
+    def pause_feed(self) -> None:
+        """Feed a replica's engine only the entries that are committed now, until `end_pause`."""
+        self._feed_limit = self.stream.index
+
+    def pause_entries(self) -> None:
+        """Propose no effects that a primary's engine writes from now on, until `end_pause`. The engine keeps
+        executing commands."""
+        if self._paused_boundaries is None:
+            self._paused_boundaries = []
+        self.raft.reclaim_log()
+
+    def end_entry_at(self, offset: Offset) -> None:
+        """Propose the effects up to `offset`, where a command ends, and none after it until `end_pause`. No
+        entry ends at `offset` if later effects were proposed already."""
+        self.pause_entries()
+        paused = self._paused_boundaries
+        if paused is not None and self._leader_term is not None:
+            for boundary in [*(earlier for earlier in paused if earlier < offset), offset]:
+                self.batcher.on_boundary(boundary, self._leader_term)
+
+    def end_pause(self) -> None:
+        """Resume feeding the engine or proposing its effects. Idempotent."""
+        if self._feed_limit is not None:
+            self._feed_limit = None
+            self._host.call_later(0, self.on_feed_drained)  # the caller may be in a change of state
+        paused, self._paused_boundaries = self._paused_boundaries, None
+        for boundary in paused or ():
+            self.on_boundary(boundary, is_awaited=True)
 
     # -- the engine's offset ---------------------------------------------------------------------------
 
@@ -654,7 +688,7 @@ class ShardReplica:
         """
         if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
             return None
-        if not self.batcher.can_hand_off:
+        if not self.batcher.can_hand_off or self._paused_boundaries is not None:
             return None
         self.gate.is_clean = is_clean
         return self.batcher.hand_off()
@@ -684,6 +718,9 @@ class ShardReplica:
             if self.batcher.is_handed_off:
                 if is_awaited and offset > self.gate.committed:
                     self._host.on_native_boundary(offset)
+                return
+            if self._paused_boundaries is not None:
+                self._paused_boundaries.append(offset)
                 return
             self.batcher.on_boundary(offset, self._leader_term)
 

@@ -35,6 +35,7 @@ class InSteps(Simulation):
                 shards=1,
                 workloads=workloads,
                 snapshot_bytes=4_000,
+                forks=False,  # a fork adds a SELECT to the stream, at a position that depends on timing
                 encrypted=seed % 2 == 1,
             )
         )

@@ -7,12 +7,12 @@ import pytest
 
 from azimuth.cluster.shard.archive.plan import plan_restore, restorable_ranges
 from azimuth.cluster.shard.archive.replay import ReplayReader
-from azimuth.cluster.sim.archive.checker import replayed
 from azimuth.cluster.sim.archive.run import FOREVER_MS
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.resharding import Resharding, tag_slot
 from azimuth.cluster.sim.faults.restore import Loading
 from azimuth.cluster.sim.kernel.trace import NodeLog
+from azimuth.cluster.sim.model.replay import replayed
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.types import Slot
 from tests.sim.regressions.stage import MS, SECOND, Stage

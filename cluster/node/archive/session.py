@@ -358,7 +358,10 @@ class Session:
             self._begin_upload(reached[-1])
         elif not newer and self._now_us() >= self._next_snapshot_us:
             self._next_snapshot_us = self._now_us() + SNAPSHOT_RETRY_US
-            snapshots.take(lambda snapshot, reason: None if snapshot is None else snapshots.release(snapshot))
+            snapshots.take(
+                lambda snapshot, reason: None if snapshot is None else snapshots.release(snapshot),
+                needs_digest=False,
+            )
 
     def _begin_upload(self, snapshot: Snapshot | None) -> None:
         header = EMPTY_BASE

@@ -26,7 +26,7 @@ class SnapshotDownload:
         self._version_check = Redis70Check() if for_redis_7_0 else None
         self._is_relabeled = self._is_closed = False
         self._failure = ""
-        snapshots.take(self._on_taken)
+        snapshots.take(self._on_taken, needs_digest=False)
 
     def _on_taken(self, snapshot: Snapshot | None, reason: str) -> None:
         if snapshot is None:

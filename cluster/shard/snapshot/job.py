@@ -1,48 +1,26 @@
-"""Creates one snapshot off-box: in a short-lived engine, from the last snapshot and the committed log. Pure.
+"""The steps shared by the two ways of creating a snapshot, fork_job.py and replay_job.py. Pure.
 
-    BOOT ─> FILL ─> DIGEST ─> DUMP ─> CHECKSUM ─> REHEARSE ─> PUBLISH ─> done
-      └───────┴────────┴────────┴─────────┴───────────┴──────────┴─────> failed
-
-1. The serving engine is not involved and never forks.
-2. Each entry is checked against the running checksum that the primary wrote into the log (`CommittedStream`).
-   The engine gets exactly a prefix of the log, or the job fails.
-3. The dump is valid only after a restarted engine has loaded it and reported the same offset and digest
-   (REHEARSE). A file that fails this test is quarantined and reported.
-4. One job runs at a time, and it pauses after each slice of the log so that other work can run.
-5. A failed job removes its files. The files of an aborted job are removed by the next job before it starts.
-6. A job that makes no progress for `STALL_US` fails, because a job that never ends would block all later
+1. A file counts only after it has been synced, checksummed and given a manifest.
+2. A failed job removes its files. The files of an aborted job are removed by the next job before it starts.
+3. A job that makes no progress for `STALL_US` fails, because a job that never ends would block all later
    ones.
-7. Once data is being fed, a timer checks that the log has enough free space (`has_free_space`). If not, the
-   job fails.
+4. While a job writes, a timer checks that the log has enough free space. If not, the job fails.
 
 Left out: resuming a job after a restart of the node. It starts over.
 """
 
-from collections.abc import Callable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
+from typing import ClassVar
 
-from azimuth.cluster.engine.protocol import Engine, EngineEvents
-from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
-from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, major_minor_of, major_minor_text
 from azimuth.cluster.shard.snapshot import store
-from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot, StreamPoint
-from azimuth.cluster.shard.snapshot.store import SnapshotFiles
-from azimuth.cluster.shard.stream import (
-    HEADER_BYTES,
-    CommittedStream,
-    StreamDiverged,
-    check_passable,
-    major_minor_in,
-)
-from azimuth.cluster.types import Index, Log, Offset
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.store import Checksums, SnapshotFiles
+from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.format import Directory
 
-SLICE_BYTES = 256 << 10
-SLICE_PAUSE_US = 1_000
-OFFSET_POLL_US = 5_000
-REBOOT_PAUSE_US = 50_000
 FREE_SPACE_POLL_US = 50_000  # even a fast disk cannot use up the log's reserve in this interval
 # Digesting and dumping a large data set take minutes and report no progress
 STALL_US = 1_800_000_000
@@ -52,6 +30,7 @@ class Phase(Enum):
     BOOT = "boot"
     FILL = "fill"
     DIGEST = "digest"
+    FORK = "fork"
     DUMP = "dump"
     CHECKSUM = "seal"
     REHEARSE = "rehearse"
@@ -71,64 +50,55 @@ class Origin:
     following: str = ""  # the record of a migration from another server in hex, as in a manifest
 
 
-class SnapshotJob(EngineEvents):
-    """A task that creates one snapshot in a temporary engine and verifies it.
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The committed position that a snapshot covers, and the shard's state at that position."""
 
-    * `read(first, last, bytes_max)` returns Raft log entries.
-    * `members` is the encoded membership and its log index, and `access` returns the encoded users and ACLs.
-      Both go into the manifest.
-    * `has_free_space(size)` returns whether `size` bytes fit on the disk without using the space reserved for
-      the log.
-    * `on_done` gets the snapshot, or None and a one-line reason.
-    """
+    point: StreamPoint
+    origin: Origin
+    members: str = ""  # as in a manifest
+    members_index: int = 0
 
-    def __init__(
-        self,
-        *,
-        make_engine: Callable[[EngineEvents], Engine],
-        base: Snapshot | None,
-        target: StreamPoint,
-        origin: Origin,
-        read: Callable[[Index, Index, int], Sequence[Entry]],
-        files: SnapshotFiles,
-        call_later: Callable[[int, Callable[[], None]], None],
-        wall_ms: Callable[[], int],
-        access: Callable[[], str],
-        members: tuple[str, int],
-        has_free_space: Callable[[int], bool],
-        log: Log,
-        on_done: Callable[[Snapshot | None, str], None],
-    ) -> None:
-        assert base is None or base.index < target.index, "nothing new to cover"
-        self.phase = Phase.BOOT
-        self.target = target
-        self.base = base
+
+@dataclass(frozen=True, slots=True)
+class JobServices:
+    """The services that every snapshot job needs."""
+
+    files: SnapshotFiles
+    call_later: Callable[[int, Callable[[], None]], None]
+    wall_ms: Callable[[], int]
+    access: Callable[[], str]  # returns the encoded users and ACLs for the manifest
+    has_free_space: Callable[[int], bool]  # whether so many bytes fit beside the log's reserve
+    log: Log
+    on_done: Callable[[Snapshot | None, str], None]  # gets the snapshot, or None and a one-line reason
+
+
+class SnapshotJob(ABC):
+    """A task that creates one snapshot. A subclass produces and verifies the data file."""
+
+    method: ClassVar[str]  # for the event log
+
+    def __init__(self, services: JobServices, phase: Phase, index: Index) -> None:
+        """Create a job in its first `phase`. The log `index` names the temporary file."""
+        self.phase = phase
         self.failed_in: Phase | None = None
         self.lacked_space = False  # there was too little disk space to start
         self.outgrew_space = False  # disk space ran out while the job was running
-        self.done_bytes = 0  # bytes of the effect stream fed so far
-        self.total_bytes = target.offset - (0 if base is None else base.offset)
-        self._origin = origin
-        self._read = read
-        self._files = files
-        self._call_later = call_later
-        self._wall_ms = wall_ms
-        self._access = access
-        self._members = members
-        self._has_free_space = has_free_space
-        self._log = log
-        self._on_done = on_done
-        self._engine = make_engine(self)
-        self._stream = CommittedStream(None if base is None else base.point)
-        self._digest = ""
-        self._version = ""
-        self._major_minor = UNKNOWN
-        self._temporary = store.temporary_name(target.index)
-        self._snapshot: Snapshot | None = None  # the manifest, once the file is checksummed
-        self._feeding = False
-        self._pumping = False
-        self._publishing = False
-        self._offset = Offset(0)  # the last offset that the engine reported
+        self.done_bytes = self.total_bytes = 0  # of the effect stream that the job has to replay
+        self._services = services
+        self._files = services.files
+        self._call_later = services.call_later
+        self._log = services.log
+        self._temporary = store.temporary_name(index)
+        self._published: Snapshot | None = None  # set once the files begin to get their final names
+
+    @abstractmethod
+    def _begin(self) -> None:
+        """Start producing the data file. The files of earlier jobs have been removed."""
+
+    @abstractmethod
+    def _stop_engine(self) -> None:
+        """End all work that an engine does for this job."""
 
     def start(self) -> None:
         self._files.run(store.sweep, self._on_swept)
@@ -136,12 +106,12 @@ class SnapshotJob(EngineEvents):
 
     def _on_swept(self, result: Exception | None) -> None:
         if not self.over:  # a failed sweep does not prevent the job
-            self._engine.boot()
+            self._begin()
 
     def abort(self) -> None:
-        """Stop the job and its engine without calling `on_done`."""
+        """Stop the job without calling `on_done`."""
         self.phase = Phase.OVER
-        self._engine.kill()
+        self._stop_engine()
 
     def _watch(self) -> None:
         """Fail the job if it makes no progress for `STALL_US`."""
@@ -158,13 +128,23 @@ class SnapshotJob(EngineEvents):
         self._call_later(STALL_US, check)
 
     def _progress(self) -> tuple[object, ...]:
-        return self.phase, self.done_bytes, self._offset, self._engine.loaded_bytes
+        return self.phase, self.done_bytes
+
+    def _maybe_begin_writing(self, expected_bytes: int) -> bool:
+        """Start watching the free disk space, or fail the job if `expected_bytes` do not fit. Returns whether
+        the job goes on."""
+        if self._services.has_free_space(expected_bytes):
+            self._watch_free_space()
+        else:
+            self.lacked_space = True
+            self._fail("the disk has no room for it beside the log")
+        return not self.over
 
     def _watch_free_space(self) -> None:
         """Poll the free disk space, and fail the job if less is free than is reserved for the Raft log."""
         if self.over:
             return
-        if self._has_free_space(0):
+        if self._services.has_free_space(0):
             self._call_later(FREE_SPACE_POLL_US, self._watch_free_space)
         else:
             self.outgrew_space = True
@@ -178,9 +158,13 @@ class SnapshotJob(EngineEvents):
         if not self.over:
             self._log.warning("snapshot_failed", phase=self.phase.value, reason=reason)
             self.failed_in = self.phase
-            self.abort()
-            self._files.run(self._clean_up, self._on_cleaned_up)
-            self._on_done(None, reason)
+            self._give_up(reason)
+
+    def _give_up(self, reason: str) -> None:
+        """End the job without a snapshot, and remove its files."""
+        self.abort()
+        self._files.run(self._clean_up, self._on_cleaned_up)
+        self._services.on_done(None, reason)
 
     def _clean_up(self, directory: Directory) -> None:
         """Remove the files that the failed job wrote."""
@@ -190,180 +174,49 @@ class SnapshotJob(EngineEvents):
     def _withdraw(self, directory: Directory) -> None:
         """Delete the snapshot that a failed or aborted job may already have published. Does nothing if the
         job never began to give its files their final names."""
-        if self._publishing and self._snapshot is not None:
-            store.remove(directory, self._snapshot)
+        if self._published is not None:
+            store.remove(directory, self._published)
 
     def _on_cleaned_up(self, result: Exception | None) -> None:
         if isinstance(result, Exception):
             self._log.warning("snapshot_leftovers", reason=str(result))
 
-    # -- filling the engine, and loading what it wrote ---------------------------------------------------
+    def _quarantine(self, **details: object) -> None:
+        """Keep the data file for inspection under a name that is never used, because it failed a check."""
+        self._log.error("snapshot_quarantined", **details)
+        self._files.run(lambda directory: store.set_aside(directory, self._temporary), self._on_cleaned_up)
 
-    def on_booted(self, version: str, command_table: object) -> None:
-        self._version = version
-        self._major_minor = major_minor_of(version)
-
-    def on_feed_requested(self, offset: Offset | None) -> None:
-        if self.over:
-            return
-        if self._feeding or offset is not None:
-            self._fail("the engine lost its feed")
-            return
-        self._feeding = True
-        if self._snapshot is not None:
-            self._engine.feed_full(Offset(self.target.offset), self._temporary)
-            self._ask_offset()
-            return
-        # Checked only now, because the files of dead engines have just been removed.
-        if not self._has_free_space(0 if self.base is None else self.base.size):
-            self.lacked_space = True
-            self._fail("the disk has no room for it beside the log")
-            return
-        self.phase = Phase.FILL
-        self._watch_free_space()
-        if self.base is None:
-            self._engine.feed_full(Offset(0), None)
-        else:
-            self._engine.feed_full(Offset(self.base.offset), self.base.name + DATA_SUFFIX)
-        self._pump()
-
-    def on_feed_drained(self) -> None:
-        self._pump()
-
-    def _pump(self) -> None:
-        """Send the next batch of log entries to the temporary engine that builds the snapshot, and schedule
-        the following batch."""
-        if self.phase is not Phase.FILL or self._pumping or self._engine.feed_full_up():
-            return
-        if self._stream.index >= self.target.index:
-            self._ask_offset()
-            return
-        try:
-            low = Index(self._stream.index + 1)
-            high = Index(min(self.target.index, self._stream.index + SLICE_ENTRIES_MAX))
-            for entry in self._read(low, high, SLICE_BYTES):
-                check_passable(entry)
-                if entry.kind is EntryKind.EFFECTS:
-                    major_minor = major_minor_in(entry.payload)
-                    if not can_apply(self._major_minor, major_minor):
-                        self._fail(
-                            f"the engine is {self._version}, "
-                            f"and {major_minor_text(major_minor)} wrote the log"
-                        )
-                        return
-                    self._stream.extend(entry.index, entry.payload)
-                    self._engine.feed(entry.payload[HEADER_BYTES:])
-                    self.done_bytes += len(entry.payload) - HEADER_BYTES
-                else:
-                    self._stream.skip(entry.index)
-        except StreamDiverged as error:
-            self._fail(f"the log does not continue the last snapshot: {error}")
-            return
-        self._pumping = True
-        self._call_later(SLICE_PAUSE_US, self._pump_on)
-
-    def _pump_on(self) -> None:
-        self._pumping = False
-        self._pump()
-
-    def _ask_offset(self) -> None:
-        if self.phase in (Phase.FILL, Phase.REHEARSE):
-            self._engine.ask_offset()
-
-    def on_offset(self, offset: Offset) -> None:
-        if self.phase not in (Phase.FILL, Phase.REHEARSE):
-            return
-        self._offset = offset
-        if offset < self.target.offset:
-            self._call_later(OFFSET_POLL_US, self._ask_offset)
-            return
-        if self.phase is Phase.FILL:
-            stream = self._stream
-            if (stream.offset, stream.crc) != (self.target.offset, self.target.crc):
-                self._fail("what was fed is not the committed stream")
-                return
-            self.phase = Phase.DIGEST
-        self._engine.ask_last_digest(self._on_digest, as_saved=self.phase is Phase.DIGEST)
-
-    def _on_digest(self, offset: Offset, digest: str) -> None:
-        if self.over:
-            return
-        if offset != self.target.offset:
-            self._fail(f"the engine is at offset {offset}, not at {self.target.offset}")
-        elif self.phase is Phase.DIGEST:
-            self._digest = digest
-            self.phase = Phase.DUMP
-            self._engine.dump(self._temporary, self._on_dumped)
-        elif self.phase is Phase.REHEARSE:
-            self._on_rehearsed(digest)
-
-    # -- the file ----------------------------------------------------------------------------------------
-
-    def _on_dumped(self, reason: str) -> None:
-        if self.over:
-            return
-        if reason:
-            self._fail(f"the engine could not write it: {reason}")
-            return
-        self.phase = Phase.CHECKSUM
-        self._files.run(
-            lambda directory: store.checksum_and_sync(directory, self._temporary), self._on_checksummed
+    def _make_manifest(self, target: Target, file: Checksums, digest: str, engine_version: str) -> Snapshot:
+        point, origin = target.point, target.origin
+        return Snapshot(
+            cluster_id=origin.cluster_id,
+            shard=origin.shard,
+            slots=origin.slots,
+            index=point.index,
+            term=point.term,
+            offset=point.offset,
+            stream_crc32c=point.crc,
+            digest=digest,
+            engine_version=engine_version,
+            size=file.size,
+            sha256=file.sha256,
+            crc32c=file.crc32c,
+            created_ms=self._services.wall_ms(),
+            access=self._services.access(),
+            members=target.members,
+            members_index=target.members_index,
+            moves=origin.moves,
+            modules=origin.modules,
+            following=origin.following,
         )
 
-    def _on_checksummed(self, result: "tuple[int, str, int] | Exception") -> None:
-        if self.over:
-            return
-        if isinstance(result, Exception):
-            self._fail(f"it could not be made durable: {result}")
-            return
-        size, sha256, crc32c = result
-        self._snapshot = Snapshot(
-            cluster_id=self._origin.cluster_id,
-            shard=self._origin.shard,
-            slots=self._origin.slots,
-            index=self.target.index,
-            term=self.target.term,
-            offset=self.target.offset,
-            stream_crc32c=self.target.crc,
-            digest=self._digest,
-            engine_version=self._version,
-            size=size,
-            sha256=sha256,
-            crc32c=crc32c,
-            created_ms=self._wall_ms(),
-            access=self._access(),
-            members=self._members[0],
-            members_index=self._members[1],
-            moves=self._origin.moves,
-            modules=self._origin.modules,
-            following=self._origin.following,
-        )
-        self.phase = Phase.REHEARSE
-        self._feeding = False
-        self._engine.kill()
-        self._call_later(REBOOT_PAUSE_US, self._rehearse)
-
-    def _rehearse(self) -> None:
-        if not self.over:
-            self._engine.boot()
-
-    def _on_rehearsed(self, digest: str) -> None:
-        snapshot = self._snapshot
-        assert snapshot is not None
-        if digest != self._digest:
-            self._log.error("snapshot_quarantined", index=snapshot.index, digest=digest, wanted=self._digest)
-            self._set_aside()
-            self._fail("its data differ after reloading it")
-            return
+    def _publish(self, snapshot: Snapshot) -> None:
+        """Give the verified data file its final name and its manifest, and report the snapshot."""
         self.phase = Phase.PUBLISH
-        self._publishing = True
-        self._engine.kill()
+        self._published = snapshot
         self._files.run(
             lambda directory: store.publish(directory, self._temporary, snapshot), self._on_published
         )
-
-    def _set_aside(self) -> None:
-        self._files.run(lambda directory: store.set_aside(directory, self._temporary), self._on_cleaned_up)
 
     def _on_published(self, result: Exception | None) -> None:
         if self.over:  # the job was aborted while publishing
@@ -372,35 +225,14 @@ class SnapshotJob(EngineEvents):
         if isinstance(result, Exception):
             self._fail(f"it could not be published: {result}")
             return
-        assert self._snapshot is not None
+        snapshot = self._published
+        assert snapshot is not None
         self.phase = Phase.OVER
         self._log.info(
             "snapshot_made",
-            index=self._snapshot.index,
-            offset=self._snapshot.offset,
-            bytes=self._snapshot.size,
+            index=snapshot.index,
+            offset=snapshot.offset,
+            bytes=snapshot.size,
+            method=self.method,
         )
-        self._on_done(self._snapshot, "")
-
-    # -- failures and unexpected events --
-
-    def on_feed_lost(self) -> None:
-        if self.phase in (Phase.FILL, Phase.REHEARSE):
-            self._fail("the engine lost its feed")
-
-    def on_died(self, reason: str) -> None:
-        snapshot = self._snapshot
-        if self.phase is Phase.REHEARSE and snapshot is not None:
-            # The engine may be at fault rather than the file, but an unverified snapshot must not be used.
-            self._log.error("snapshot_quarantined", index=snapshot.index, reason=reason)
-            self._set_aside()
-        self._fail(f"the engine died: {reason}")
-
-    def on_promoted(self, offset: Offset) -> None:
-        raise AssertionError("a snapshot's engine is never promoted")
-
-    def on_effects(self, data: bytes) -> None:
-        raise AssertionError("a snapshot's engine has no tap")
-
-    def on_tap_lost(self) -> None:
-        raise AssertionError("a snapshot's engine has no tap")
+        self._services.on_done(snapshot, "")

@@ -1,9 +1,11 @@
 """Manages a node's snapshots: scheduling, retention, log compaction and transfer to peers. Pure.
 
 1. A snapshot is due when replaying the log after the last one would take longer than loading that snapshot,
-   or when the last one is old and data has changed (`SnapshotPolicy`). Each node creates its own from its own
-   log. Nodes are staggered slightly, because on a laptop they share a disk. While the node's engine is
-   loading, the log may grow twice as long first, if disk space allows.
+   or when the last one is old and data has changed (`SnapshotPolicy`). Members are staggered, because they
+   may share a host. While the node's engine is loading, the log may grow twice as long first, if disk space
+   allows. A node forks its engine (fork_job.py), and a journal-only node copies the leader's file. If that
+   does not work, the node replays the log in a second engine (replay_job.py) where memory allows, and
+   otherwise copies another member's file.
 2. Two snapshots are kept, and the log is compacted up to the **older** one. So a node whose newest snapshot
    is damaged can start from the other, and a follower that was down for less than one snapshot interval needs
    no transfer.
@@ -15,7 +17,8 @@
    ever be useful. `SENDING_FACTOR` limits that log. The base snapshot of a running job is kept with its log
    too. The log that an open reader needs (log_reader.py) is kept up to the same limit, if disk space allows.
 6. A snapshot is verified again if a job could not load it, a follower had to fetch it again, or the node's
-   engine died loading it. A damaged snapshot is quarantined, and the previous one takes its place.
+   engine died loading it. A damaged snapshot is quarantined, and the previous one takes its place. An intact
+   file that no engine has loaded yet may still be unloadable, so the next rebuild tries the other one.
 7. If the engine dies and neither a snapshot nor the start of the log is left to rebuild it from, the node
    exits. It restarts as a member that lost its disk (cluster/raft/recovery.py). In a shard that is too small
    for such a recovery it keeps running without an engine, because its vote and its log are needed.
@@ -31,14 +34,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+from azimuth.cluster.engine.forks import EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.membership import encode_membership
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.shard.engine_version import can_apply, major_minor_of
 from azimuth.cluster.shard.messages import (
     PeerMessage,
     SnapshotChunk,
@@ -47,10 +52,13 @@ from azimuth.cluster.shard.messages import (
     SnapshotOffer,
 )
 from azimuth.cluster.shard.replica import ShardReplica
+from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.snapshot import store
-from azimuth.cluster.shard.snapshot.job import Origin, Phase, SnapshotJob
+from azimuth.cluster.shard.snapshot.fork_job import ForkJob, can_fork
+from azimuth.cluster.shard.snapshot.job import JobServices, Origin, Phase, Target
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.replay_job import ReplayJob
 from azimuth.cluster.shard.snapshot.store import SnapshotFiles
 from azimuth.cluster.shard.snapshot.transfer import SnapshotReceiver, SnapshotSender, decoded_offer
 from azimuth.cluster.types import Index, Log, NodeId, Term
@@ -61,6 +69,9 @@ APPLIED_POLL_US = 1_000
 SPACE_RETRY_US = 1_000_000
 SENDING_US = 30_000_000  # a follower that requests nothing for this long has given up
 SENDING_FACTOR = 8  # log kept for a fetching follower, as a multiple of the log size that triggers a snapshot
+FALLBACK_POLL_US = 1_000_000  # interval of requests for a copy, and of checks for free memory
+FAILED_FORKS_MAX = 2  # after so many in a row, the next snapshot is replayed
+OVERDUE_FACTOR = 4  # a node that cannot fork replays once its log is this many times longer than wanted
 ENTRY_BYTES = 64  # overhead of a log entry besides its effects
 
 
@@ -107,6 +118,28 @@ class SnapshotsHost(Protocol):
         ...
 
 
+class CopySources(Protocol):
+    """The members from which a node may copy a snapshot (node/snapshot_copies.py)."""
+
+    @property
+    def leader_is_too_old(self) -> bool:
+        """Whether the leader is known to run a release that offers no copies."""
+        ...
+
+    def sources(self) -> Sequence[NodeId]:
+        """Return the members whose offer of a copy may be accepted now."""
+        ...
+
+    def request(self, after_index: int) -> None:
+        """Ask the sources to offer a snapshot that is newer than `after_index`."""
+        ...
+
+
+class _Request(NamedTuple):
+    on_done: Callable[[Snapshot | None, str], None]
+    needs_digest: bool
+
+
 class ShardSnapshots:
     def __init__(
         self,
@@ -118,13 +151,15 @@ class ShardSnapshots:
         found: list[Snapshot],
         raft: RaftNode,
         replica: ShardReplica,
+        forks: EngineForks | None,
+        copies: CopySources,
         spread: float,
         log: Log,
     ) -> None:
         """Create the manager with the snapshots in `found`, oldest first. `spread` in [0, 1) staggers this
-        node's snapshots against those of other nodes."""
+        node's snapshots against those of other nodes. If `forks` is None, every snapshot is replayed."""
         self.kept = list(found)
-        self.job: SnapshotJob | None = None
+        self.job: ForkJob | ReplayJob | None = None
         self.failures = 0
         self.failures_in_a_row = 0
         self.last_failure = ""
@@ -135,6 +170,8 @@ class ShardSnapshots:
         self._policy = policy
         self._raft = raft
         self._replica = replica
+        self._forks = forks
+        self._copies = copies
         self._spread = spread
         self._log = log
         self._last_us = host.now_us()
@@ -143,8 +180,12 @@ class ShardSnapshots:
         self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
         self._next_offer_us = 0
         self._next_transfer_us = 0
-        self._wanted: list[Callable[[Snapshot | None, str], None]] = []
-        self._joining: list[Callable[[Snapshot | None, str], None]] = []
+        self._next_fallback_us = 0
+        self._failed_forks = 0  # since the last snapshot or replay
+        self._copy: Snapshot | None = None  # the copy that was last accepted for download
+        self._avoided: Snapshot | None = None  # an engine died loading it, and none has loaded it before
+        self._wanted: list[_Request] = []  # for the next job
+        self._joining: list[_Request] = []  # for the running job
         self._held: dict[str, int] = {}
         self._marked = 0  # the log durably records that a snapshot covers this index
         self._sending: dict[str, int] = {}  # snapshot name -> time of a follower's last fetch
@@ -152,6 +193,15 @@ class ShardSnapshots:
         self._sent_all: set[tuple[NodeId, str]] = set()
         self._reverifying: str | None = None  # name of the snapshot that is being verified again
         self._stopped = False
+        self._services = JobServices(
+            files=files,
+            call_later=host.call_later,
+            wall_ms=host.wall_ms,
+            access=lambda: host.access_record,
+            has_free_space=self.has_free_space,
+            log=log,
+            on_done=self._on_made,
+        )
         self.receiver = SnapshotReceiver(
             self,
             files,
@@ -193,10 +243,93 @@ class ShardSnapshots:
             self._offer()
             self._prune()  # a snapshot that was in use may be free now
         receiving = self.receiver.snapshot
-        if receiving is not None and receiving.index <= self._raft.commit_index:
+        if self.is_copying:
+            if self._wanted:
+                self.receiver.drop()
+        elif receiving is not None and receiving.index <= self._raft.commit_index:
             self.receiver.drop()  # the log has caught up
-        if self.job is None and (self._wanted or (self._may_begin(now_us) and self._is_due(now_us))):
-            self._begin()
+        if self.job is not None or self.is_copying:  # both could publish files of the same name
+            return
+        if self._wanted:
+            self._begin_requested()
+        elif self._is_due(now_us):
+            self._begin_due(now_us)
+
+    def on_committed(self) -> None:
+        """Handle a batch of committed entries. Call this after the replica and `origin` have been updated."""
+        if isinstance(self.job, ForkJob):
+            self.job.on_committed()
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        """Handle a new serving state. Call this before the engine is promoted or demoted."""
+        if isinstance(self.job, ForkJob):
+            self.job.on_serving_changed(serving)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether this node is downloading a snapshot in place of taking its own."""
+        return self.receiver.busy and self.receiver.snapshot == self._copy
+
+    def _begin_requested(self) -> None:
+        self._joining, self._wanted = self._wanted, []
+        needs_digest, newest = any(request.needs_digest for request in self._joining), self.newest
+        is_current = newest is not None and newest.index >= self._replica.stream.whole_index
+        if newest is not None and is_current and (newest.has_digest or not needs_digest):
+            self._notify_waiters(newest, "")
+        elif needs_digest or self._forks is None or self._needs_replay(self._forks, is_overdue=True):
+            self._begin_replay()
+        elif can_fork(self._replica):
+            self._begin_fork(self._forks)
+        else:
+            self._notify_waiters(None, "the engine is not serving, and there is no memory for a second one")
+
+    def _begin_due(self, now_us: int) -> None:
+        """Start the snapshot that is due, or ask for a copy, unless the last failure was too recent."""
+        forks, may_begin, newest = self._forks, self._may_begin(now_us), self.newest
+        if newest is not None and newest.index >= self._replica.stream.whole_index:
+            return
+        is_journal = self._replica.serving is Serving.JOURNAL
+        if forks is None or (is_journal and self._copies.leader_is_too_old):
+            if may_begin:
+                self._begin_replay()
+        elif may_begin and can_fork(self._replica):
+            if self._needs_replay(forks, is_overdue=False):
+                self._begin_replay()
+            else:
+                self._begin_fork(forks)
+        elif now_us >= self._next_fallback_us:
+            self._next_fallback_us = now_us + min(FALLBACK_POLL_US, self._policy.retry_us)
+            if may_begin and self._needs_replay(forks, is_overdue=self._is_overdue(now_us)):
+                self._begin_replay()
+            elif is_journal or (self._failed_forks and not self._has_memory_for_replay(forks)):
+                self._request_copy(now_us)
+
+    def _request_copy(self, now_us: int) -> None:
+        if not self._has_space_for_next():
+            self._prune()
+        if self._is_overdue(now_us) and not self.failures_in_a_row:
+            reason = "no copy of another member's snapshot has arrived"
+            self._log.warning("snapshot_failed", reason=reason)
+            self._count_failure(reason)
+        self._copies.request(0 if self.newest is None else self.newest.index)
+
+    def _is_overdue(self, now_us: int) -> bool:
+        has_waited = now_us - self._last_us >= self._policy.retry_us
+        return has_waited and self._behind(self.newest) >= OVERDUE_FACTOR * self._log_bytes_wanted
+
+    def _needs_replay(self, forks: EngineForks, *, is_overdue: bool) -> bool:
+        """Return whether to fall back to a second engine, because forks keep failing, or because none is
+        possible and the snapshot `is_overdue`."""
+        is_needed = self._failed_forks >= FAILED_FORKS_MAX if can_fork(self._replica) else is_overdue
+        return is_needed and self._can_replay and self._has_memory_for_replay(forks)
+
+    def _has_memory_for_replay(self, forks: EngineForks) -> bool:
+        return forks.has_memory_for_replay(0 if self.newest is None else self.newest.size)
+
+    @property
+    def _can_replay(self) -> bool:
+        """Whether the log continues the newest snapshot, or is complete."""
+        return (0 if self.newest is None else self.newest.index) >= self._raft.first_index - 1
 
     def _may_begin(self, now_us: int) -> bool:
         if now_us < self._not_before_us:
@@ -233,15 +366,16 @@ class ShardSnapshots:
         newest, policy = self.newest, self._policy
         return max(policy.log_bytes, policy.size_fraction * (0 if newest is None else newest.size))
 
-    def take(self, on_done: Callable[[Snapshot | None, str], None]) -> None:
+    def take(self, on_done: Callable[[Snapshot | None, str], None], *, needs_digest: bool = True) -> None:
         """Request a snapshot that covers everything committed now. It is kept until `release` is called.
 
-        `on_done` gets the snapshot, or None and a reason. It may be called synchronously.
+        `on_done` gets the snapshot, or None and a reason. It may be called synchronously. A digest needs a
+        second engine, and memory for a second copy of the data.
         """
         if self._stopped:
             on_done(None, "the node is shutting down or installing a snapshot")
             return
-        self._wanted.append(on_done)
+        self._wanted.append(_Request(on_done, needs_digest))
         self.on_tick()
 
     def hold(self, snapshot: Snapshot) -> None:
@@ -265,43 +399,49 @@ class ShardSnapshots:
         size = self._policy.chunk_bytes
         self._files.run(partial(store.read_chunk, snapshot=snapshot, position=position, size=size), on_done)
 
-    def _begin(self) -> None:
-        stream, newest = self._replica.stream, self.newest
-        index = stream.whole_index
-        self._joining, self._wanted = self._wanted, []
-        if newest is not None and newest.index >= index:
-            self._notify_waiters(newest, "")
-            return
+    def _begin_fork(self, forks: EngineForks) -> None:
+        self.job = ForkJob(
+            self._services,
+            forks=forks,
+            replica=self._replica,
+            committed=self._committed_target,
+            expected_bytes=0 if self.newest is None else self.newest.size,
+        )
+        self.job.start()
+
+    def _begin_replay(self) -> None:
         if self._replica.outdated:
             self._notify_waiters(None, f"its engine {self._replica.outdated}")
             return
-        if index == 0:
+        if self._replica.stream.whole_index == 0:
             self._notify_waiters(None, "nothing has been committed yet")
             return
-        if (0 if newest is None else newest.index) < self._raft.first_index - 1:
+        if not self._can_replay:
             reason = "the log does not continue any snapshot that is left"
             self._log.error("snapshot_failed", reason=reason)
             self._count_failure(reason)
             self._not_before_us = self._host.now_us() + self._policy.retry_us
             self._notify_waiters(None, reason)
             return
-        term = Term(self._raft.term_at(index))
-        self.job = SnapshotJob(
+        newest, target = self.newest, self._committed_target()
+        if newest is not None and newest.index >= target.point.index:
+            target = replace(target, point=newest.point)
+        self._failed_forks = 0
+        self.job = ReplayJob(
+            self._services,
             make_engine=self._host.make_snapshot_engine,
             base=newest,
-            target=StreamPoint(index, term, stream.offset, stream.crc),
-            origin=self.origin,
+            target=target,
             read=self._raft.entries,
-            files=self._files,
-            call_later=self._host.call_later,
-            wall_ms=self._host.wall_ms,
-            access=lambda: self._host.access_record,
-            members=self._members_at(index),
-            has_free_space=self.has_free_space,
-            log=self._log,
-            on_done=self._on_made,
         )
         self.job.start()
+
+    def _committed_target(self) -> Target:
+        """Return the end of the committed stream, with the shard's state there."""
+        stream = self._replica.stream
+        index = stream.whole_index
+        point = StreamPoint(index, Term(self._raft.term_at(index)), stream.offset, stream.crc)
+        return Target(point, self.origin, *self._members_at(index))
 
     def adopt(self, manifest: Snapshot) -> Snapshot:
         """Adapt the manifest of an uploaded RDB file to this shard, for a restore.
@@ -339,12 +479,15 @@ class ShardSnapshots:
         joining, self._joining = self._joining, []
         if snapshot is not None and joining:
             self._held[snapshot.name] = self._held.get(snapshot.name, 0) + len(joining)
-        for on_done in joining:
-            on_done(snapshot, reason)
+        for request in joining:
+            request.on_done(snapshot, reason)
 
     def _on_made(self, snapshot: Snapshot | None, reason: str) -> None:
         job, self.job = self.job, None
         assert job is not None
+        if isinstance(job, ForkJob) and job.was_interrupted:
+            self._wanted, self._joining = self._joining + self._wanted, []
+            return
         now_us = self._host.now_us()
         # Without an earlier snapshot to estimate the size from, the job would be retried again and again.
         self._lacked_space = job.lacked_space or (job.outgrew_space and self.newest is not None)
@@ -354,15 +497,21 @@ class ShardSnapshots:
             self._not_before_us = now_us + (SPACE_RETRY_US if self._lacked_space else self._policy.retry_us)
             if self._lacked_space:
                 self._prune()
-            if job.base is not None and job.failed_in is Phase.FILL:
+            if isinstance(job, ForkJob):
+                self._failed_forks += not (job.lacked_space or job.outgrew_space)
+            elif job.base is not None and job.failed_in is Phase.FILL:
                 self.reverify(job.base)
             self._notify_waiters(None, reason)
             return
-        self.made += 1
-        self.failures_in_a_row = 0
-        self._last_us = now_us
-        self._keep(snapshot)
+        if not (isinstance(job, ReplayJob) and job.only_digests):
+            self._count_success()
+            self._keep(snapshot)
         self._notify_waiters(snapshot, "")
+
+    def _count_success(self) -> None:
+        self.made += 1
+        self.failures_in_a_row = self._failed_forks = 0
+        self._last_us = self._host.now_us()
 
     def _count_failure(self, reason: str) -> None:
         self.failures += 1
@@ -388,6 +537,7 @@ class ShardSnapshots:
     def _begin_engines_from_newest(self) -> None:
         raft, stream = self._raft, self._replica.stream
         usable = [one for one in self.kept if raft.first_index - 1 <= one.index <= stream.index]
+        usable = [one for one in usable if one != self._avoided] or usable
         if usable or raft.first_index == 1:
             self._replica.start_from(usable[-1] if usable else None)
 
@@ -409,8 +559,10 @@ class ShardSnapshots:
             self.kept.remove(snapshot)
             self._sending.pop(snapshot.name, None)
         self.forget(gone)
+        if self._replica.rebuilds_from in gone:
+            self._begin_engines_from_newest()
         self._sent_all = {(peer, name) for peer, name in self._sent_all if self.kept_as(name) is not None}
-        if len(due) < keeps or (self.job is not None and self.job.base is None):
+        if len(due) < keeps or (isinstance(self.job, ReplayJob) and self.job.base is None):
             return
         oldest = min([due[0], *in_use], key=lambda one: one.index)
         if oldest.index >= self._raft.first_index:
@@ -437,7 +589,7 @@ class ShardSnapshots:
         It is in use while a new snapshot is being built from it or a follower is downloading it. A download
         blocks log compaction, so it protects the snapshot only until the log has grown too large.
         """
-        if self.job is not None and self.job.base == snapshot:
+        if isinstance(self.job, ReplayJob) and self.job.base == snapshot:
             return True
         asked_us = self._sending.get(snapshot.name)
         if asked_us is None or self._host.now_us() - asked_us > SENDING_US:
@@ -466,6 +618,9 @@ class ShardSnapshots:
         filled_from = self._replica.filled_from
         if filled_from in self.kept:
             self.reverify(filled_from)
+            if not filled_from.has_digest or self._avoided is not None:
+                self._avoided = None if filled_from.has_digest else filled_from
+                self._begin_engines_from_newest()
         elif all(one.index < self._raft.first_index - 1 for one in self.kept) and self._raft.first_index > 1:
             reason = "the log continues no snapshot that is left, and the engine has to be rebuilt"
             self._log.error("engine_lost", reason=reason)
@@ -494,6 +649,11 @@ class ShardSnapshots:
             return
         for peer in self._raft.waits_for_snapshot:
             self._host.send(peer, SnapshotOffer(self._raft.term, newest.encode()))
+
+    def offer_copy(self, peer: NodeId, *, after_index: int) -> None:
+        """Offer the newest snapshot to the member `peer`, if it is newer than `after_index`."""
+        if self.newest is not None and self.newest.index > after_index:
+            self._host.send(peer, SnapshotOffer(self._raft.term, self.newest.encode()))
 
     def _transfer_if_follower_waits(self) -> None:
         """Transfer leadership if a follower needs a snapshot that this leader can neither send nor create.
@@ -532,12 +692,27 @@ class ShardSnapshots:
 
     def _on_offer(self, sender: NodeId, offer: SnapshotOffer) -> None:
         raft = self._raft
-        if offer.term != raft.term or raft.leader != sender:
-            return  # from an old leader, or from a new one that will repeat the offer
         snapshot = decoded_offer(offer, self.origin.cluster_id, self.origin.shard, self._log)
-        if snapshot is None or snapshot.index <= raft.commit_index:
-            return  # already committed here, which the leader learns from heartbeat responses
-        self.receiver.on_offer(sender, snapshot)
+        if snapshot is None or offer.term != raft.term:
+            return  # from an old leader, or from a new one that will repeat the offer
+        if snapshot.index > raft.commit_index:
+            if raft.leader == sender:
+                self.receiver.on_offer(sender, snapshot)
+        elif sender in self._copies.sources() and self._wants_copy(snapshot):
+            self._copy = snapshot
+            self.receiver.on_offer(sender, snapshot)
+
+    def _wants_copy(self, snapshot: Snapshot) -> bool:
+        """Return whether to download `snapshot`, which is committed here, in place of taking one."""
+        replica, newest = self._replica, self.newest
+        if self._forks is None or self.job is not None or self.receiver.busy:
+            return False
+        covered = max(self._raft.first_index - 1, 0 if newest is None else newest.index)
+        return (
+            (replica.serving is Serving.JOURNAL or self._failed_forks > 0)
+            and covered < snapshot.index <= replica.stream.index
+            and can_apply(major_minor_of(replica.engine_version), major_minor_of(snapshot.engine_version))
+        )
 
     def now_us(self) -> int:
         return self._host.now_us()
@@ -552,7 +727,9 @@ class ShardSnapshots:
         if snapshot.index > self._raft.commit_index:
             self._host.install_snapshot(snapshot)
         elif snapshot.index <= self._replica.stream.index:
-            self._keep(snapshot)  # the log caught up meanwhile
+            if snapshot == self._copy:
+                self._count_success()
+            self._keep(snapshot)  # a copy, or the log caught up meanwhile
         else:  # Wait: the snapshot's mark would reach the disk before the entries and reset the log.
             self._host.call_later(APPLIED_POLL_US, partial(self.on_received, snapshot))
 

@@ -7,7 +7,7 @@ data to the log in three ways:
 * by position: `index`, `term` and `offset`;
 * by `stream_crc32c`, the running checksum of the effect stream up to `offset`, which proves that the snapshot
   equals that prefix of the log;
-* by `digest`, which both the engine that was fed the prefix and an engine that loaded the file reported.
+* by `digest`, which an engine reports after loading the file. A file from a fork has none (`NO_DIGEST`).
 
 The manifest also has its own checksum, because a flipped digit could make a node reject its own log.
 
@@ -28,7 +28,7 @@ from azimuth.cluster.types import Index, Offset, Term
 FORMAT_VERSION = 1
 MANIFEST_BYTES_MAX = 1 << 20
 CHECKSUM = "manifest_sha256"
-NO_DIGEST = "f" * 40  # placeholder for a file built by a restore; such a snapshot stays within its shard
+NO_DIGEST = "f" * 40  # for a file that no engine has loaded yet: from a fork, or built by a restore
 DATA_SUFFIX, MANIFEST_SUFFIX = ".rdb", ".json"
 _HEX40, _HEX64 = re.compile(r"[0-9a-f]{40}"), re.compile(r"[0-9a-f]{64}")
 _HEX = re.compile(r"([0-9a-f]{2})*")
@@ -73,6 +73,10 @@ class Snapshot:
     def name(self) -> str:
         """The file name without its suffix. Names sort by index."""
         return snapshot_name(self.index)
+
+    @property
+    def has_digest(self) -> bool:
+        return self.digest != NO_DIGEST
 
     @property
     def point(self) -> StreamPoint:

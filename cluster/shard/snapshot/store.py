@@ -18,12 +18,13 @@ import errno
 import hashlib
 import json
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import google_crc32c
 
+from azimuth.cluster.engine.forks import DumpCheck
 from azimuth.cluster.errors import SnapshotInvalid, WalCorrupt
 from azimuth.cluster.raft.storage import LogStorage
 from azimuth.cluster.shard.settings import LocalSettings, decode_local
@@ -39,6 +40,7 @@ from azimuth.cluster.types import Index, Log, NullLog
 from azimuth.cluster.wal.format import Directory, File
 
 READ_BYTES = 1 << 20
+VALIDATION_STEP_BYTES = 4 << 20
 BAD_SUFFIX, PART_SUFFIX, NOTE_SUFFIX, TEMPORARY_SUFFIX = ".bad", ".part", ".note", ".tmp"
 MOVING_SUFFIX = ".moving"  # an engine's file that is being moved from another file system
 SETTINGS_NAME = "settings"
@@ -184,8 +186,16 @@ def save_settings(directory: Directory, data: bytes) -> None:
     _write_atomically(directory, SETTINGS_NAME, data)
 
 
-def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
-    """Sync a file to disk and return its size, SHA-256 and CRC-32C."""
+class Checksums(NamedTuple):
+    """The size and checksums of a data file, as in a manifest."""
+
+    size: int
+    sha256: str
+    crc32c: int
+
+
+def checksum_and_sync(directory: Directory, name: str) -> Checksums:
+    """Sync a file to disk and return its size and checksums."""
     file = directory.open(name)
     try:
         file.sync()
@@ -193,9 +203,43 @@ def checksum_and_sync(directory: Directory, name: str) -> tuple[int, str, int]:
         for data in _pieces(file):
             digest.update(data)
             crc = google_crc32c.extend(crc, data)
-        return file.size(), digest.hexdigest(), crc
+        return Checksums(file.size(), digest.hexdigest(), crc)
     finally:
         file.close()
+
+
+class DumpValidation:
+    """One pass over an engine's dump, which syncs, checksums and validates it.
+
+    It works in steps, because a large file takes a minute, and transfers need `SnapshotFiles` meanwhile.
+    """
+
+    def __init__(self, name: str, check: DumpCheck, step_bytes: int = VALIDATION_STEP_BYTES) -> None:
+        self._position = 0
+        self._name = name
+        self._check = check
+        self._step_bytes = step_bytes
+        self._sha256, self._crc = hashlib.sha256(), 0
+
+    def step(self, directory: Directory) -> Checksums | None:
+        """Read the next part of the file. Returns its checksums after the last part, and None before. Raises
+        SnapshotInvalid if the check rejects the bytes that were checksummed."""
+        with closing(directory.open(self._name)) as file:
+            if self._position == 0:
+                file.sync()
+            size = file.size()
+            for data in _pieces(file, self._position, min(size, self._position + self._step_bytes)):
+                self._sha256.update(data)
+                self._crc = google_crc32c.extend(self._crc, data)
+                self._check.feed(data)
+        self._position = min(size, self._position + self._step_bytes)
+        if self._position < size:
+            return None
+        self._check.finish()
+        return Checksums(size, self._sha256.hexdigest(), self._crc)
+
+    def close(self, directory: Directory) -> None:
+        self._check.close()
 
 
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
@@ -422,10 +466,10 @@ def _size(directory: Directory, name: str) -> int:
         file.close()
 
 
-def _pieces(file: File) -> Iterator[bytes]:
-    position, size = 0, file.size()
-    while position < size:
-        data = file.read(position, min(READ_BYTES, size - position))
+def _pieces(file: File, position: int = 0, end: int | None = None) -> Iterator[bytes]:
+    end = file.size() if end is None else end
+    while position < end:
+        data = file.read(position, min(READ_BYTES, end - position))
         if not data:
             break
         yield data

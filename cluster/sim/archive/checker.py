@@ -7,13 +7,11 @@
 4. **No silent gap**: without one of its objects, the archive gives an error or still satisfies 1 to 3.
 """
 
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, cast
+from typing import cast
 
 from azimuth.cluster.az.topology import SlotRange
-from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.shard.archive.catalog import Catalog
 from azimuth.cluster.shard.archive.plan import Replay, RestorePlan, plan_restore
@@ -21,10 +19,9 @@ from azimuth.cluster.shard.archive.replay import ReplayReader
 from azimuth.cluster.shard.routing.slots import check_coverage
 from azimuth.cluster.sim.archive.history import ShardHistory
 from azimuth.cluster.sim.archive.store import MemoryStore
-from azimuth.cluster.sim.model import snapshot as model_snapshot
-from azimuth.cluster.sim.model.engine import NEWER_VERSION, ModelEngine
-from azimuth.cluster.sim.model.keyspace import Keyspace
-from azimuth.cluster.types import Offset, ShardId, Slot
+from azimuth.cluster.sim.model.engine import NEWER_VERSION
+from azimuth.cluster.sim.model.replay import replayed
+from azimuth.cluster.types import ShardId, Slot
 from azimuth.cluster.wal.encryption import FileKeys
 
 SKEW_MS_MAX = 1_000  # with clocks that were further off, times are ambiguous and rule 3 is not checked
@@ -99,38 +96,3 @@ class RestoreChecker:
 
 def _contains(ranges: tuple[SlotRange, ...], slot: Slot) -> bool:
     return any(first <= slot <= last for first, last in ranges)
-
-
-class _Ignored:
-    """The events, clock and snapshot file of a model engine that only replays."""
-
-    def __init__(self, file: bytes) -> None:
-        self._file = file
-
-    def __getattr__(self, name: str) -> Callable[..., int]:
-        return lambda *arguments: 0
-
-    def read(self, name: str) -> bytes:
-        return self._file
-
-
-def replayed(file: bytes, effects: bytes) -> list[list[object]]:
-    """Return the rows of the data that a model engine has after loading `file`, unless that is empty, and
-    applying `effects`."""
-    work: deque[Callable[[], None]] = deque()
-    host: Any = _Ignored(file)
-    engine = ModelEngine(
-        events=cast(EngineEvents, host), clock=host, defer=work.append, files=host, version=NEWER_VERSION
-    )
-    steps = (
-        engine.boot,
-        lambda: engine.feed_full(Offset(0), "base" if file else None),
-        lambda: engine.feed(effects),
-    )
-    for step in steps:
-        step()
-        while work:
-            work.popleft()()
-    data = Keyspace(lambda members, count: members[:count])
-    model_snapshot.load(data, engine.snapshot(), newer=True)
-    return list(model_snapshot.rows(data))

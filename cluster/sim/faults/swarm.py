@@ -43,6 +43,7 @@ def _draw_mix(seed: int) -> SimConfig:
     wide = rng.random() < 0.1
     delay_max_us = rng.choice((300, 1_000, 1_000, 4_000, 10_000))
     snapshot_rng = random.Random(f"snapshots {seed}")
+    fork_rng = random.Random(f"forks {seed}")
     disk_rng = random.Random(f"disks {seed}")
     snapshot_bytes = snapshot_rng.choice((0, 400, 1_000, 4_000))
     if snapshot_bytes and random.Random(f"lonely {seed}").random() < 0.06:
@@ -95,6 +96,11 @@ def _draw_mix(seed: int) -> SimConfig:
         spare_azs=_draw_spares(random.Random(f"members {seed}"), AZ_NAMES[:azs]),
         snapshot_bytes=snapshot_bytes,
         chunk_bytes=snapshot_rng.choice((50, 500, 4_000)),
+        forks=fork_rng.random() < 0.9,
+        fork_us=fork_rng.choice((100, 500, 10_000)),
+        dump_us=fork_rng.choice((200, 5_000, 200_000)),
+        fork_fault_percent=fork_rng.choice((0.0, 0.0, 10.0, 50.0)),
+        has_replay_memory=fork_rng.random() < 0.5,
     )
 
 

@@ -29,6 +29,7 @@ They are checked after every event of a node. The first four are from figure 3.2
 15. Invariants 15 to 17 concern slot moves and are in slot_owners.py.
 18. **Definite errors**: no committed entry holds a value of an operation that failed. This is checked at the
     end, and also finds a write that was overwritten before any client read it.
+19. Invariant 19 concerns snapshots from a fork and is in forked_snapshots.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.
@@ -49,6 +50,7 @@ from azimuth.cluster.shard.snapshot.bulk_load import decode_load
 from azimuth.cluster.shard.snapshot.store import KEPT
 from azimuth.cluster.shard.snapshot.transfer import GIVE_UP_US
 from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import Machine, SimProcess, Watcher
@@ -111,6 +113,7 @@ class _Shard:
     stream: bytearray = field(default_factory=bytearray)  # by offset; a restored file counts as zeros
     values: set[bytes] = field(default_factory=set)  # all unique values in committed entries
     arguments: set[bytes] = field(default_factory=set)  # of committed commands, each up to its first colon
+    forked: ForkedSnapshots = field(default_factory=ForkedSnapshots)
 
 
 class Safety(Watcher):
@@ -206,6 +209,14 @@ class Safety(Watcher):
         Called before the node writes the snapshot's index and term (`mark`) to its WAL.
         """
         self._covered(process, mark)
+        shard = self.shards[process.spec.shard]
+        snapshots = None if process.node is None else process.node.inner.snapshots  # type: ignore[attr-defined]
+        for snapshot in () if snapshots is None else snapshots.kept:
+            if snapshot.index == mark.index:
+                shard.forked.check(process.id, snapshot, shard.log)
+
+    def on_fork_written(self, process: SimProcess, data: bytes) -> None:
+        self.shards[process.spec.shard].forked.on_written(data)
 
     def on_compact(self, process: SimProcess, up_to: Index) -> None:
         """Check that a node can still recover from two of its snapshots after compacting its log (invariant

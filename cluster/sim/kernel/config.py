@@ -92,6 +92,11 @@ class SimConfig:
     engine_lag_us: int = 0  # delay before a replica's engine applies its feed
     engine_read_us: int = 0  # maximum delay between partial reads of feed and tap; 0: read whole at once
     snapshot_bytes: int = 0  # bytes of effects between snapshots; 0: no snapshots
+    forks: bool = True  # nodes take snapshots by forking their engine, and do not only replay the log
+    fork_us: int = 500  # maximum delay of a fork, and of the report of its offset
+    dump_us: int = 2_000  # maximum time in which the child of a fork writes its file
+    fork_fault_percent: float = 0.0  # share of forks that come late, fail or write a damaged file
+    has_replay_memory: bool = True  # a node that cannot fork may start a second engine
     archive: bool = False  # the nodes archive their logs (sim/archive/); needs snapshots
     chunk_bytes: int = 500  # chunk size of snapshot transfers
     restart_us: int = 200_000  # delay before the supervisor restarts a process that exited

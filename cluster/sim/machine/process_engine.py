@@ -91,6 +91,17 @@ class SimEngine(ModelEngine):
         self._process.point("demote")
         super().demote()
 
+    def fork(self, on_forked: Callable[[Offset, bytes], None]) -> None:
+        """Call `on_forked` with the offset and the content of a snapshot file, in the engine's next turn."""
+
+        def copy() -> None:
+            data = self.snapshot()
+            if self.is_primary:
+                self._stream_database = None  # Valkey repeats SELECT after a fork for a replica
+            on_forked(self._offset, data)
+
+        self._when_offset_known(copy)
+
     def feed(self, data: bytes) -> None:
         self._process.point("feed")
         lag_us = self._process.sim.config.engine_lag_us

@@ -19,6 +19,8 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import SimProcess
+from azimuth.cluster.sim.machine.process_engine import SimEngine
+from azimuth.cluster.sim.machine.process_forks import SimForks
 from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.ticks import Ticks
@@ -58,7 +60,7 @@ class AzimuthNode:
     def __init__(self, process: SimProcess) -> None:
         config, spec = process.sim.config, process.spec
         assert process.wal is not None
-        self._engine: ModelEngine | None = None
+        self._engine: SimEngine | None = None
         self._gather_bytes = config.gather_bytes
         self._now_us = process.now_us
         self._machines = process.machine.peers
@@ -70,6 +72,15 @@ class AzimuthNode:
             self._engine = process.make_engine(node)
             return self._engine
 
+        def serving_engine() -> SimEngine:
+            assert self._engine is not None, "a journal-only node has nothing to fork"
+            return self._engine
+
+        self.forks: SimForks | None = None
+        setup = process.snapshot_setup
+        if setup is not None and config.forks and not self._is_old:
+            self.forks = SimForks(process, serving_engine)
+            setup = replace(setup, forks=self.forks)
         self.inner = Node(
             node_id=process.id,
             topology=process.machine.description or process.sim.topology,
@@ -88,7 +99,7 @@ class AzimuthNode:
             host=process,
             rng=process.rng,
             log=process.log,
-            snapshot_setup=process.snapshot_setup,
+            snapshot_setup=setup,
             make_native_path=partial(_native_path, command_bytes_max) if config.uses_native_path else None,
             connect=partial(FrontLink, process) if config.plain else None,
         )
@@ -202,7 +213,8 @@ class AzimuthNode:
         if self.inner.snapshots is None:
             return False
         receiver = self.inner.snapshots.receiver
-        return self.inner.installing or receiver.busy or receiver._refused_until_us > self._now_us()
+        is_receiving = receiver.busy and not self.inner.snapshots.is_copying
+        return self.inner.installing or is_receiving or receiver._refused_until_us > self._now_us()
 
     @property
     def outdated(self) -> bool:

@@ -14,6 +14,7 @@
 | returning | 40 | whole nodes |
 | loads | 42 | whole nodes |
 | pipelines | 43 | whole nodes |
+| forks | 44, 45 | whole nodes |
 
 Each has at least one *mutant* in `tests/mutants`: a broken line of the product that must make it fail.
 """
@@ -21,6 +22,7 @@ Each has at least one *mutant* in `tests/mutants`: a broken line of the product 
 from tests.sim.regressions import (
     disk,
     engine,
+    forks,
     loads,
     members,
     operations,
@@ -52,6 +54,7 @@ REGRESSIONS: dict[int, Regression] = {
             *returning.REGRESSIONS,
             *loads.REGRESSIONS,
             *pipelines.REGRESSIONS,
+            *forks.REGRESSIONS,
         ),
         key=lambda regression: regression.number,
     )

@@ -61,7 +61,8 @@ def leave_behind(stage: Stage, machine: Machine, last_index: int) -> None:
 
 def scenario_08_with_snapshots() -> list[str]:
     found = rotten_log() + asked_too_early() + replaced_leader()
-    return found + rotten_snapshots(both=False) + rotten_snapshots(both=True) + leader_without_snapshot()
+    found += rotten_snapshots(both=False) + rotten_snapshots(both=True)
+    return found + leader_without_snapshot(forks=False) + leader_without_snapshot(forks=True)
 
 
 @played_on(lambda: make_stage())
@@ -150,22 +151,27 @@ def rotten_snapshots(*, both: bool) -> list[str]:
     return [f"{'both' if both else 'newest'} rotten: {line}" for line in stage.play(script)]
 
 
-@played_on(lambda: make_stage(primaries_return_after_us=0))
-def leader_without_snapshot(stage: Stage) -> None:
+def leader_without_snapshot(*, forks: bool) -> list[str]:
     """Corrupt all snapshots of a running leader while a follower needs one. The follower must still catch
-    up."""
-    stage.acked(stage.rpush())
-    leader = stage.primary()
-    behind = stage.others(leader)[0]
-    last_index = stage.raft(behind).last_index
-    stage.kill(behind)
-    leave_behind(stage, behind, last_index + 1)
-    snapshots = snapshots_of(stage, leader)
-    stage.go(2 * SECOND)
-    rot(stage, leader, *snapshots.kept)
-    stage.start(behind)
-    stage.until(lambda: not snapshots.kept, "the leader quarantines its snapshots")
-    stage.settle()
+    up: from a new fork, or from another leader."""
+    stage = make_stage(primaries_return_after_us=0, forks=forks)
+
+    def script() -> None:
+        stage.acked(stage.rpush())
+        leader = stage.primary()
+        behind = stage.others(leader)[0]
+        last_index = stage.raft(behind).last_index
+        stage.kill(behind)
+        leave_behind(stage, behind, last_index + 1)
+        snapshots = snapshots_of(stage, leader)
+        stage.go(2 * SECOND)
+        rotten = list(snapshots.kept)
+        rot(stage, leader, *rotten)
+        stage.start(behind)
+        stage.until(lambda: rotten[-1] not in snapshots.kept, "the leader quarantines its newest snapshot")
+        stage.settle()
+
+    return stage.play(script)
 
 
 # -- 19: races ---------------------------------------------------------------------------------------------

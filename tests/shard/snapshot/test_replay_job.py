@@ -1,7 +1,8 @@
-"""Tests of the snapshot job: it produces a correct snapshot or none, and leaves no files behind after a
+"""Tests of the replay job: it produces a correct snapshot or none, and leaves no files behind after a
 failure."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -10,8 +11,9 @@ import pytest
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.snapshot import store
-from azimuth.cluster.shard.snapshot.job import STALL_US, Origin, Phase, SnapshotJob
-from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.job import STALL_US, JobServices, Origin, Phase, Target
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.replay_job import ReplayJob
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.model.engine import ModelEngine, _State
 from azimuth.cluster.types import Index, Offset
@@ -29,7 +31,7 @@ from tests.shard.snapshot.harness import (
 )
 
 ENTRIES = effects_log(300)
-WORKING = [phase for phase in Phase if phase is not Phase.OVER]
+WORKING = [phase for phase in Phase if phase not in (Phase.FORK, Phase.OVER)]
 Done = tuple[Snapshot | None, str]
 
 
@@ -70,24 +72,21 @@ class Bench:
         self.slice_bytes.append(bytes_max)
         return list(self.entries[low - 1 : min(high, low + 30)])
 
-    def job(self, base: Snapshot | None = None, target: int | StreamPoint = 300) -> SnapshotJob:
-        return SnapshotJob(
-            make_engine=self.engine,
-            base=base,
-            target=target if isinstance(target, StreamPoint) else point_of(self.entries, target),
-            origin=Origin(CLUSTER, SHARD, ("0-16383",)),
-            read=self.read,
+    def job(self, base: Snapshot | None = None, target: int | StreamPoint = 300) -> ReplayJob:
+        services = JobServices(
             files=self.files,
             call_later=self.world.after,
             wall_ms=lambda: 1_700_000_000_000,
             access=lambda: "",
-            members=("", 0),
             has_free_space=lambda size: True,
             log=self.log,
             on_done=lambda snapshot, reason: self.done.append((snapshot, reason)),
         )
+        point = target if isinstance(target, StreamPoint) else point_of(self.entries, target)
+        end = Target(point, Origin(CLUSTER, SHARD, ("0-16383",)))
+        return ReplayJob(services, make_engine=self.engine, base=base, target=end, read=self.read)
 
-    def run(self, job: SnapshotJob, until: Callable[[], bool] | None = None) -> None:
+    def run(self, job: ReplayJob, until: Callable[[], bool] | None = None) -> None:
         job.start()
         self.go_on(until)
 
@@ -150,7 +149,7 @@ def test_incremental_snapshot_equals_one_from_the_whole_log() -> None:
     bench = Bench()
     base = bench.made(target=120)
     bench.entries = [*[Entry(one.index, one.term, one.kind, b"") for one in ENTRIES[:120]], *ENTRIES[120:]]
-    job = SnapshotJob(**{**job_arguments(bench, base), "target": point_of(ENTRIES, 300)})
+    job = bench.job(base, point_of(ENTRIES, 300))
     bench.run(job)
     snapshot, _ = bench.done.pop()
     whole = Bench().made(target=300)
@@ -160,21 +159,13 @@ def test_incremental_snapshot_equals_one_from_the_whole_log() -> None:
     assert store.load(bench.disk) == [base, snapshot]
 
 
-def job_arguments(bench: Bench, base: Snapshot | None) -> dict[str, Any]:
-    return {
-        "make_engine": bench.engine,
-        "base": base,
-        "origin": Origin(CLUSTER, SHARD, ("0-16383",)),
-        "read": bench.read,
-        "files": bench.files,
-        "call_later": bench.world.after,
-        "wall_ms": lambda: 0,
-        "access": lambda: "",
-        "members": ("", 0),
-        "has_free_space": lambda size: True,
-        "log": bench.log,
-        "on_done": lambda snapshot, reason: bench.done.append((snapshot, reason)),
-    }
+def test_current_snapshot_gets_its_digest_without_a_change_of_files() -> None:
+    bench = Bench()
+    base = bench.made(target=300)
+    bench.disk.full = True
+    assert bench.made(replace(base, digest=NO_DIGEST), 300) == base
+    bench.assert_idle()
+    assert store.load(bench.disk) == [base]
 
 
 def test_snapshot_after_only_no_ops_has_the_same_data() -> None:

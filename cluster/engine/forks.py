@@ -1,0 +1,53 @@
+"""The interface for writing a snapshot from a fork of the engine that serves a node's clients."""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from azimuth.cluster.types import Offset
+
+
+class DumpCheck(Protocol):
+    """A validator that reads one snapshot file as a stream, in constant memory. It may run on any thread."""
+
+    def feed(self, data: bytes) -> None:
+        """Read the next bytes of the file. May raise SnapshotInvalid."""
+        ...
+
+    def finish(self) -> None:
+        """Raise SnapshotInvalid unless the bytes read so far are a whole, undamaged snapshot."""
+        ...
+
+    def close(self) -> None:
+        """Release the validator's resources. It is always called last, also after an error."""
+        ...
+
+
+class EngineForks(Protocol):
+    """The operations that fork the serving engine, be it a replica or a primary. Methods return immediately,
+    and callbacks run later from the event loop."""
+
+    def fork_dump(
+        self, name: str, on_forked: Callable[[Offset], None], on_dumped: Callable[[str], None]
+    ) -> None:
+        """Fork the engine, and let the child write the data to the snapshot file `name`.
+
+        `on_forked(offset)` is called as soon as the fork has happened, with the exact replication offset of
+        the file's data. Then `on_dumped(error)` reports the result. An empty `error` means that the file is
+        complete but not yet synced. A failure leaves no file, and may be reported without `on_forked`.
+
+        Only one dump runs at a time. The caller cancels it before it promotes or demotes the engine.
+        """
+        ...
+
+    def cancel_dump(self) -> None:
+        """End the running dump, if any. No callback follows, and no file appears afterwards."""
+        ...
+
+    def new_check(self, offset: Offset) -> DumpCheck:
+        """Create a validator for a file that was forked at `offset`."""
+        ...
+
+    def has_memory_for_replay(self, snapshot_bytes: int) -> bool:
+        """Return whether a second engine with all data fits in memory now. `snapshot_bytes` is the size of
+        the newest snapshot file, or 0."""
+        ...

@@ -1,0 +1,50 @@
+"""Requests for a copy of a member's newest snapshot, for nodes that cannot take their own.
+
+A request is a side message with the index of the sender's newest snapshot. A member with a newer one answers
+with a `SnapshotOffer`, and the usual transfer follows (shard/snapshot/transfer.py).
+
+Files come from the leader, whose data are those that clients see. Only a leader asks other members, and never
+one whose data are known to differ from its own.
+"""
+
+from collections.abc import Callable
+
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
+from azimuth.cluster.shard.routing.members import shard_of
+from azimuth.cluster.types import NodeId
+
+_INDEX_BYTES = 8
+
+
+class SnapshotCopies:
+    """Both sides of a request for a copy. It implements `CopySources` for the snapshot manager."""
+
+    def __init__(self, context: NodeContext, send: Callable[[NodeId, bytes], None]) -> None:
+        self.diverged: frozenset[NodeId] = frozenset()  # members in which the consistency check found errors
+        self._context = context
+        self._send = send
+
+    @property
+    def leader_is_too_old(self) -> bool:
+        leader = self._context.raft.leader
+        features = self._context.features
+        return leader is not None and bool(features.known_to_lack([leader], Feature.SNAPSHOT_COPIES))
+
+    def sources(self) -> list[NodeId]:
+        context, raft = self._context, self._context.raft
+        if raft.is_leader:
+            members = [node.id for node in context.shard.nodes if not node.journal_only]
+            members = [node for node in members if node != context.node_id and node not in self.diverged]
+        else:
+            members = [] if raft.leader is None else [raft.leader]
+        return [node for node in members if context.features.has(node, Feature.SNAPSHOT_COPIES)]
+
+    def request(self, after_index: int) -> None:
+        for source in self.sources():
+            self._send(source, after_index.to_bytes(_INDEX_BYTES, "little"))
+
+    def on_request(self, sender: NodeId, body: bytes) -> None:
+        context = self._context
+        if context.snapshots is not None and shard_of(sender) == context.shard.id:
+            context.snapshots.offer_copy(sender, after_index=int.from_bytes(body[:_INDEX_BYTES], "little"))
