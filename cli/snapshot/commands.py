@@ -102,6 +102,7 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
     seconds = round(time.monotonic() - begin, 3)
     if made is not None:
         warn_if_incomplete(f"snapshot {made.name}", made.incomplete)
+        _warn_if_not_loaded(made)
     if as_json:
         extra = {} if done is None else {"why_not": done.why, "deleted": done.deleted}
         body = describe_json(made) if made is not None else {"name": done.name if done is not None else ""}
@@ -118,6 +119,16 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
         click.echo(f"{done.name}: {done.why}")
     for old in done.deleted if done is not None else ():
         click.echo(f"deleted {old}")
+
+
+def _warn_if_not_loaded(made: SnapshotSet) -> None:
+    if shards := made.shards_without_digest:
+        click.echo(
+            f"azimuth: warning: no memory for a second copy of shard {', '.join(shards)}. The structure and "
+            "checksums of the data were verified, but the data were not loaded and have no digest. To load "
+            f"them, run `azimuth snapshot verify {made.name}` on a machine with enough memory",
+            err=True,
+        )
 
 
 @snapshot_group.command("list")
@@ -331,7 +342,7 @@ def describe_json(found: SnapshotSet) -> dict[str, Any]:
         {"file": f"{found.name}/{piece.file}", **json.loads(piece.snapshot.encode())}
         for piece in found.pieces
     ]
-    return {**summary_json(found), "pieces": pieces}
+    return {**summary_json(found), "pieces": pieces, "shards_without_digest": found.shards_without_digest}
 
 
 def list_table(sets: Sequence[SnapshotSet]) -> Table:
@@ -370,7 +381,8 @@ def describe_table(found: SnapshotSet) -> Table:
         each = piece.snapshot
         table.add_row(
             each.shard, ", ".join(each.slots), str(each.index), str(each.term), str(each.offset),
-            size_text(each.size), f"{each.digest[:12]}…", f"{each.sha256[:12]}…", each.engine_version,
+            size_text(each.size), f"{each.digest[:12]}…" if each.has_digest else "none",
+            f"{each.sha256[:12]}…", each.engine_version,
         )  # fmt: skip
     if needed := needed_by(piece.snapshot for piece in found.pieces):
         table.caption, table.caption_justify = f"needs the modules {describe_modules(needed)}", "left"

@@ -103,4 +103,5 @@ def _print_shards(
         print_json({**fields, "ok": not incomplete, "incomplete_data": incomplete or None, "shards": shards})
         return
     for each in checked:
-        click.echo(f"shard {each.shard}: {each.keys:,} keys, {size_text(each.size)}, digest {each.digest}")
+        digest = each.digest if each.digest_compared else f"{each.digest} (not compared: none was recorded)"
+        click.echo(f"shard {each.shard}: {each.keys:,} keys, {size_text(each.size)}, digest {digest}")

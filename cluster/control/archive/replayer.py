@@ -101,7 +101,7 @@ class Replayer:
                     digest, keys = scratch.digest(), sum(scratch.keys_of_databases().values())
                 if source.manifest is not None:
                     check_digest(source.label, source.manifest, digest)
-                done.append(Verified(replay.shard, source.size, keys, digest))
+                done.append(Verified(replay.shard, source.size, keys, digest, source.manifest is not None))
         return done
 
     @contextmanager

@@ -106,6 +106,11 @@ class SnapshotSet:
         return ", ".join(sorted({piece.snapshot.engine_version for piece in self.pieces}))
 
     @property
+    def shards_without_digest(self) -> list[str]:
+        """The shards whose node lacked the memory to load the file and compute its digest."""
+        return [piece.snapshot.shard for piece in self.pieces if not piece.snapshot.has_digest]
+
+    @property
     def automatic(self) -> bool:
         return _AUTOMATIC.fullmatch(self.name) is not None
 
@@ -457,8 +462,8 @@ def check_file(
 
 def check_digest(label: str, snapshot: Snapshot, digest: str) -> None:
     """Raise SnapshotInvalid if the DEBUG DIGEST of a loaded snapshot file differs from the digest in its
-    manifest."""
-    if digest != snapshot.digest:
+    manifest. Does nothing if the manifest has no digest."""
+    if snapshot.has_digest and digest != snapshot.digest:
         raise SnapshotInvalid(
             f"{label} loads, but its digest is {digest[:12]}… and the manifest says {snapshot.digest[:12]}…"
         )

@@ -1,10 +1,12 @@
 """Takes a snapshot of a running cluster and writes it to a store (`azimuth snapshot create`).
 
 The shards are asked one at a time (the Admin service's `Snapshot`), because a node runs a second engine while
-it creates a snapshot. An up-to-date replica is preferred, and if a node fails, the next node of its shard is
-asked. The data is received into a file in the cluster's directory. It is stored only if it has the manifest's
-SHA-256 and covers everything that the shard had committed when it was asked. Only a primary that a majority
-follows knows that offset, so without one, for example in an isolated zone, no snapshot is taken.
+it creates a snapshot. A node without memory for that engine sends a file without a digest.
+
+An up-to-date replica is preferred, and if a node fails, the next node of its shard is asked. The data is
+received into a file in the cluster's directory. It is stored only if it has the manifest's SHA-256 and covers
+everything that the shard had committed when it was asked. Only a primary that a majority follows knows that
+offset, so without one, for example in an isolated zone, no snapshot is taken.
 
 Automatic snapshots are taken once a day from `daily_at` (UTC) on, and are named `automatic.CLUSTER-DATE`.
 Once today's exists, this cluster's automatic snapshots older than `retention_days` are deleted. A running
@@ -61,7 +63,7 @@ from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, ClusterConfig, load
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
-from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot, decode
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import FileKeys
 
@@ -191,8 +193,7 @@ def download_shard(
         except Unreachable as error:
             failure = error
             continue
-        # A node that has had no primary since a restore still has the restored file as its newest snapshot.
-        if snapshot.offset >= primary.commit_offset and snapshot.digest != NO_DIGEST:
+        if snapshot.offset >= primary.commit_offset:
             return snapshot, _why_incomplete(shard, admin, primary.replication)
         failure = Unreachable(f"node {node} has not yet applied all that shard {shard.id} has committed")
     raise failure

@@ -19,7 +19,8 @@ class Verified:
     shard: str
     size: int  # bytes
     keys: int  # includes expired keys that are still in the file
-    digest: str
+    digest: str  # of the loaded data
+    digest_compared: bool  # False: there was no digest to compare it with
 
 
 def verify_set(
@@ -33,9 +34,9 @@ def verify_set(
     """Verify every data file of snapshot `name` against the manifest. Raises SnapshotInvalid at the first
     mismatch.
 
-    The check compares the size, the SHA-256, and the DEBUG DIGEST of the loaded data. `engine` is the engine
-    binary that loads the data, or None for the bundled one. It loads `modules`, the values of `--module`, if
-    the snapshot needs any.
+    The check compares the size, the SHA-256, and the DEBUG DIGEST of the loaded data if the manifest has one.
+    `engine` is the engine binary that loads the data, or None for the bundled one. It loads `modules`, the
+    values of `--module`, if the snapshot needs any.
 
     `key_providers` are tried for the key of an encrypted snapshot.
     """
@@ -54,10 +55,7 @@ def verify_set(
             fetched(store, name, piece, report, keys) as file,
             loaded(binary, file, label, report, modules=files) as scratch,
         ):
-            check_digest(label, snapshot, scratch.digest())
-            done.append(
-                Verified(
-                    snapshot.shard, snapshot.size, sum(scratch.keys_of_databases().values()), snapshot.digest
-                )
-            )
+            digest, count = scratch.digest(), sum(scratch.keys_of_databases().values())
+            check_digest(label, snapshot, digest)
+            done.append(Verified(snapshot.shard, snapshot.size, count, digest, snapshot.has_digest))
     return done

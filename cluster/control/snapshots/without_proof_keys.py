@@ -3,8 +3,9 @@
 A key is removed only if it has a proof key's name and an expiry. All other records are copied byte for byte.
 A file without such keys is not parsed or rewritten.
 
-The manifest of a rewritten file gets new checksums and a new digest. The digest of database 0 is the XOR of
-its keys' digests, so an engine has to load only the removed keys. With other databases it loads the new file.
+The manifest of a rewritten file gets new checksums, and a new digest if it had one. The digest of database 0
+is the XOR of its keys' digests, so an engine has to load only the removed keys. With other databases it loads
+the new file.
 """
 
 import hashlib
@@ -63,7 +64,9 @@ def without_proof_keys(snapshot: Snapshot, file: DataFile) -> tuple[Snapshot, Pa
     filtered = replace(file, path=file.path.with_suffix(".filtered"))
     try:
         size, sha256, crc32c = _write(filtered, _kept_records(file, contents))
-        if not contents.kept:
+        if not snapshot.has_digest:
+            digest = snapshot.digest
+        elif not contents.kept:
             digest = "0" * len(snapshot.digest)
         elif contents.reader.counts.keys() == {0}:
             removed = replace(file, path=file.path.with_suffix(".removed"))

@@ -126,14 +126,11 @@ def test_snapshot_behind_the_committed_offset_is_rejected(
     assert list_sets(store).unfinished == []
 
 
-def test_restored_file_without_a_digest_is_rejected(
-    launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
-) -> None:
+def test_file_without_a_digest_is_stored_and_reported(launcher, nodes, store) -> None:
     undigested = changed(digest=NO_DIGEST)
     nodes.change = lambda node, replies: undigested(node, replies) if node == "0002-002" else replies
-    made = create_set(store, "one", launcher, nodes, no_report, NOW)
-    assert nodes.asked[1:] == ["0002-002", "0002-003"]
-    assert made.pieces[1].snapshot.digest != NO_DIGEST
+    create_set(store, "one", launcher, nodes, no_report, NOW)
+    assert load_set(store, "one").shards_without_digest == ["0002"]
 
 
 def test_unreachable_shard_fails_the_snapshot(

@@ -234,13 +234,16 @@ class Seeding:
         check_digest(source.label, manifest, made.digest)
 
     def _has_rehearsed(self, source: Source) -> bool:
-        return source.manifest is not None and source.manifest.engine_version == self._engine_version
+        manifest = source.manifest
+        return (
+            manifest is not None and manifest.has_digest and manifest.engine_version == self._engine_version
+        )
 
     def _split(self, source: Source, number: int, report: Report) -> None:
         """Split a source file by slot into one temporary file per shard. The RDB parser is used if possible;
         otherwise an engine loads the file and dumps its keys."""
         with source.open(_part(report, 0, 5)) as file:
-            digest = "" if source.manifest is None else source.manifest.digest
+            digest = _known_digest(source)
             counts = self._cut(source, file, number, report if digest else _part(report, 0, 30))
             if counts is None:
                 digest = self._dump(source, file, number, report)
@@ -309,7 +312,7 @@ class Seeding:
                 _part(report, 30, 100)("", done, total)
 
         with self._loaded(file, source.label, _part(report, 5, 30)) as scratch:
-            digest = source.manifest.digest if source.manifest else scratch.digest()
+            digest = _known_digest(source) or scratch.digest()
             digest = scratch.digest_of_dumps(digest)
             self._inspect_source(scratch, source)
             if scratch.has_expiring_fields():
@@ -394,6 +397,11 @@ class Seeding:
         self._made[shard] = ShardFile(label, files[0], manifest, counts, expired, memory)
         report(label, 1, 1)
         return self._made[shard]
+
+
+def _known_digest(source: Source) -> str:
+    """Return the digest in the source's manifest, or "" if there is none."""
+    return source.manifest.digest if source.manifest is not None and source.manifest.has_digest else ""
 
 
 def seed(

@@ -116,11 +116,11 @@ def copy_files(
             file = engines.enter_context(source.open(report))
             engine = loaded(binary, file, source.label, report, modules=target.module_files)
             scratches.append(engines.enter_context(engine))
-            if source.manifest is not None:
+            if source.manifest is not None and source.manifest.has_digest:
                 digests[scratches[-1]] = threads.submit(scratches[-1].digest)
         for source, scratch in zip(sources, scratches, strict=True):
             report(f"checking {label}", len(readings), len(sources))
-            if source.manifest is not None:
+            if source.manifest is not None and scratch in digests:
                 check_digest(source.label, source.manifest, digests[scratch].result())
             _inspect(scratch, source.label, functions, plain=target.config.plain)
             readings.append(read(scratch))
