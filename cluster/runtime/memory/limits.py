@@ -66,6 +66,12 @@ def exhausted_pool(pools: Iterable[MemoryPool], resident_bytes: int) -> MemoryPo
     return None
 
 
+def has_memory_for(pools: Iterable[MemoryPool], size: int) -> bool:
+    """Return whether a new process of `size` bytes would leave none of `pools` nearly out of memory."""
+    after = [pool._replace(available_bytes=pool.available_bytes - size) for pool in pools]
+    return exhausted_pool(after, size) is None
+
+
 def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:
     """Yield the path and directory of this process's memory cgroup and of its visible ancestors."""
     own: dict[str, PurePosixPath] = {}  # by the type of the file system

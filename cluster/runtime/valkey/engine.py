@@ -47,6 +47,7 @@ class ValkeyEngine(EngineState):
     _last_instance: EngineInstance | None = None  # for wait_ended
     _fed = Offset(0)  # the end of what `feed` has been given
     _pause: FeedPause | None = None
+    has_feed_backpressure = False
 
     @property
     def pid(self) -> int | None:
@@ -131,7 +132,14 @@ class ValkeyEngine(EngineState):
         return 0 if self._incarnation is None else self._incarnation.loaded_bytes
 
     def feed_full_up(self) -> bool:
-        return self._incarnation is not None and self._incarnation.feed_full_up()
+        incarnation = self._incarnation
+        return incarnation is not None and (self.has_feed_backpressure or incarnation.feed_full_up())
+
+    def set_feed_backpressure(self, enabled: bool) -> None:
+        """Make `feed_full_up` return True while `enabled`, so that the node stops feeding the engine."""
+        was_enabled, self.has_feed_backpressure = self.has_feed_backpressure, enabled
+        if was_enabled and not enabled and self._incarnation is not None:
+            self.loop.call_soon(self._incarnation.resume_feed)
 
     def ask_offset(self) -> None:
         if self._incarnation is not None:

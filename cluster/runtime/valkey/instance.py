@@ -427,6 +427,11 @@ class EngineInstance:
         if self._feed is feed and self.state is State.REPLICA:
             self.events.on_feed_drained()
 
+    def resume_feed(self) -> None:
+        """Notify the node that it may feed the engine again, unless the connection's buffer is full."""
+        if self._feed is not None and self._feed.answered and not self._feed.full_up:
+            self.on_feed_drained(self._feed)
+
     def on_feed_lost(self, feed: Feed) -> None:
         self._feed_conns.discard(feed)
         if self._feed is not feed:

@@ -10,17 +10,21 @@ would write unencrypted data.
 
 import asyncio
 import errno
-import io
 import os
 import select
 import shutil
 import socket
+import struct
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Protocol, cast
+from typing import Protocol
 
 import google_crc32c
 
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.encoding import crc64
 from azimuth.cluster.runtime.system.directory import RealFile
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Feed, command
@@ -28,6 +32,8 @@ from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 
 PIECE_BYTES = 1 << 20
+WRITEBACK_BYTES = 16 << 20
+RECEIVE_TIMEOUT_US = 20_000
 POLL_MS = 100  # how often a blocked sender checks whether the connection is gone
 RDB_END = b"\xff"  # the opcode in front of the CRC-64
 TRAILER_BYTES = 9  # the opcode and the CRC-64
@@ -132,47 +138,89 @@ def receive_dump(socket_path: Path, version: str, path: Path, keys: FileKeys) ->
     This runs in a worker thread and replaces any existing file. Pass the engine's `version` to get its newest
     RDB format. Raises OSError or EngineError, and then leaves no file.
     """
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(str(socket_path))
+        with connection.makefile("rb") as replies:
+            connection.sendall(command("REPLCONF", "capa", "eof"))
+            if (line := replies.readline()) != b"+OK\r\n":
+                raise EngineError(f"answered REPLCONF with {line[:80]!r}")
+            if version:
+                connection.sendall(command("REPLCONF", "version", version))
+                replies.readline()  # an engine that refuses this has one format only
+        connection.sendall(command("SYNC"))
+        receive_rdb(connection, b"", path, keys)
+
+
+def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: FileKeys | None) -> None:
+    """Write the RDB of a diskless full sync on `connection` to `path`, encrypted if `keys` is given.
+
+    `received` holds the bytes of the transfer that were already read. This runs in a worker thread and
+    replaces any existing file. Raises OSError or EngineError, and then leaves no file.
+    """
     path.unlink(missing_ok=True)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-    file = EncryptedFile(RealFile(descriptor), keys)
     try:
-        file.begin()
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(socket_path))
-            _receive(connection, version, file)
+        with closing(RealFile(descriptor)) as plain:
+            file = plain if keys is None else EncryptedFile(plain, keys)
+            if isinstance(file, EncryptedFile):
+                file.begin()
+            position = written_back = 0
+            for piece in _with_checksum(_rdb_pieces(connection, received)):
+                file.write(position, piece)
+                position += len(piece)
+                if sys.platform == "linux" and position - written_back >= WRITEBACK_BYTES:
+                    # Starts writeback without waiting. One sync of a whole large file would stall the WAL.
+                    os.posix_fadvise(descriptor, written_back, 0, os.POSIX_FADV_DONTNEED)
+                    written_back = position
     except BaseException:
         path.unlink(missing_ok=True)
         raise
-    finally:
-        file.close()
 
 
-def _receive(connection: socket.socket, version: str, file: EncryptedFile) -> None:
-    """Request a full sync and write the RDB to `file`. The length is unknown: the stream ends with a marker
-    that the engine announces first."""
-    connection.sendall(command("REPLCONF", "capa", "eof"))
-    stream = cast(io.BufferedReader, connection.makefile("rb", buffering=PIECE_BYTES))
-    if (line := stream.readline()) != b"+OK\r\n":
-        raise EngineError(f"answered REPLCONF with {line[:80]!r}")
-    if version:
-        connection.sendall(command("REPLCONF", "version", version))
-        stream.readline()  # an engine that refuses this has one format only
-    connection.sendall(command("SYNC"))
-    while (line := stream.readline()) == b"\n":
-        pass  # keepalives until the engine is ready
+def _rdb_pieces(connection: socket.socket, data: bytes) -> Iterator[tuple[bytes, bool]]:
+    """Yield the pieces of the RDB in a diskless full sync, each with whether it is the last.
+
+    The length is unknown: the stream ends with a marker that the engine announces first. The last piece holds
+    the whole trailer, and the others are whole encryption blocks.
+    """
+    connection.setblocking(True)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 0, RECEIVE_TIMEOUT_US))
+    while b"\r\n" not in (data := data.lstrip(b"\n")):  # keepalives until the engine is ready
+        data += _receive_piece(connection)
+    line, _, data = data.partition(b"\r\n")
     if not line.startswith(b"$EOF:"):
         raise EngineError(f"answered SYNC with {line[:80]!r}")
-    mark, position, data = line[len(b"$EOF:") :].strip(), 0, b""
+    mark = line.removeprefix(b"$EOF:")
     while not data.endswith(mark):
-        more = stream.read1(PIECE_BYTES)
-        if not more:
-            raise EngineError("closed the connection while sending the snapshot")
-        data += more
-        whole = (len(data) - len(mark)) // BLOCK_BYTES * BLOCK_BYTES
+        whole = (len(data) - len(mark) - TRAILER_BYTES) // BLOCK_BYTES * BLOCK_BYTES
         if whole > 0:
-            file.write(position, data[:whole])
-            position, data = position + whole, data[whole:]
-    file.write(position, data[: -len(mark)])
+            yield data[:whole], False
+            data = data[whole:]
+        data += _receive_piece(connection)
+    yield data[: -len(mark)], True
+
+
+def _receive_piece(connection: socket.socket) -> bytes:
+    """Receive `PIECE_BYTES`, or what arrives within the socket's timeout. Large pieces keep the thread from
+    waiting for the GIL after every small write of the engine."""
+    while True:
+        with suppress(BlockingIOError):
+            if data := connection.recv(PIECE_BYTES, socket.MSG_WAITALL):
+                return data
+            raise EngineError("closed the connection while sending the snapshot")
+
+
+def _with_checksum(pieces: Iterable[tuple[bytes, bool]]) -> Iterator[bytes]:
+    """Yield the pieces of an RDB file, with its CRC-64 filled in. A serving engine does not compute it."""
+    crc, missing = 0, bytes(rdb_version.CHECKSUM_BYTES)
+    for piece, is_last in pieces:
+        if not is_last:
+            crc = crc64(piece, crc)
+        elif piece.endswith(RDB_END + missing):
+            body = piece.removesuffix(missing)
+            yield body + crc64(body, crc).to_bytes(len(missing), "little")
+            return
+        yield piece
 
 
 def take_dump(dump: Path, snapshot: Path, needs_new_version: bool) -> None:

@@ -1,0 +1,298 @@
+"""Test snapshots from a fork of a serving engine, and the streaming check of their files."""
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
+import psutil
+import pytest
+
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.rdb.encoding import crc64
+from azimuth.cluster.runtime.memory.limits import MemoryPool
+from azimuth.cluster.runtime.valkey import forks as forks_module
+from azimuth.cluster.runtime.valkey import rdb_check
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey.forks import ValkeyForks
+from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
+from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
+from tests.support.engine_driver import (
+    DEADLINE_S,
+    KINDS,
+    Client,
+    digest_of,
+    engines,
+    fake_engine,
+    feed_empty,
+    new_primary,
+    pack,
+    run,
+    until_offset,
+)
+from tests.support.keys import file_keys
+
+NAME = "snapshot.tmp"
+MB = 1 << 20
+
+
+class Fork:
+    """A started dump, with futures for its two callbacks."""
+
+    def __init__(self, engine, forks=None):
+        self.forks = forks or ValkeyForks(lambda: engine)
+        self.engine, self.path = engine, engine.snapshot_path(NAME)
+        self.forked, self.dumped = engine.loop.create_future(), engine.loop.create_future()
+        self.forks.fork_dump(NAME, self.forked.set_result, self.dumped.set_result)
+
+    async def error(self):
+        return await asyncio.wait_for(self.dumped, DEADLINE_S)
+
+    async def checked(self):
+        """Wait for the file, check it, and return its decrypted content."""
+        assert await self.error() == ""
+        with closing(open_data_file(self.path, self.engine.keys)) as file:
+            data = file.read(0, file.size())
+        with closing(self.forks.new_check(self.forked.result())) as check:
+            check.feed(data)
+            check.finish()
+        return data
+
+
+async def until(holds):
+    async with asyncio.timeout(DEADLINE_S):
+        while not holds():  # noqa: ASYNC110  # processes and files signal no event
+            await asyncio.sleep(0.005)
+
+
+async def until_nothing_is_left(engine):
+    await until(lambda: not psutil.Process(engine.pid).children())
+    await until(lambda: not list(engine.snapshot_directory.iterdir()))
+
+
+async def slow_down(client):
+    """Add unreplicated keys, and make a child so slow that it needs a minute for them."""
+    assert await client.call("DEBUG", "POPULATE", 60_000, "k", 100) == b"OK"
+    assert await client.call("CONFIG", "SET", "rdb-key-save-delay", 1000) == b"OK"
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_fork_of_a_busy_primary_and_the_stream_after_its_offset_rebuild_the_data(tmp_path, kind, encrypted):
+    async def test():
+        options = {"keys": file_keys() if encrypted else None, "crc32c_of": lambda name: None}
+        async with engines(kind, tmp_path) as make:
+            engine, recorder, client = await new_primary(make, **options)
+            await client.call("SELECT", 3)
+            await client.call("SET", "secret-key", "v")
+            await client.call("DEBUG", "POPULATE", 30_000, "k", 100)
+            fork = Fork(engine)
+            while not fork.dumped.done():
+                await client.call("INCR", "counter")
+            await client.call("INCR", "counter")
+            data = await fork.checked()
+            assert crc64(data[:-8]).to_bytes(8, "little") == data[-8:]
+            assert (b"secret-key" in fork.path.read_bytes()) != encrypted
+            assert not list(engine.directory.glob("*.rdb"))
+            end = await client.role_offset()
+            await recorder.until(lambda: recorder.position == end)
+
+            copy, copy_recorder = await make(**options)
+            await copy_recorder.until_event("feed_requested", None)
+            copy.feed_full(fork.forked.result(), NAME)
+            copy.feed(bytes(recorder.effects[fork.forked.result() - recorder.start :]))
+            await until_offset(copy, copy_recorder, end)
+            assert await digest_of(copy) == await digest_of(engine)
+
+    run(test())
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_fork_of_a_replica_records_the_selected_database_and_omits_an_open_transaction(tmp_path, kind):
+    async def test():
+        async with engines(kind, tmp_path) as make:
+            engine, recorder = await make()
+            await feed_empty(engine, recorder)
+            first = pack("SELECT", 5) + pack("SET", "a", 1)
+            opened, rest = pack("MULTI") + pack("INCR", "a"), pack("EXEC")
+            engine.feed(first + opened)
+            await until_offset(engine, recorder, len(first))
+            fork = Fork(engine)
+            await fork.checked()
+            assert fork.forked.result() == len(first)
+
+            copy, copy_recorder = await make()
+            await copy_recorder.until_event("feed_requested", None)
+            copy.feed_full(len(first), NAME)
+            copy.feed(opened + rest)
+            await until_offset(copy, copy_recorder, len(first + opened + rest))
+            client = Client(copy)
+            await client.call("SELECT", 5)
+            assert await client.call("GET", "a") == b"2"
+
+    run(test())
+
+
+def test_only_expiring_hash_fields_need_the_new_rdb_version(tmp_path):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            await client.call("HSET", "hash", "field", "v")
+            assert (await Fork(engine).checked()).startswith(b"REDIS0011")
+            await client.call("HEXPIRE", "hash", 1000, "FIELDS", 1, "field")
+            assert (await Fork(engine).checked()).startswith(b"VALKEY080")
+
+    run(test())
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_cancelled_fork_leaves_no_child_and_no_file_and_the_next_one_succeeds(tmp_path, kind):
+    async def test():
+        async with engines(kind, tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            await slow_down(client)
+            early = Fork(engine)
+            early.forks.cancel_dump()
+            late = Fork(engine, early.forks)
+            await until(lambda: list(engine.snapshot_directory.iterdir()))
+            assert psutil.Process(engine.pid).children()
+            late.forks.cancel_dump()
+            await until_nothing_is_left(engine)
+            await client.call("FLUSHALL")
+            await Fork(engine, late.forks).checked()
+            assert not early.forked.done() and not early.dumped.done() and not late.dumped.done()
+
+    run(test())
+
+
+def test_death_of_the_engine_fails_the_dump_and_ends_the_child(tmp_path):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            await slow_down(client)
+            fork = Fork(engine)
+            await until(lambda: psutil.Process(engine.pid).children())
+            (child,) = psutil.Process(engine.pid).children()
+            engine.kill()
+            assert await fork.error()
+            await until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE)
+            assert not list(engine.snapshot_directory.iterdir())
+
+    run(test())
+
+
+def test_engine_that_has_no_data_yet_refuses_to_fork(tmp_path):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, recorder = await make()
+            await recorder.until_event("feed_requested", None)
+            fork = Fork(engine)
+            assert "NOMASTERLINK" in await fork.error()
+            assert not fork.forked.done()
+
+    run(test())
+
+
+def set_available(monkeypatch, megabytes):
+    monkeypatch.setattr(forks_module, "memory_pools", lambda: [MemoryPool("/box", 1000 * MB, megabytes * MB)])
+
+
+def test_low_memory_pauses_the_feed_of_a_replica_until_the_fork_ends(tmp_path, monkeypatch):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, recorder = await make()
+            await feed_empty(engine, recorder)
+            await digest_of(engine)
+            await slow_down(Client(engine))
+            set_available(monkeypatch, 400)
+            fork = Fork(engine)
+            await fork.forked
+            assert not engine.feed_full_up()
+            set_available(monkeypatch, 150)
+            await until(engine.feed_full_up)
+            recorder.log.clear()
+            fork.forks.cancel_dump()
+            await recorder.until_event("feed_drained")
+            assert not engine.feed_full_up()
+
+    run(test())
+
+
+def test_exhausted_memory_abandons_the_fork_of_a_primary(tmp_path, monkeypatch):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            await slow_down(client)
+            set_available(monkeypatch, 400)
+            fork = Fork(engine)
+            await fork.forked
+            assert fork.forks.has_memory_for_replay(200 * MB)
+            assert not fork.forks.has_memory_for_replay(350 * MB)
+            set_available(monkeypatch, 50)
+            assert "copy-on-write: cgroup /box had only 50 MB left" in await fork.error()
+            await until_nothing_is_left(engine)
+            assert await client.call("SET", "a", 1) == b"OK"
+
+    run(test())
+
+
+# -- the check
+
+HEADER = b"REDIS0011\xfa\x0brepl-offset\xc0\x07\xfe\x00"
+RECORD = b"\x00\x06secret\x05value"
+
+
+def rdb(body):
+    data = HEADER + body + b"\xff"
+    return data + crc64(data).to_bytes(8, "little")
+
+
+def check(path, data, executable=None, offset=7):
+    path.write_bytes(data)
+    with closing(RdbCheck(executable or find_engine(None), path, None, offset)) as checker:
+        for position in range(0, len(data), MB):
+            checker.feed(data[position : position + MB])
+        checker.finish()
+
+
+DAMAGED = {
+    "truncated": rdb(RECORD)[:-12],
+    "changed": rdb(RECORD).replace(b"value", b"valve"),
+    "extended": rdb(RECORD) + b"x",
+    "unknown type": rdb(b"\x63" + RECORD[1:]),
+    "empty": b"",
+}
+
+
+@pytest.mark.parametrize("has_checker", [True, False])
+@pytest.mark.parametrize("damage", DAMAGED)
+def test_damaged_file_is_refused_without_naming_a_key(tmp_path, damage, has_checker):
+    with pytest.raises(SnapshotInvalid) as caught:
+        check(tmp_path / NAME, DAMAGED[damage], None if has_checker else tmp_path / "missing")
+    assert "secret" not in str(caught.value)
+
+
+def test_value_that_the_engine_would_not_load_is_refused(tmp_path):
+    set_with_duplicate = b"\x02\x01s\x02\x01a\x01a"
+    with pytest.raises(SnapshotInvalid, match="Duplicate set members"):
+        check(tmp_path / NAME, rdb(set_with_duplicate))
+
+
+def test_file_of_another_offset_is_refused(tmp_path):
+    with pytest.raises(SnapshotInvalid, match="offset '7' instead of 8"):
+        check(tmp_path / NAME, rdb(RECORD), offset=8)
+
+
+def test_program_without_a_checker_proves_nothing_by_its_exit_code(tmp_path):
+    program = fake_engine(tmp_path, "ok")
+    check(tmp_path / NAME, rdb(RECORD), program)
+    with pytest.raises(SnapshotInvalid):
+        check(tmp_path / NAME, DAMAGED["changed"], program)
+
+
+def test_value_larger_than_the_checkers_memory_is_checked_by_the_parser(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(rdb_check, "CHECKER_BYTES_MAX", 16 * MB)
+    members = (b"\x80" + MB.to_bytes(4, "big") + bytes([number]) * MB for number in range(24))
+    data = rdb(b"\x02\x01s\x18" + b"".join(members))
+    check(tmp_path / NAME, data)
+    with pytest.raises(SnapshotInvalid, match="within its first"):
+        check(tmp_path / NAME, data[:-20] + b"x" + data[-19:])
