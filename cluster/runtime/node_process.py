@@ -94,6 +94,7 @@ from azimuth.cluster.runtime.system.process_setup import (
 )
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.forks import ValkeyForks
 from azimuth.cluster.runtime.valkey.modules import find_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard.messages import PeerMessage
@@ -231,6 +232,7 @@ class NodeProcess:
             recovering=opened.recovering,
             log=self.log,
             loop=self.loop,
+            forks=ValkeyForks(lambda: self.engine),
         )
         self.wal.start(self.loop.call_soon_threadsafe, self._on_disk_failed)
         start = opened.found.start
@@ -332,6 +334,7 @@ class NodeProcess:
                 opened.found,
                 opened.recovering,
                 self._history_files,
+                forks=self.snapshots.forks,
             ),
             make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,

@@ -29,10 +29,16 @@ class SmallLogs(Cluster):
     """A one-shard cluster that takes a snapshot every few hundred kB."""
 
     def __init__(
-        self, directory: Path, encrypt: str | None = None, *, plain: bool = False, **settings: Any
+        self,
+        directory: Path,
+        encrypt: str | None = None,
+        *,
+        plain: bool = False,
+        options: dict[str, Any] | None = None,
+        **settings: Any,
     ) -> None:
         super().__init__(directory)
-        self._options = {"shards": 1, "encrypt": encrypt, "plain": plain}
+        self._options = {"shards": 1, "encrypt": encrypt, "plain": plain, **(options or {})}
         self.settings = SnapshotSettings(**{"log_bytes": LOG_BYTES, "size_fraction": 0.0} | settings)
 
     def __enter__(self) -> "SmallLogs":
@@ -61,7 +67,7 @@ class SmallLogs(Cluster):
         def settled() -> bool:
             if self.makes_no_snapshot(node):
                 return True
-            if len(family(ref)) == 2:  # no snapshot engine is running
+            if len(family(ref)) == 2:  # no fork, checker or second engine is running
                 self.write(LOG_BYTES // 16)
             return False
 

@@ -97,6 +97,12 @@ class ConsistencyChecker:
         """Replace this replica's list of mismatched keys with the primary's list, so that the list survives a
         failover."""
         self._known = {each.place: each for each in map(from_message, mismatches)}
+        self._update_diverged()
+
+    def _update_diverged(self) -> None:
+        """Keep the node from copying the snapshot of a replica that is known to differ."""
+        diverged = (node for mismatch in self._known.values() for node in mismatch.replicas)
+        self._node.snapshot_copies.diverged = frozenset(diverged)
 
     async def run_in_background(self) -> None:
         """Run the throttled consistency check repeatedly, until cancelled. The check runs only while this
@@ -203,11 +209,13 @@ class ConsistencyChecker:
             elif place in self._known and members.skipped.keys().isdisjoint([known.primary, *known.replicas]):
                 del self._known[place]
                 self._log.info("mismatch_repaired", **self._fields(known))
+            self._update_diverged()
 
     def _remember(self, mismatch: Mismatch) -> None:
         if mismatch.place not in self._known and len(self._known) < MISMATCHES_MAX:
             self._known[mismatch.place] = mismatch
             self._log.error("mismatch_found", **self._fields(mismatch))
+            self._update_diverged()
 
     def _fields(self, mismatch: Mismatch) -> dict[str, object]:
         """Return the fields of a log event about `mismatch`."""

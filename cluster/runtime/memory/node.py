@@ -1,24 +1,31 @@
 """Compute the automatic `maxmemory` of a node from the memory that its engines may really use.
 
 The nodes of the cluster that share a host or a cgroup share its memory. Each needs memory for its own
-process, for its engine, and for a second copy of the data while it takes a snapshot. Other programs, other
-clusters, and nodes that are listed under another host name are not taken into account.
+process, and all but journal-only nodes for an engine. Other programs, other clusters, and nodes that are
+listed under another host name are not taken into account.
+
+The fork for a snapshot copies the pages that change meanwhile. If they do not fit, a replica pauses and a
+primary uses a replica's file (valkey/forks.py). The only engine of a shard can do neither, so it gets memory
+for a full copy.
 """
 
 import asyncio
 import ipaddress
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.node.shard_memory import ShardMemory
-from azimuth.cluster.runtime.memory.limits import MemoryPool, memory_pools
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.runtime.memory.limits import UNLIMITED_BYTES, MemoryPool, memory_pools
+from azimuth.cluster.types import NodeId, ShardId
 
 MB: Final = 1 << 20
 HOST_FRACTION: Final = 0.9  # the rest is for the operating system
 NODE_PROCESS_BYTES: Final = 256 * MB  # reserved for each node's own process, up to half of the pool
-DATA_FRACTION: Final = 2 / 3  # of an engine's memory; the rest is for the allocator's overhead and buffers
+DATA_FRACTION: Final = (
+    2 / 3
+)  # of an engine's memory; the rest is for the allocator, buffers and copy-on-write
 COMMAND_BYTES: Final = 96 * MB  # for the largest value that one command can create, and for buffers
 CEILING_FRACTION: Final = 0.9  # a replica may need a little more than its primary for the same command
 MAXMEMORY_BYTES_MIN: Final = 16 * MB  # the replication backlog alone counts with 10 MB
@@ -37,13 +44,17 @@ def memory_budget(
     node: NodeSpec, nodes: Iterable[NodeSpec], pools: Iterable[MemoryPool], rlimit_room: int | None
 ) -> MemoryBudget:
     """Compute how much memory the engine of `node` may use, under the tightest of the host, cgroup and rlimit
-    limits.
+    limits. A journal-only node holds no data, so its budget is unlimited.
 
     `nodes` are all nodes of the cluster; those on the same host share its memory. `rlimit_room` is the number
     of bytes that an empty engine may allocate under its rlimits, or None without such a limit.
     """
-    on_host = [node, *(other for other in nodes if other.id != node.id and _same_host(node, other))]
-    budgets = [_pool_budget(node, on_host, pool) for pool in pools]
+    if node.journal_only:
+        return MemoryBudget(UNLIMITED_BYTES, UNLIMITED_BYTES, "nothing")
+    others = [other for other in nodes if other.id != node.id]
+    engines = Counter(each.shard for each in (node, *others) if not each.journal_only)
+    on_host = [node, *(other for other in others if _same_host(node, other))]
+    budgets = [_pool_budget(node, on_host, engines, pool) for pool in pools]
     if rlimit_room is not None:
         data = max(min(rlimit_room * DATA_FRACTION, rlimit_room - COMMAND_BYTES), rlimit_room / 3)
         budgets.append(MemoryBudget(int(data), int(rlimit_room * CEILING_FRACTION), "rlimit"))
@@ -52,16 +63,19 @@ def memory_budget(
     return MemoryBudget(maxmemory, min(budget.ceiling for budget in budgets), tightest.limited_by)
 
 
-def _pool_budget(node: NodeSpec, on_host: list[NodeSpec], pool: MemoryPool) -> MemoryBudget:
+def _pool_budget(
+    node: NodeSpec, on_host: list[NodeSpec], engines: Counter[ShardId], pool: MemoryPool
+) -> MemoryBudget:
+    """Compute the budget of `node` in one pool. `engines` is the number of engines of each shard."""
     # A cgroup that is named after the node, as its systemd unit is, holds no other node.
     sharing = [node] if node.id in pool.cgroup else on_host
     total = pool.total_bytes * (1 if pool.cgroup else HOST_FRACTION)
     for_engines = max(total - NODE_PROCESS_BYTES * len(sharing), total / 2)
-    copies = sum(1 if other.journal_only else 2 for other in sharing)
+    copies = sum(2 if engines[other.shard] == 1 else 1 for other in sharing if not other.journal_only)
     engines_of_shard = sum(other.shard == node.shard and not other.journal_only for other in sharing)
     return MemoryBudget(
         int(for_engines / copies * DATA_FRACTION),
-        int(for_engines / max(1, engines_of_shard) * CEILING_FRACTION),
+        int(for_engines / engines_of_shard * CEILING_FRACTION),
         pool.name,
     )
 

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from azimuth.cluster.engine.forks import EngineForks
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node import Node
@@ -17,6 +18,7 @@ from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.modules import InstalledModule
+from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.types import Index
@@ -32,7 +34,7 @@ class ProcessSnapshots:
     """The I/O layer for a node's snapshots. Implements `SnapshotShell`.
 
     It reads the clock and the free disk space, compacts the WAL, and creates the second Valkey process that
-    writes snapshots. It also takes snapshots on an operator's request.
+    replays the log. It also takes snapshots on an operator's request.
     """
 
     def __init__(
@@ -47,10 +49,12 @@ class ProcessSnapshots:
         recovering: bool,
         log: JsonLog,
         loop: asyncio.AbstractEventLoop,
+        forks: EngineForks,
         modules: tuple[InstalledModule, ...] = (),
     ) -> None:
         self.files = files
-        self.engine: ValkeyEngine | None = None  # the engine that takes snapshots
+        self.forks = forks
+        self.engine: ValkeyEngine | None = None  # the engine of the latest replay
         self._data = data
         self._wal = wal
         self._keys = keys
@@ -129,8 +133,24 @@ class ProcessSnapshots:
         """Return a snapshot that covers everything committed so far, and the path of its data file. The
         snapshot is not deleted until the caller passes it to `release`.
 
+        A second engine loads the file and computes its digest. If that engine does not fit in memory, the
+        snapshot comes from a fork and has no digest.
+
         `progress(phase, done_bytes, total_bytes)` is called periodically. Raises SnapshotInvalid on failure.
         """
+        newest = self._present().newest
+        if self.forks.has_memory_for_replay(0 if newest is None else newest.size):
+            try:
+                return await self._take(progress, needs_digest=True)
+            except SnapshotInvalid as error:
+                if OUT_OF_MEMORY not in str(error):
+                    raise
+        self._log.warning("snapshot_without_digest", reason="no memory for a second engine")
+        return await self._take(progress, needs_digest=False)
+
+    async def _take(
+        self, progress: Callable[[str, int, int], None], *, needs_digest: bool
+    ) -> tuple[Snapshot, Path]:
         snapshots = self._present()
         asked: asyncio.Future[Snapshot] = self._loop.create_future()
         self._asked.add(asked)
@@ -145,7 +165,7 @@ class ProcessSnapshots:
                 asked.set_result(snapshot)
 
         try:
-            snapshots.take(on_done)
+            snapshots.take(on_done, needs_digest=needs_digest)
             while not asked.done():
                 if snapshots.job is not None:
                     progress(snapshots.job.phase.value, snapshots.job.done_bytes, snapshots.job.total_bytes)

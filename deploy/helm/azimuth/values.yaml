@@ -75,7 +75,7 @@ persistence:
   # Default: the cluster's default class. It must have volumeBindingMode: WaitForFirstConsumer.
   storageClass: ""
 
-# Of each node. The memory limit determines `maxmemory`: 2Gi hold 597 MB of data (docs/operate/memory.md).
+# Of each node. The memory limit determines `maxmemory`: 2Gi hold 1,194 MB of data (docs/operate/memory.md).
 resources:
   requests:
     cpu: "1"

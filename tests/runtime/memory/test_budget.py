@@ -8,6 +8,7 @@ import pytest
 from azimuth.cluster.node.shard_memory import ShardMemory
 from azimuth.cluster.runtime.memory.limits import MemoryPool, exhausted_pool, memory_pools
 from azimuth.cluster.runtime.memory.node import COMMAND_BYTES, MB, NODE_PROCESS_BYTES, memory_budget
+from azimuth.cluster.runtime.memory.pressure import Pressure, PressureMonitor
 from tests.support.topologies import make_topology
 
 GB = 1 << 30
@@ -71,15 +72,35 @@ def test_missing_unlimited_or_malformed_files_leave_only_the_host(tmp_path: Path
 
 @pytest.mark.parametrize(("shards", "replicas"), [(1, 0), (1, 2), (3, 1), (3, 2), (5, 4)])
 @pytest.mark.parametrize("cgroup_gb", [None, 8])
-def test_all_nodes_of_a_host_fit_while_full_and_making_snapshots(shards, replicas, cgroup_gb) -> None:
+def test_all_nodes_of_a_host_fit_while_full(shards, replicas, cgroup_gb) -> None:
     nodes = make_topology(shards, replicas).nodes
     pools = [HOST] if cgroup_gb is None else [HOST, MemoryPool("/", cgroup_gb * GB, 0)]
-    data = sum(
-        memory_budget(node, nodes, pools, None).maxmemory * (1 if node.journal_only else 2) for node in nodes
-    )
+    budgets = [memory_budget(node, nodes, pools, None) for node in nodes if not node.journal_only]
+    data = sum(budget.maxmemory for budget in budgets) * (1 if replicas else 2)
     total = pools[-1].total_bytes
     assert total / 4 < data < total * 0.7
     assert data + min(NODE_PROCESS_BYTES * len(nodes), total / 2) < total
+
+
+@pytest.mark.parametrize(("replicas", "megabytes"), [(0, 4829), (1, 9659), (2, 9659)])
+def test_default_on_a_host_of_its_own_is_halved_only_for_a_shards_only_engine(replicas, megabytes) -> None:
+    nodes = [replace(node, host=node.id) for node in make_topology(1, replicas).nodes]
+    assert memory_budget(nodes[0], nodes, [HOST], None).maxmemory == megabytes * MB
+
+
+def test_journal_only_node_does_not_limit_its_shard() -> None:
+    nodes = make_topology(1, 1).nodes
+    (journal,) = [node for node in nodes if node.journal_only]
+    assert memory_budget(journal, nodes, [MemoryPool("/", 300 * MB, 0)], None).maxmemory > 1000 * GB
+
+
+def test_pressure_counts_only_memory_that_was_lost_since_the_start() -> None:
+    def pressure(before_mb: int, now_mb: int) -> Pressure:
+        monitor = PressureMonitor([HOST, MemoryPool("/", GB, before_mb * MB)])
+        return monitor.measure([HOST, MemoryPool("/", GB, now_mb * MB)])[0]
+
+    assert [pressure(500, now) for now in (300, 150, 90)] == [Pressure.NONE, Pressure.HIGH, Pressure.CRITICAL]
+    assert [pressure(90, now) for now in (85, 55, 40)] == [Pressure.NONE, Pressure.HIGH, Pressure.CRITICAL]
 
 
 def test_only_nodes_on_the_same_host_share_it() -> None:

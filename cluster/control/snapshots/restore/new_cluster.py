@@ -12,8 +12,8 @@ its log (bulk_load.py).
    combined digest of all files must equal that of all their sources. The digests of several sources cannot
    be combined if they have databases other than 0, so checksums and key counts are compared then.
 4. Computing a digest takes longer than everything else. It is skipped if the same engine version already
-   verified these records when the snapshot was taken (shard/snapshot/job.py). Checksums then prove that the
-   records are unchanged, and the engines must find as many keys as the sources declare.
+   verified these records when the snapshot was taken (shard/snapshot/replay_job.py). Checksums then prove
+   that the records are unchanged, and the engines must find as many keys as the sources declare.
 5. Expired keys are included, because the digests would differ otherwise. The primaries delete them.
 """
 

@@ -1,0 +1,133 @@
+"""Tests of snapshots from a fork of the serving engine, on real nodes."""
+
+import subprocess
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.control.local.up import DEFAULT_AZS, down, free_base_port
+from azimuth.cluster.runtime.config import save
+from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
+from tests.support.checked_load import CheckedLoad
+from tests.support.modules import ALL, needs_modules
+from tests.support.programs import azimuth_json
+from tests.support.releases import install_release
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.e2e
+
+
+def write_until_two_more_snapshots(cluster, nodes=NODES):
+    """Write until both snapshots that each of `nodes` keeps are newer than all earlier writes."""
+    for _ in range(2):
+        offset = cluster.admin.statuses([primary := cluster.primary()], 20)[primary].commit_offset
+
+        def is_covered(offset=offset):
+            cluster.write(LOG_BYTES)
+            return all(cluster.counters(node).get("snapshot_offset", 0) > offset for node in nodes)
+
+        wait_until(is_covered, "every node has a newer snapshot")
+
+
+def methods(cluster, node):
+    return {event.get("method") for event in cluster.events(node, "snapshot_made")}
+
+
+def restart_all(cluster):
+    cluster.launcher.kill(cluster.launcher.node_ids())
+    cluster.again()
+    assert all(cluster.events(node, "data_opened")[-1]["snapshot"] > 0 for node in NODES)
+
+
+@pytest.mark.parametrize(
+    "encrypted", [pytest.param(False, marks=pytest.mark.feature("operate/snapshots")), True]
+)
+def test_every_node_forks_under_load_and_restarts_from_its_file(tmp_path, encrypted):
+    key = f"file:{tmp_path / 'master.keys'}" if encrypted else None
+    with SmallLogs(tmp_path / "c", encrypt=key) as cluster:
+        with CheckedLoad.to(cluster.addresses) as load:
+            load.wait_for_progress()
+            write_until_two_more_snapshots(cluster)
+        before = cluster.digest()
+        assert all("fork" in methods(cluster, node) for node in NODES)
+        assert not any(cluster.events(node, "snapshot_quarantined") for node in NODES)
+        restart_all(cluster)
+        assert cluster.digest() == before
+        load.verify()
+
+
+def test_journal_only_node_copies_a_file_from_which_the_shard_can_recover(tmp_path):
+    with SmallLogs(tmp_path / "c", options={"replicas": 1}) as cluster:
+        (journal,) = [node.id for node in cluster.launcher.topology.nodes if node.journal_only]
+        with CheckedLoad.to(cluster.addresses) as load:
+            load.wait_for_progress()
+            write_until_two_more_snapshots(cluster)
+        cluster.write_until_cut()
+        assert cluster.events(journal, "snapshot_received")
+        assert cluster.events(journal, "snapshot_made") == []
+        restart_all(cluster)
+        load.verify()
+
+
+@needs_modules
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_forked_file_has_the_values_of_modules_and_the_search_indexes(tmp_path, encrypted):
+    key = f"file:{tmp_path / 'master.keys'}" if encrypted else None
+    vector = ("VECTOR", "HNSW", 6, "TYPE", "FLOAT32", "DIM", 2, "DISTANCE_METRIC", "L2")
+    with SmallLogs(tmp_path / "c", encrypt=key, plain=True, options={"modules": ALL}) as cluster:
+        with cluster.node_client(cluster.primary()) as client:
+            cluster.try_until_acked(client, "BF.ADD", "filter", "seen")
+            client.execute_command(
+                "FT.CREATE", "i", "ON", "JSON", "SCHEMA", "$.t", "AS", "t", "TAG", "$.v", "AS", "v", *vector
+            )
+            for number in range(50):
+                client.execute_command("JSON.SET", f"doc:{number}", "$", f'{{"t":"a","v":[{number},1]}}')
+        write_until_two_more_snapshots(cluster)
+        assert all("fork" in methods(cluster, node) for node in NODES)
+        assert not any(cluster.events(node, "snapshot_quarantined") for node in NODES)
+        restart_all(cluster)
+        with closing(cluster.raw_client()) as client:
+            assert client.until_answered("filter", "BF.EXISTS", "filter", "seen") == 1
+            assert client.until_answered("doc:7", "JSON.GET", "doc:7", "$.v") == b"[[7,1]]"
+            query = ("@t:{a}=>[KNN 1 @v $q]", "PARAMS", 2, "q", bytes(8), "NOCONTENT", "DIALECT", 2)
+            assert client.until_answered("doc:0", "FT.SEARCH", "i", *query) == [1, b"doc:0"]
+        assert azimuth_json(cluster, "snapshot", "create", "s")["shards_without_digest"] == []
+        assert azimuth_json(cluster, "snapshot", "verify", "s")["shards"][0]["digest_compared"]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(tmp_path, replicas):
+    old = install_release("0.3.0", tmp_path)
+    cluster = SmallLogs(tmp_path / "c")
+    launcher = cluster.launcher
+
+    def run_old(*words):
+        subprocess.run([*old, *map(str, words), "--dir", launcher.directory], check=True)
+
+    with closing(cluster):
+        run_old("up", "--shards", 1, "--replicas", replicas, "--port", free_base_port(1, 2, DEFAULT_AZS))
+        down(launcher)
+        save(replace(launcher.config, snapshots=cluster.settings), launcher.config_path)
+        run_old("up")
+        with CheckedLoad.to(cluster.addresses) as load:
+            for node in NODES[:2]:
+                launcher.stop([node])
+                launcher.start([node])
+                launcher.wait_serving([node])
+                write_until_two_more_snapshots(cluster)
+                assert "fork" in methods(cluster, node)
+            # The last node of the old release falls behind, and must install a forked file.
+            launcher.stop([NODES[2]])
+            write_until_two_more_snapshots(cluster, NODES[:2])
+            cluster.write(4 << 20)
+            write_until_two_more_snapshots(cluster, NODES[:2])
+            run_old("up")
+            wait_until(lambda: bool(cluster.events(NODES[2], "began_anew")), "it installs a snapshot")
+            write_until_two_more_snapshots(cluster)
+            assert methods(cluster, NODES[2]) == {None}, "it still runs the old release"
+            load.wait_for_progress()
+        restart_all(cluster)
+        load.verify()
+        azimuth_json(cluster, "check")

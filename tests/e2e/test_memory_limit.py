@@ -1,0 +1,98 @@
+"""A shard whose nodes each run in a memory cgroup, full to the default `maxmemory` and under load.
+
+AZIMUTH_TEST_CGROUP names a directory of the memory controller, version 1 or 2, in which the test may create
+cgroups.
+"""
+
+import os
+import random
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import redis
+
+from azimuth.cluster.control.local.up import down
+from azimuth.cluster.runtime.config import SnapshotSettings
+from tests.e2e.small_logs import NODES, SmallLogs
+from tests.support.programs import azimuth_json, run_azimuth
+from tests.support.waiting import wait_until
+
+PARENT = os.environ.get("AZIMUTH_TEST_CGROUP", "")
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.nightly,
+    pytest.mark.skipif(not PARENT, reason="needs a writable memory cgroup in AZIMUTH_TEST_CGROUP"),
+]
+LIMIT_BYTES = 768 << 20
+VALUE_BYTES = 4000
+BATCH = 250
+START = """
+import os, pathlib, sys
+pathlib.Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
+from azimuth.cluster.control.local.launcher import Launcher
+Launcher(pathlib.Path(sys.argv[2])).start([sys.argv[3]])
+"""
+
+
+@pytest.fixture
+def cgroups():
+    made = {node: Path(PARENT, f"azimuth-{os.getpid()}-{node}") for node in NODES}
+    for path in made.values():
+        path.mkdir()
+        (limit,) = [*path.glob("memory.max"), *path.glob("memory.limit_in_bytes")]
+        limit.write_text(str(LIMIT_BYTES))
+    yield made
+    for path in made.values():
+        wait_until(lambda path=path: not (path / "cgroup.procs").read_text(), "its processes have ended")
+        path.rmdir()
+
+
+def oom_kills(cgroup):
+    (events,) = [*cgroup.glob("memory.events"), *cgroup.glob("memory.oom_control")]
+    return int(dict(line.split() for line in events.read_text().splitlines())["oom_kill"])
+
+
+def write(client, numbers, value):
+    """Set the keys with these `numbers`. Returns whether the memory was full."""
+    pipe = client.pipeline(transaction=False)
+    for number in numbers:
+        pipe.set(f"key:{number}", value)
+    with suppress(redis.ConnectionError):
+        return any(isinstance(it, redis.OutOfMemoryError) for it in pipe.execute(raise_on_error=False))
+    return False
+
+
+def test_full_shard_under_load_keeps_taking_snapshots_and_no_process_is_killed(cgroups, tmp_path):
+    chance, defaults = random.Random(1), SnapshotSettings()
+    settings = {"log_bytes": defaults.log_bytes, "size_fraction": defaults.size_fraction}
+    with SmallLogs(tmp_path / "c", plain=True, **settings) as cluster:
+        down(cluster.launcher)
+        for node, cgroup in cgroups.items():
+            subprocess.run(
+                [sys.executable, "-c", START, cgroup, cluster.launcher.directory, node], check=True
+            )
+        cluster.launcher.wait_serving()
+        keys = 0
+        with cluster.node_client(cluster.primary()) as client:
+            maxmemory = client.info("memory")["maxmemory"]
+            assert LIMIT_BYTES * 0.4 < maxmemory < LIMIT_BYTES
+            while not write(client, range(keys, keys + BATCH), chance.randbytes(VALUE_BYTES)):
+                keys += BATCH
+            assert keys * VALUE_BYTES > maxmemory * 0.8
+            keys -= 4 * BATCH  # so that overwriting is not refused
+            client.delete(*(f"key:{number}" for number in range(keys, keys + 5 * BATCH)))
+            offset = client.info("replication")["master_repl_offset"]
+            while any(cluster.counters(node).get("snapshot_offset", 0) <= offset for node in NODES):
+                assert client.info("replication")["master_repl_offset"] < offset + 20 * maxmemory
+                for _ in range(20):
+                    write(client, chance.sample(range(keys), BATCH), chance.randbytes(VALUE_BYTES))
+        created = run_azimuth(cluster, "snapshot", "create", "full")
+        assert created.returncode == 0 and "not loaded and have no digest" in created.stderr
+        (verified,) = azimuth_json(cluster, "snapshot", "verify", "full")["shards"]
+        assert (verified["keys"], verified["digest_compared"]) == (keys, False)
+        assert verified["digest"] == cluster.digest()
+        assert [oom_kills(cgroup) for cgroup in cgroups.values()] == [0, 0, 0]
+        assert [cluster.counters(node)["engine_deaths"] for node in NODES] == [0, 0, 0]
