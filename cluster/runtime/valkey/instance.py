@@ -439,6 +439,8 @@ class EngineInstance:
         self._feed = None
         if self.state is State.PROMOTING:
             self.fail("lost its feed while it was being promoted")
+        elif failure := self.process.memory_failure():  # the feed closes before the exit is noticed
+            self.fail(failure)
         elif feed.reported and self.state is State.REPLICA:
             self.log.info("feed_lost")
             self.events.on_feed_lost()
