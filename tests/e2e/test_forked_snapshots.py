@@ -1,18 +1,24 @@
 """Tests of snapshots from a fork of the serving engine, on real nodes."""
 
+import re
+import shlex
 import subprocess
 from contextlib import closing
 from dataclasses import replace
 
+import psutil
 import pytest
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, down, free_base_port
 from azimuth.cluster.runtime.config import save
+from azimuth.cluster.runtime.valkey.binary import find_engine
+from tests.e2e.raw import Connection
+from tests.e2e.sabotage import engine_client
 from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, needs_modules
 from tests.support.programs import azimuth_json
-from tests.support.releases import install_release
+from tests.support.releases import COMMITS, install_release
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -34,10 +40,10 @@ def methods(cluster, node):
     return {event.get("method") for event in cluster.events(node, "snapshot_made")}
 
 
-def restart_all(cluster):
+def restart_all(cluster, with_snapshots=NODES):
     cluster.launcher.kill(cluster.launcher.node_ids())
     cluster.again()
-    assert all(cluster.events(node, "data_opened")[-1]["snapshot"] > 0 for node in NODES)
+    assert all(cluster.events(node, "data_opened")[-1]["snapshot"] > 0 for node in with_snapshots)
 
 
 @pytest.mark.parametrize(
@@ -55,6 +61,64 @@ def test_every_node_forks_under_load_and_restarts_from_its_file(tmp_path, encryp
         restart_all(cluster)
         assert cluster.digest() == before
         load.verify()
+
+
+def test_wait_and_promotion_do_not_wait_for_a_running_fork(tmp_path):
+    def is_forking(node):
+        return bool(psutil.Process(cluster.engine_pid(node)).children())
+
+    def set_delay_per_key(nodes, delay_us):
+        for node in nodes:
+            with engine_client(cluster, node) as engine:
+                engine.config_set("rdb-key-save-delay", delay_us)
+
+    def all_are_forking():
+        cluster.write(LOG_BYTES)
+        return all(map(is_forking, NODES))
+
+    with SmallLogs(tmp_path / "c") as cluster:
+        old = cluster.primary()
+        replicas = [node for node in NODES if node != old]
+        set_delay_per_key(NODES, 600_000_000)
+        wait_until(all_are_forking, "every engine has a child")
+        with closing(Connection(cluster.address(old))) as writer:
+            assert writer.call("SET", "during", "the fork") == b"OK"
+            assert writer.call("WAIT", 2, 0) == 2
+        for node in replicas:
+            with closing(Connection(cluster.address(node))) as reader:
+                assert reader.call("READONLY") == b"OK"
+                assert reader.call("GET", "during") == b"the fork"
+        assert all(map(is_forking, NODES))
+
+        set_delay_per_key(NODES, 0)  # running children keep the delay
+        cluster.launcher.kill([old])
+        new = cluster.primary(but=old)
+        assert cluster.events(new, "snapshot_interrupted")
+        write_until_two_more_snapshots(cluster, [new])
+        assert methods(cluster, new) == {"fork"}
+        restart_all(cluster, [new])
+        with closing(cluster.raw_client()) as client:
+            assert client.until_answered("during", "GET", "during") == b"the fork"
+        cluster.assert_replicas_agree()
+
+
+def test_user_snapshot_is_forked_when_the_second_engine_runs_out_of_memory(tmp_path):
+    engine = tmp_path / "valkey-server"
+    engine.write_text(
+        "#!/bin/sh\n"
+        'case "$*" in *snapshot-engine*) ulimit -d 131072;; esac\n'
+        f'exec {shlex.quote(str(find_engine(None)))} "$@"\n'
+    )
+    engine.chmod(0o755)
+    with SmallLogs(tmp_path / "c", plain=True, options={"engine": str(engine)}) as cluster:
+        with cluster.node_client(cluster.primary()) as client:
+            for number in range(8):
+                cluster.try_until_acked(client, "SETRANGE", f"large:{number}", 16 << 20, "x")
+        assert azimuth_json(cluster, "snapshot", "create", "s")["shards_without_digest"] == ["0001"]
+        (failure,) = [event for node in NODES for event in cluster.events(node, "snapshot_failed")]
+        assert "ran out of memory" in failure["reason"]
+        (shard,) = azimuth_json(cluster, "snapshot", "verify", "s")["shards"]
+        assert shard["keys"] == 8 and not shard["digest_compared"]
 
 
 def test_journal_only_node_copies_a_file_from_which_the_shard_can_recover(tmp_path):
@@ -131,3 +195,33 @@ def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(t
         restart_all(cluster)
         load.verify()
         azimuth_json(cluster, "check")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("release", COMMITS)
+def test_snapshots_and_logs_of_an_earlier_release_open_and_are_replaced_by_forks(tmp_path, release):
+    old = install_release(release, tmp_path)
+    cluster = SmallLogs(tmp_path / "c")
+    launcher = cluster.launcher
+
+    def run_old(*words):
+        subprocess.run([*old, *map(str, words), "--dir", launcher.directory], check=True)
+
+    with closing(cluster):
+        run_old("up", "--shards", 1, "--port", free_base_port(1, 2, DEFAULT_AZS))
+        run_old("down")
+        settings = launcher.config_path.read_text()
+        launcher.config_path.write_text(re.sub(r"(?m)^log_bytes = \d+", f"log_bytes = {LOG_BYTES}", settings))
+        run_old("up")
+        cluster.write(LOG_BYTES, tag="in-snapshot")
+        cluster.write_until_cut()
+        cluster.write(LOG_BYTES, tag="in-log")
+        before = cluster.digest()
+        assert all(methods(cluster, node) == {None} for node in NODES)
+        restart_all(cluster)
+        assert cluster.digest() == before
+        write_until_two_more_snapshots(cluster)
+        assert all("fork" in methods(cluster, node) for node in NODES)
+        before = cluster.digest()
+        restart_all(cluster)
+        assert cluster.digest() == before

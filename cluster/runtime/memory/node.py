@@ -23,9 +23,7 @@ from azimuth.cluster.types import NodeId, ShardId
 MB: Final = 1 << 20
 HOST_FRACTION: Final = 0.9  # the rest is for the operating system
 NODE_PROCESS_BYTES: Final = 256 * MB  # reserved for each node's own process, up to half of the pool
-DATA_FRACTION: Final = (
-    2 / 3
-)  # of an engine's memory; the rest is for the allocator, buffers and copy-on-write
+DATA_FRACTION: Final = 2 / 3  # of an engine's memory; the rest is for allocator, buffers and copy-on-write
 COMMAND_BYTES: Final = 96 * MB  # for the largest value that one command can create, and for buffers
 CEILING_FRACTION: Final = 0.9  # a replica may need a little more than its primary for the same command
 MAXMEMORY_BYTES_MIN: Final = 16 * MB  # the replication backlog alone counts with 10 MB

@@ -1,0 +1,76 @@
+"""Test that the consistency check keeps a leader from copying the snapshot of a replica that differs."""
+
+import asyncio
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from azimuth.cluster.runtime.consistency import checker as checker_module
+from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker, PassResult, to_messages
+from azimuth.cluster.runtime.consistency.compare import Mismatch
+from azimuth.cluster.types import NullLog
+from tests.runtime.consistency.two_engines import TwoEngines
+from tests.support.stock_engine import stock_engine, valkey_binary
+
+
+class TwoMembers(TwoEngines):
+    """`ShardMembers` over two idle engines."""
+
+    def __init__(self, ours, theirs):
+        super().__init__(ours, theirs)
+        self.replicas, self.skipped = ["replica"], {}
+
+    async def read_where_known(self, commands):
+        return await self.read_all(0, commands)
+
+    async def close(self):
+        pass
+
+
+@pytest.fixture
+def members(monkeypatch):
+    options = (valkey_binary(), "--enable-debug-command", "yes")
+    with (
+        stock_engine(*options) as one,
+        stock_engine(*options) as other,
+        one.connect() as ours,
+        other.connect() as theirs,
+    ):
+        members = TwoMembers(ours, theirs)
+        monkeypatch.setattr(checker_module, "connect", nullcontext)
+        monkeypatch.setattr(checker_module, "ShardMembers", lambda *args, **kwargs: members)
+        yield members
+
+
+@pytest.fixture
+def node():
+    return SimpleNamespace(
+        shard=SimpleNamespace(nodes=()),
+        clients=SimpleNamespace(table=None, cluster_enabled=True),
+        snapshot_copies=SimpleNamespace(diverged=frozenset()),
+    )
+
+
+@pytest.fixture
+def checker(node):
+    return ConsistencyChecker(node, None, None, NullLog(), logs_keys=True)
+
+
+def test_replica_counts_as_diverged_until_its_last_mismatch_is_repaired(members, node, checker):
+    def diverged_after(ours, theirs):
+        members.fill(ours, theirs)
+        asyncio.run(checker.run_now(PassResult()))
+        return node.snapshot_copies.diverged
+
+    assert diverged_after("MSET a 1 b 1", "MSET a 1 b 1") == set()
+    assert diverged_after("", "MSET a 2 b 2") == {"replica"}
+    assert diverged_after("", "SET a 1") == {"replica"}
+    assert diverged_after("", "SET b 1") == set()
+
+
+def test_next_leader_learns_the_diverged_replicas_from_the_primary(node, checker):
+    checker.adopt(to_messages([Mismatch(0, b"a", "primary", ("replica",), "value")]))
+    assert node.snapshot_copies.diverged == {"replica"}
+    checker.adopt([])
+    assert node.snapshot_copies.diverged == set()
