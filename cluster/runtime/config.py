@@ -191,7 +191,7 @@ class SnapshotSettings:
             check=between(0, SIZE_FRACTION_MAX),
             writes_default=True,
         ),
-    ] = 0.5
+    ] = 1.0
     age_s: Annotated[
         int,
         Option(

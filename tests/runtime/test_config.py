@@ -198,12 +198,12 @@ MISTAKES = [
         "30: snapshots.log_bytes: must be between 65536 and 1099511627776",
     ),
     (
-        "size_fraction = 0.5",
+        "size_fraction = 1.0",
         "size_fraction = -0.5",
         "31: snapshots.size_fraction: must be between 0 and 10.0",
     ),
-    ("size_fraction = 0.5", "size_fraction = nan", "31: snapshots.size_fraction: must be between 0 and 10.0"),
-    ("size_fraction = 0.5", "size_fraction = true", "31: size_fraction: must be a number, not true"),
+    ("size_fraction = 1.0", "size_fraction = nan", "31: snapshots.size_fraction: must be between 0 and 10.0"),
+    ("size_fraction = 1.0", "size_fraction = true", "31: size_fraction: must be a number, not true"),
     ("age_s = 3600", "age_s = 0", "32: snapshots.age_s: must be positive"),
     ("rate_mb_s = 200", "rate_mb_s = 0", "33: snapshots.rate_mb_s: must be positive"),
     ("[limits]", "[engine]\npath = 3\n[limits]", "21: path: must be a string, not 3"),
@@ -344,9 +344,9 @@ def test_paths_expand_the_home_directory(tmp_path: Path, monkeypatch: pytest.Mon
 
 def test_integer_is_accepted_for_a_float_setting(tmp_path: Path) -> None:
     save(usual(), tmp_path / "c.toml")
-    text = (tmp_path / "c.toml").read_text().replace("size_fraction = 0.5", "size_fraction = 1")
+    text = (tmp_path / "c.toml").read_text().replace("size_fraction = 1.0", "size_fraction = 2")
     (tmp_path / "c.toml").write_text(text)
-    assert load(tmp_path / "c.toml").snapshots.size_fraction == 1
+    assert load(tmp_path / "c.toml").snapshots.size_fraction == 2
 
 
 def test_users_are_required_only_beyond_loopback() -> None:

@@ -1,6 +1,6 @@
 """Manages a node's snapshots: scheduling, retention, log compaction and transfer to peers. Pure.
 
-1. A snapshot is due when replaying the log after the last one would take longer than loading that snapshot,
+1. A snapshot is due when the log after the last one has grown in proportion to the size of that snapshot,
    or when the last one is old and data has changed (`SnapshotPolicy`). Members are staggered, because they
    may share a host. While the node's engine is loading, the log may grow twice as long first, if disk space
    allows. A node forks its engine (fork_job.py), and a journal-only node copies the leader's file. If that
@@ -80,8 +80,8 @@ class SnapshotPolicy:
     """The thresholds and limits for snapshots. The simulator uses tiny values."""
 
     log_bytes: int = 64 << 20  # a snapshot is due after at least this much new log
-    # And this fraction of the last snapshot's size; replay is about half as fast as a load
-    size_fraction: float = 0.5
+    # And this fraction of the last snapshot's size. At 1, snapshots write at most as much as the log.
+    size_fraction: float = 1.0
     age_us: int = 3_600_000_000  # or after this much time, if data has changed
     retry_us: int = 30_000_000  # delay after a failure
     # Retry even if none is due, because the node reports the failure until one succeeds

@@ -247,6 +247,7 @@ class SimProcess:
         config = self.sim.config
         policy = SnapshotPolicy(
             log_bytes=config.snapshot_bytes,
+            size_fraction=0.5,
             age_us=1_000_000,
             retry_us=300_000,
             chunk_bytes=config.chunk_bytes,
