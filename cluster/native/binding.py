@@ -128,6 +128,10 @@ class Front(HandoffLog, LaneCalls, TableCalls):
 
     @locked
     def set_policy(self, policy: Policy) -> None:
+        """Set the policy. Holding commands also empties the reply cache, because the node holds them while
+        it changes permissions."""
+        if policy.holds_commands:
+            self._forget_replies()
         mark = b"%d" % policy.cursor_mark if policy.cursor_mark else b""
         self._front.policy = {**policy._asdict(), "cursor_mark": mark}
 
@@ -149,6 +153,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         disconnected instead of getting an error."""
         with as_lost(lost) as errors:
             lib.front_close_lanes(self._front, errors)
+        self._forget_replies()  # the next engine may reject a user's rules
         self._on_lanes_closed()
         return [number for number, client in self._clients.items() if client.must_close]
 
@@ -341,6 +346,15 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             self._on_lanes_closed()
         lib.transaction_clear(client)
         return state
+
+    def take_name_commands(self, number: int) -> list[list[bytes]]:
+        """Remove and return the client's CLIENT SETNAME and SETINFO commands that C has answered."""
+        commands = self._clients[number].name_commands
+        return self._take_commands(commands) if commands.end else []  # checked without the lock
+
+    @locked
+    def _take_commands(self, commands: Pointer) -> list[list[bytes]]:
+        return parse_all(take(commands))
 
     @locked
     def take_handoff_reason(self, number: int) -> str:

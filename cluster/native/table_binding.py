@@ -1,20 +1,26 @@
-"""Python methods that fill the C extension's tables of commands (commands.h) and scripts (scripts.h)."""
+"""Python methods that fill the C extension's tables of commands (commands.h), scripts (scripts.h) and replies
+(reply_cache.h)."""
 
-from azimuth.cluster.front.engine.native_core import NativeCommand, NativeScript
+from collections import Counter
+from collections.abc import Mapping
+
+from azimuth.cluster.front.engine.native_core import CachedReply, Kind, NativeCommand, NativeScript
 from azimuth.cluster.native._native import ffi, lib
-from azimuth.cluster.native.calls import Guarded, as_slice, clear, locked
+from azimuth.cluster.native.calls import Guarded, Pointer, as_slice, clear, locked
 
 SCRIPT_BYTES_MAX = 16 << 20  # of all scripts in the table
 
 
 class TableCalls(Guarded):
-    """The methods that fill both tables. C points into the records that this object keeps."""
+    """The methods that fill these tables. C points into the records that this object keeps."""
 
     def __init__(self) -> None:
         super().__init__()
         self._commands: dict[str, NativeCommand] = {}
         self._scripts: list[NativeScript] = []
         self._script_bytes = 0
+        self._replies: dict[CachedReply, Pointer] = {}  # each with its bucket
+        self._cached_calls = Counter[str]()
 
     @locked
     def learn(self, command: NativeCommand) -> bool:
@@ -79,3 +85,44 @@ class TableCalls(Guarded):
         if self._scripts:
             clear(ffi.addressof(self._front, "scripts"))
             self._scripts, self._script_bytes = [], 0
+
+    def cache_reply(self, cached: CachedReply) -> None:
+        """Add a reply to the cache, unless it is there or its command is too long. A full cache is
+        emptied."""
+        if len(cached.command) <= lib.CACHED_COMMAND_BYTES_MAX and cached not in self._replies:
+            self._add_reply(cached)
+
+    @locked
+    def _add_reply(self, cached: CachedReply) -> None:
+        name, table = cached.name.encode(), ffi.addressof(self._front, "table")
+        if cached.name not in self._commands:  # CLIENT LIST shows a subcommand as the client's last command
+            self.learn(NativeCommand(cached.name, -1, kind=Kind.PYTHON, key_specs=()))
+        spec = table.places + lib.table_place(table, name, len(name))
+        if len(self._replies) >= lib.CACHED_REPLIES_MAX // 2:
+            self._forget_replies()
+        texts = {field: as_slice(getattr(cached, field)) for field in ("greeting", "command", "reply")}
+        cache = ffi.addressof(self._front, "cache")
+        place = lib.reply_cache_place(cache, texts["greeting"], texts["command"])
+        if spec.name_size and not place.spec:
+            place[0] = {"spec": spec, "sets_name": cached.sets_name, **texts}
+            self._replies[cached] = place
+
+    def _forget_replies(self) -> None:
+        """Empty the reply cache, but keep its counts of calls. The caller must hold the lock."""
+        if self._replies:
+            self._collect_calls()
+            clear(ffi.addressof(self._front, "cache"))
+            self._replies = {}
+
+    def _collect_calls(self) -> None:
+        for cached, place in self._replies.items():
+            if calls := place.calls:
+                self._cached_calls[cached.name] += calls
+                place.calls = 0
+
+    @locked
+    def take_cached_calls(self) -> Mapping[str, int]:
+        """Return how often C has answered each command from the cache since the last call."""
+        self._collect_calls()
+        calls, self._cached_calls = self._cached_calls, Counter[str]()
+        return calls

@@ -6,9 +6,24 @@ GUARANTEES = "tests/native/test_guarantees.py::"
 LANES = "tests/native/test_lanes.py::"
 TRANSLATION = "tests/native/test_translation.py"
 SAME_SESSIONS = "tests/native/test_same_sessions.py::test_sessions_get_the_same_replies[primary-0]"
+CACHE = "tests/native/test_reply_cache.py::"
 FUZZED = "tests/native/test_random_events.py"
 
 MUTANTS = (
+    Mutant(
+        why="a cached reply overtakes its client's earlier replies",
+        file="cluster/native/c/reply_cache.c",
+        old="if (client->inflight == 0) {",
+        new="if (true) {",
+        test=CACHE + "test_cached_reply_waits_for_the_commit_of_an_earlier_write",
+    ),
+    Mutant(
+        why="a cached reply outlives the user's permission",
+        file="cluster/native/binding.py",
+        old="if policy.holds_commands:",
+        new="if False:",
+        test=CACHE + "test_ping_needs_the_users_current_permission",
+    ),
     Mutant(
         why="a reply is released before it is committed",
         file="cluster/native/c/gate.c",

@@ -48,6 +48,9 @@ INVALID = (
     "MULTI 1",
 )
 CONTROL = ("PING", "ECHO K", "UNWATCH", "CLIENT GETNAME", "CLIENT SETNAME name", "CLIENT REPLY SKIP")
+# What client libraries send by themselves. The native path repeats Python's replies to most of these.
+HANDSHAKE = ("PING", "PING", "ping N", "PING N N", "SELECT 0", "CLIENT SETNAME N", "CLIENT GETNAME")
+HANDSHAKE += ("CLIENT SETINFO LIB-NAME N", "CLIENT SETINFO other N", "CLIENT SETNAME K")
 STATE = ("HELLO 3", "HELLO 2", "SELECT 0", "SELECT 1", "SELECT 99", "RESET", "CLIENT CAPA indoubt")
 RAW = (b"PING\r\n", b"*0\r\n", b"\r\n", b"multi\r\n", b"exec\r\n")
 BROKEN = (b"*2\r\n$3\r\nGET\r\n$x\r\n", b"*1\r\n$4\r\nPINGPING\r\n", b"*-5x\r\n")
@@ -187,6 +190,9 @@ class ClientStream:
     def control(self) -> bytes:
         return self.rng.choice(RAW) if self.rng.random() < 0.3 else self.command(self.rng.choice(CONTROL))
 
+    def handshake(self) -> bytes:
+        return self.command(self.rng.choice(HANDSHAKE))
+
     def change_state(self) -> bytes:
         if self.users and self.rng.random() < 0.5:
             return self.login(self.rng.choice((READER, WRITER, WRITER, "nobody")))
@@ -195,7 +201,8 @@ class ClientStream:
 
     def transaction(self) -> bytes:
         kinds = [self.read] * 12 + [self.write] * 16 + [self.script, self.block] * 3
-        kinds += [self.invalid, self.control, self.change_state, lambda: self.command("WATCH K")]
+        kinds += [self.invalid, self.control, self.handshake, self.change_state]
+        kinds += [lambda: self.command("WATCH K")]
         queued = b"".join(self.rng.choice(kinds)() for _ in range(self.rng.choice((0, 1, 2, 3, 8))))
         return self.command("MULTI") + queued + self.command(self.rng.choice(["EXEC"] * 8 + ["DISCARD"]))
 
@@ -205,6 +212,7 @@ class ClientStream:
     def watched_transaction(self) -> bytes:
         """Return WATCH and a transaction, with commands in between that may change a watched key."""
         kinds = [self.read, self.write] * 4 + [self.script, self.block, self.control, self.change_state]
+        kinds += [self.handshake]
         between = b"".join(self.rng.choice(kinds)() for _ in range(self.rng.randint(0, 3)))
         return (
             self.command(self.rng.choice(("WATCH K", "WATCH K L Q", "WATCH Q", "WATCH X")))
@@ -229,7 +237,7 @@ class ClientStream:
 
 
 ON_PRIMARY = {"read": 8, "write": 8, "script": 4, "transaction": 4, "watched_transaction": 4, "block": 2}
-ON_PRIMARY |= {"invalid": 0.4, "control": 0.4, "change_state": 0.8, "subscription": 0.3}
+ON_PRIMARY |= {"invalid": 0.4, "control": 0.4, "change_state": 0.8, "subscription": 0.3, "handshake": 4}
 ON_REPLICA = {
     "read": 20,
     "script": 2,
@@ -238,4 +246,4 @@ ON_REPLICA = {
     "transaction": 0.5,
     "watched_transaction": 0.5,
 }
-ON_REPLICA |= {"invalid": 0.3, "control": 0.3, "change_state": 0.3, "subscription": 0.5}
+ON_REPLICA |= {"invalid": 0.3, "control": 0.3, "change_state": 0.3, "subscription": 0.5, "handshake": 4}

@@ -23,6 +23,7 @@ needs_native = pytest.mark.skipif(native.core is None, reason="the native path i
         ([["SET k v", "GET k"]], {}),
         ([["PING"], ["CLUSTER MYID"], ["FLUSHALL"]], {"control": 3}),
         ([["PING", "GET k", "GET k"], ["GET k"]], {"control": 1, "pipeline": 2}),
+        ([["PING"], ["PING", "GET k", "PING"], ["PING"]], {"control": 1}),
         ([["MSET a 1 b 2"]], {"redirect": 1}),
         ([["GET"], ["NO SUCH"]], {"command": 2}),
         ([["SET k " + "v" * 70_000]], {"size": 1}),

@@ -19,7 +19,7 @@ pass unchanged.
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
@@ -94,14 +94,23 @@ class Answered:
     """The statistics, for INFO commandstats and LATENCY HISTOGRAM, of commands that never reach the engine.
     The node answers or rejects these commands itself."""
 
-    def __init__(self) -> None:
-        self.reset()
-
-    def reset(self) -> None:
+    def __init__(self, take_cached_calls: Callable[[], Mapping[str, int]] = dict) -> None:
+        """Start without calls. `take_cached_calls` returns how often the native path has answered each
+        command from its reply cache since the last call."""
+        self._take_cached_calls = take_cached_calls
         self._calls = defaultdict[str, Counter[int]](Counter)  # by µs, rounded up to a power of two
         self._took_us = Counter[str]()
         self.failed = Counter[str]()
         self.rejected = Counter[str]()
+
+    def reset(self) -> None:
+        self._take_cached_calls()
+        for counts in (self._calls, self._took_us, self.failed, self.rejected):
+            counts.clear()
+
+    def _add_cached_calls(self) -> None:
+        for name, calls in self._take_cached_calls().items():
+            self._calls[name][1] += calls  # each takes less than a microsecond
 
     def add(self, name: str, took_us: int) -> None:
         self._calls[name][1 << max(took_us - 1, 0).bit_length()] += 1
@@ -110,6 +119,7 @@ class Answered:
     def added_to(self, engines: bytes) -> bytes:
         """Add the node's own command counts to the engine's INFO commandstats lines (`engines`), and return
         the merged lines."""
+        self._add_cached_calls()
         lines = dict(line.removeprefix("cmdstat_").split(":") for line in engines.decode().splitlines())
         for name in {*self._calls, *self.rejected}:
             theirs = Counter(
@@ -128,6 +138,7 @@ class Answered:
         """Return the LATENCY HISTOGRAM entries for the commands that the node has answered without the
         engine. Each entry is an encoded name and histogram. `asked` selects commands by name; if it is empty,
         all are included."""
+        self._add_cached_calls()
         wanted, found = {word.decode("utf-8", "replace").lower() for word in asked}, []
         for name, calls in sorted(self._calls.items()):
             if not wanted or wanted & {name, name.partition("|")[0]}:

@@ -4,10 +4,15 @@ If the native path has a thread, that thread owns the socket, and the session re
 needs Python. Otherwise the session receives all input, and this module passes it on.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from azimuth.cluster.front.engine.native_core import ClientMemory, ClientProfile, ClientStatus
+from azimuth.cluster.front.engine.native_core import CachedReply, ClientMemory, ClientProfile, ClientStatus
 from azimuth.cluster.front.engine.native_path import NativeClient, NativePath
+
+NAME_COMMANDS: Final = frozenset({"client|setinfo", "client|setname"})
+# C may repeat the reply to these. It depends only on the arguments and the user, and a repetition changes
+# nothing but the client's names: SELECT is cached for the database that it has selected.
+CACHED_COMMANDS: Final = NAME_COMMANDS | {"ping", "select"}
 
 
 class Usage(NamedTuple):
@@ -77,6 +82,18 @@ class NativeLink:
         """Pass the user's current permission for transactions to the native path."""
         if self._native_path is not None and self.client_id:
             self.set_profile(self._profile)
+
+    def cache_reply(self, name: str, greeting: bytes, command: bytes, reply: bytes) -> None:
+        """Let C give `reply` to all clients with this `greeting` that send the same `command`."""
+        if self._native_path is not None and self._native_path.serves:
+            cached = CachedReply(name, greeting, command, reply, sets_name=name in NAME_COMMANDS)
+            self._native_path.core.cache_reply(cached)
+
+    def take_name_commands(self) -> list[list[bytes]]:
+        """Remove and return the CLIENT SETNAME and SETINFO commands that C has answered, oldest first."""
+        if self._native_path is None or not self.client_id:
+            return []
+        return self._native_path.core.take_name_commands(self.client_id)
 
     def begin_unblock(self) -> int:
         """Record that the node is about to interrupt the client's blocking command in C. Returns the client

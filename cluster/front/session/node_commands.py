@@ -16,6 +16,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.lane_selector import LaneSelector
+from azimuth.cluster.front.session.native_link import CACHED_COMMANDS, NAME_COMMANDS
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
 from azimuth.cluster.front.session.sender import Sender
@@ -39,8 +40,10 @@ class NodeCommands:
         subscriber: Subscriber,
         state_change: StateChange,
         answer: Callable[[CommandSpec, list[bytes]], bytes],
+        cache_reply: Callable[[str, bytes, bytes], None],
     ) -> None:
-        """Create the handler. `answer(spec, args)` computes a command's reply, or raises ReplyError."""
+        """Create the handler. `answer(spec, args)` computes a command's reply, or raises ReplyError.
+        `cache_reply(name, command, reply)` lets the native path repeat a reply."""
         self._client = client
         self._host = host
         self._pipeline = pipeline
@@ -50,6 +53,7 @@ class NodeCommands:
         self._subscriber = subscriber
         self._state_change = state_change
         self._answer = answer
+        self._cache_reply = cache_reply
         self._closes_after_reply = False
 
     def authorize(self, command: Command, spec: CommandSpec) -> bool:
@@ -87,8 +91,11 @@ class NodeCommands:
             return
         pipeline.end_wait()
         self._tracking.consume_caching(spec.name)
-        pipeline.replies.add_reply(self.reply_to(command, spec))
-        if spec.full_name in ("client|setinfo", "client|setname"):
+        reply = self.reply_to(command, spec)
+        if spec.full_name in CACHED_COMMANDS and reply[:1] != b"-" and not self._subscriber.is_restricted:
+            self._cache_reply(spec.full_name, command.raw, reply)
+        pipeline.replies.add_reply(reply)
+        if spec.full_name in NAME_COMMANDS:
             self._sender.copy_to_leader(command)
         if spec.name == "quit" or self._closes_after_reply:
             pipeline.close_when_drained()

@@ -82,8 +82,8 @@ class Session:
         self.user = host.users.first_user()  # "" until the client has logged in
         self.credentials: tuple[bytes, bytes] | None = None  # for logging in at the leader
         self.login_ends_us = 0  # when a token login expires; 0: never
-        self.name = b""  # CLIENT SETNAME
-        self.library: dict[bytes, bytes] = {}  # CLIENT SETINFO
+        self._name = b""
+        self._library: dict[bytes, bytes] = {}
         self.protocol = 2
         self.database = 0
         self.readonly = False
@@ -122,6 +122,7 @@ class Session:
             subscriber=self.subscriber,
             state_change=self._state_change,
             answer=partial(host.answer, self),
+            cache_reply=self._cache_reply,
         )
         self.transactions = TransactionCommands(
             self,
@@ -150,6 +151,36 @@ class Session:
         )
 
     # -- state that depends on several parts ---------------------------------------------------------------
+
+    @property
+    def name(self) -> bytes:
+        """The name from CLIENT SETNAME."""
+        self._apply_name_commands()
+        return self._name
+
+    @name.setter
+    def name(self, name: bytes) -> None:
+        self._apply_name_commands()
+        self._name = name
+
+    @property
+    def library(self) -> dict[bytes, bytes]:
+        """The fields from CLIENT SETINFO."""
+        self._apply_name_commands()
+        return self._library
+
+    @library.setter
+    def library(self, library: dict[bytes, bytes]) -> None:
+        self._apply_name_commands()
+        self._library = library
+
+    def _apply_name_commands(self) -> None:
+        """Apply the CLIENT SETNAME and SETINFO commands that the native path has answered from its cache."""
+        for _, subcommand, *args in self.native.take_name_commands():
+            if subcommand.lower() == b"setname":
+                self._name = args[0]
+            else:
+                self._library[args[0].lower()] = args[1]
 
     @property
     def can_use_native_path(self) -> bool:
@@ -327,13 +358,19 @@ class Session:
         idle dedicated lane to the local engine, because the native path opens its own."""
         if self.lanes.is_at_primary:
             self.lanes.close_dedicated()
-        commands = greeting(self.protocol, self._host.users.engine_user(self.user), self.database)
         leader, lane = self.leader, self.lanes.dedicated if self.lanes.is_at_leader else None
         forwards = leader is not None and leader.reached and lane is not None and not lane.busy
         is_restricted = self.subscriber.is_restricted
         self.native.set_profile(
-            ClientProfile(commands, self.readonly, self.accepts_indoubt, is_restricted, forwards)
+            ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
         )
+
+    @property
+    def _greeting(self) -> bytes:
+        return greeting(self.protocol, self._host.users.engine_user(self.user), self.database)
+
+    def _cache_reply(self, name: str, command: bytes, reply: bytes) -> None:
+        self.native.cache_reply(name, self._greeting, command, reply)
 
     def return_to_native_path(self) -> None:
         """Switch to the native path now if that is possible, instead of at the client's next input."""

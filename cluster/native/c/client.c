@@ -47,6 +47,7 @@ void client_answer(Front *front, Client *client, const char *data, size_t size) 
     INVARIANT(client->inflight > 0, "each command gets one reply");
     client_send(front, client, data, size);
     client->answered++;
+    send_cached_replies(front, client);
     if (--client->inflight > 0)
         return;
     buffer_take(&client->input, client->blocking.size);
@@ -65,6 +66,8 @@ void client_close(Front *front, Client *client) {
     buffer_free(&client->input);
     buffer_free(&client->out);
     buffer_free(&client->greeting);
+    buffer_free(&client->cached_replies);
+    buffer_free(&client->name_commands);
     buffer_free(&client->transaction.commands);
     buffer_free(&client->watch.commands);
 }

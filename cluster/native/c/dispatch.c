@@ -112,7 +112,8 @@ static bool take_command(Front *front, Client *client) {
         if (must_wait(client, &request))
             return false;
         reason = dispatch(front, client, &request);
-    }
+    } else if (reason == REASON_COMMAND && maybe_answer_from_cache(front, client, &request))
+        reason = REASON_NONE;
     if (reason != REASON_NONE) {
         client_hand_off(front, client, reason);
         return false;

@@ -103,6 +103,9 @@ typedef struct {
     Transaction transaction;
     Watch watch;
     Blocking blocking;
+    /* See reply_cache.c: */
+    Buffer cached_replies; /* those that wait for the replies to commands in flight */
+    Buffer name_commands;  /* CLIENT SETNAME and SETINFO that are answered, until Python applies them */
     /* See client_memory.c: */
     size_t reply_bytes;    /* of large replies that are still in a lane */
     size_t reported_bytes; /* the client's memory as Python last learnt it */

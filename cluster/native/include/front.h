@@ -11,6 +11,7 @@
    5. gate.c releases the reply once nothing that it shows can be lost, and delivery.c gives it to the client.
 
    On a follower of a plain cluster, forward.c replaces steps 3 to 5. pubsub.c delivers messages (forward.h).
+   reply_cache.c answers commands such as PING without the engine.
 
    The Python path is the specification: cluster/front/session/, cluster/front/engine/lane.py and
    cluster/shard/gate.py explain the rules. */
@@ -18,6 +19,7 @@
 #pragma once
 
 #include "lane.h"
+#include "reply_cache.h"
 #include "scripts.h"
 #include "uncommitted.h"
 #include "upstream.h"
@@ -33,7 +35,7 @@ enum {
 /* The node's state that C must follow. Python sets it; see `Policy` in native_core.py. */
 typedef struct {
     bool holds_commands, holds_scripts, holds_publishers, may_be_busy, has_memory_limit, checks_slots, has_other_shards;
-    bool holds_writes, has_clients;
+    bool holds_writes, has_clients, is_unavailable;
     int64_t slow_us;
     char cursor_mark[CURSOR_MARK_DIGITS + 1];
 } Policy;
@@ -54,6 +56,7 @@ typedef struct {
 typedef struct {
     CommandTable table;
     ScriptTable scripts;
+    ReplyCache cache;
     Policy policy;
     Route route;
     uint8_t served[SLOT_BITMAP_BYTES], owned[SLOT_BITMAP_BYTES]; /* a slot that is being migrated is only owned */
@@ -142,6 +145,12 @@ HandoffReason classify_request(Front *front, const Client *client, Request *requ
 /* -- route.c -- */
 /* Return why this node cannot run the request in C now, or REASON_NONE. */
 HandoffReason route_request(const Front *front, const Client *client, const Request *request);
+
+/* -- reply_cache.c -- */
+/* Answer a command that only Python implements, if its reply is cached. Returns whether it did, and then sets the
+   request's `spec`. */
+bool maybe_answer_from_cache(Front *front, Client *client, Request *request);
+void send_cached_replies(Front *front, Client *client); /* sends those that no longer wait for an earlier reply */
 
 /* -- translation.c -- */
 HandoffReason check_translation(Front *front, Request *request); /* also looks up the request's script */

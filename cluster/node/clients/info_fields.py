@@ -48,7 +48,7 @@ class Facts:
     ) -> None:
         self.totals = Totals()
         self.errors = Counter[str]()  # the front's error replies, by prefix
-        self.answered = Answered()
+        self.answered = Answered(self._take_cached_calls)
         self.fallbacks = Fallbacks()
         self._process_facts = process_facts
         self._sessions = sessions
@@ -77,6 +77,10 @@ class Facts:
     def _native_commands(self) -> int:
         native_path = self._lanes.native_path
         return 0 if native_path is None else native_path.core.counters()[0]
+
+    def _take_cached_calls(self) -> Mapping[str, int]:
+        native_path = self._lanes.native_path
+        return {} if native_path is None else native_path.core.take_cached_calls()
 
     def place(self) -> dict[str, object]:
         """Return the INFO fields that never change."""

@@ -779,6 +779,7 @@ class Clients(Part):
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
             holds_publishers=self.cross_shard.publications.is_full,
             may_be_busy=self.may_be_busy,
+            is_unavailable=self._availability.is_unavailable(),
             has_memory_limit=self._memory_check() is not None,
             checks_slots=self.cluster_enabled,
             has_other_shards=len(context.topology.shards) > 1,
