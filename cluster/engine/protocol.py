@@ -54,6 +54,19 @@ class Lane(Protocol):
 
 
 @runtime_checkable
+class DetachableLane(Lane, Protocol):
+    """A connection whose socket can be given to another reader."""
+
+    @property
+    def is_connected(self) -> bool: ...
+
+    def detach(self) -> int:
+        """Stop using the connection without closing it, and return a descriptor that the caller owns. Returns
+        -1, and closes the connection, if no descriptor is free. No callback is called afterwards."""
+        ...
+
+
+@runtime_checkable
 class PausableLane(Lane, Protocol):
     """A connection whose reader can apply backpressure."""
 

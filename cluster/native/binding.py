@@ -113,7 +113,9 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._end_handoff()
         begin_encryption(self._disk.encryptor, b"")
         free(self._thread.noted, self._front.with_events, self._uncommitted.unread, self._disk.batch)
-        free(self._front.strays.keys, self._front.flushes.callers, self._front.grown)
+        free(
+            self._front.strays.keys, self._front.flushes.callers, self._front.grown, self._front.settings_lost
+        )
         for descriptor in self._descriptors:
             lib.close(descriptor)
 
@@ -330,22 +332,61 @@ class Front(HandoffLog, LaneCalls, TableCalls):
 
     @locked
     def take_state(self, number: int) -> ClientState | None:
-        """Remove and return the open transaction and the watched keys of a client that was handed off.
-        Returns None if it has neither."""
+        """Remove and return the open transaction, the watched keys and the lane with the settings of a client
+        that was handed off. Returns None if it has none of these.
+
+        If the lane cannot be passed on, the client is reported by `take_settings_lost`.
+        """
         client = self._clients[number]
         transaction, lane = client.transaction, client.dedicated
-        if not (transaction.is_open or lib.is_watching(client)):
+        if not (transaction.is_open or lib.is_watching(client) or client.has_settings):
             return None
         queued = parse_all(contents(transaction.commands)) if transaction.is_open else None
-        state = ClientState(queued, _watched_keys(client), client.watch.is_lost, 0, -1, 0)
-        if state.watched and lane:
-            if lib.lane_is_idle(lane) and lane.state == lib.LANE_READY and not lane.has_failed:
-                socket = lib.thread_detach_lane(self._thread, lane)
-                state = state._replace(lane=lane.id, socket=socket, engine_client=lane.engine_client)
+        state = ClientState(queued, _watched_keys(client), client.watch.is_lost)
+        if lane and (state.watched or lane.has_settings):
+            is_usable = lane.state == lib.LANE_READY and not (lane.has_failed or size_of(lane.out))
+            if is_usable and (lane.has_settings or lib.lane_is_idle(lane)):
+                state, client.has_settings = self._detach_lane(lane, state), False
             lib.lane_close(self._front, lane, ffi.NULL)
             self._on_lanes_closed()
         lib.transaction_clear(client)
+        client.has_settings = False
         return state
+
+    def _detach_lane(self, lane: Pointer, state: ClientState) -> ClientState:
+        """Give up the connection of a lane that has no client commands in flight, and add it to `state`."""
+        pushes = ffi.new("Buffer *")
+        lib.lane_take_pushes(lane, lane.replies.answered, pushes)
+        unread = take(pushes[0]) + contents(lane.received)[lane.scanned - lane.received_before :]
+        lib.buffer_free(pushes)
+        return state._replace(
+            lane=lane.id,
+            socket=lib.thread_detach_lane(self._thread, lane),
+            engine_client=lane.engine_client,
+            unanswered=lane.replies.sent - lane.replies.answered,
+            unread=unread,
+        )
+
+    @locked
+    def adopt_lane(self, number: int, socket: int, engine_client: int) -> int:
+        """Make an idle connection with the client's settings its dedicated lane, and return the lane's id.
+        With the data thread, C takes ownership of `socket`. The client's profile must be up to date."""
+        lane = lib.lane_with_settings(self._front, self._clients[number])
+        lane.engine_client = engine_client
+        self._on_lanes_closed()
+        self.attach(lane.id, socket)
+        return int(lane.id)
+
+    def take_settings_lost(self) -> list[int]:
+        """Remove and return the clients whose lane from `adopt_lane` was closed."""
+        return self._take_settings_lost() if size_of(self._front.settings_lost) else []  # without the lock
+
+    @locked
+    def _take_settings_lost(self) -> list[int]:
+        ids, clients = ffi.addressof(self._front, "settings_lost"), []
+        while client := lib.client_next(self._front, ids):
+            clients.append(client.id)
+        return clients
 
     def take_name_commands(self, number: int) -> list[list[bytes]]:
         """Remove and return the client's CLIENT SETNAME and SETINFO commands that C has answered."""

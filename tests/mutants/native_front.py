@@ -7,9 +7,31 @@ LANES = "tests/native/test_lanes.py::"
 TRANSLATION = "tests/native/test_translation.py"
 SAME_SESSIONS = "tests/native/test_same_sessions.py::test_sessions_get_the_same_replies[primary-0]"
 CACHE = "tests/native/test_reply_cache.py::"
+TRACKING = "tests/native/test_tracking.py::"
 FUZZED = "tests/native/test_random_events.py"
 
 MUTANTS = (
+    Mutant(
+        why="an invalidation is sent before its change is committed",
+        file="cluster/native/c/gate.c",
+        old="if (!may_release(front, reply, leased))",
+        new="if (false)",
+        test=TRACKING + "test_invalidation_for_an_idle_client_waits_for_the_commit",
+    ),
+    Mutant(
+        why="an invalidation overtakes the value that it invalidates",
+        file="cluster/native/c/pushes.c",
+        old="{.next_reply = lane->replies.answered}",
+        new="{.next_reply = 0}",
+        test=TRACKING + "test_invalidations_and_replies_keep_the_engines_order_however_they_are_split",
+    ),
+    Mutant(
+        why="an idle lane with tracked keys is closed",
+        file="cluster/native/c/lane.c",
+        old=" || lane->has_settings : ",
+        new=" : ",
+        test=TRACKING + "test_lane_stays_open_while_its_client_is_idle",
+    ),
     Mutant(
         why="a cached reply overtakes its client's earlier replies",
         file="cluster/native/c/reply_cache.c",
@@ -188,8 +210,8 @@ MUTANTS = (
     Mutant(
         why="EXEC ignores a lost WATCH",
         file="cluster/native/c/dispatch.c",
-        old="if (client->watch.is_lost)",
-        new="if (false)",
+        old="client->watch.is_lost || ",
+        new="",
         test=GUARANTEES + "test_migration_of_a_slot_ends_what_clients_have_begun_on_it",
     ),
     Mutant(
@@ -358,8 +380,8 @@ MUTANTS = (
     Mutant(
         why="an idle lane is closed although it holds a WATCH",
         file="cluster/native/c/lane.c",
-        old="lane->owner != NULL ? is_watching(lane->owner) :",
-        new="lane->is_dedicated ? false :",
+        old="? is_watching(lane->owner) || ",
+        new="? ",
         test=LANES + "test_idle_lanes_are_closed_unless_they_hold_a_watch_or_a_command",
     ),
 )

@@ -52,6 +52,10 @@ CONTROL = ("PING", "ECHO K", "UNWATCH", "CLIENT GETNAME", "CLIENT SETNAME name",
 HANDSHAKE = ("PING", "PING", "ping N", "PING N N", "SELECT 0", "CLIENT SETNAME N", "CLIENT GETNAME")
 HANDSHAKE += ("CLIENT SETINFO LIB-NAME N", "CLIENT SETINFO other N", "CLIENT SETNAME K")
 STATE = ("HELLO 3", "HELLO 2", "SELECT 0", "SELECT 1", "SELECT 99", "RESET", "CLIENT CAPA indoubt")
+# Only a real engine has these. A client changes only its own keys, so with NOLOOP it gets no invalidations,
+# whose place among the node's own replies would depend on timing.
+SETTINGS = ("CLIENT TRACKING ON NOLOOP",) * 3 + ("CLIENT TRACKING OFF", "CLIENT TRACKINGINFO")
+SETTINGS += ("CLIENT NO-TOUCH ON", "CLIENT NO-TOUCH OFF")
 RAW = (b"PING\r\n", b"*0\r\n", b"\r\n", b"multi\r\n", b"exec\r\n")
 BROKEN = (b"*2\r\n$3\r\nGET\r\n$x\r\n", b"*1\r\n$4\r\nPINGPING\r\n", b"*-5x\r\n")
 
@@ -193,6 +197,9 @@ class ClientStream:
     def handshake(self) -> bytes:
         return self.command(self.rng.choice(HANDSHAKE))
 
+    def change_setting(self) -> bytes:
+        return self.command(self.rng.choice(SETTINGS)) if self.real_engine else b""
+
     def change_state(self) -> bytes:
         if self.users and self.rng.random() < 0.5:
             return self.login(self.rng.choice((READER, WRITER, WRITER, "nobody")))
@@ -238,6 +245,7 @@ class ClientStream:
 
 ON_PRIMARY = {"read": 8, "write": 8, "script": 4, "transaction": 4, "watched_transaction": 4, "block": 2}
 ON_PRIMARY |= {"invalid": 0.4, "control": 0.4, "change_state": 0.8, "subscription": 0.3, "handshake": 4}
+ON_PRIMARY |= {"change_setting": 0.5}
 ON_REPLICA = {
     "read": 20,
     "script": 2,

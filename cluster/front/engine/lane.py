@@ -20,7 +20,7 @@ from collections.abc import Callable
 from itertools import takewhile
 from typing import Final, Protocol
 
-from azimuth.cluster.engine.protocol import OpensLanes, PausableLane
+from azimuth.cluster.engine.protocol import DetachableLane, OpensLanes, PausableLane
 from azimuth.cluster.front.engine.client_errors import ErrorOwner
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, LargeReplies
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
@@ -457,6 +457,26 @@ class ClientLane:
         self._early = None
         self._out.clear()
         self._lane.close()
+
+    @property
+    def can_detach(self) -> bool:
+        """Whether the connection can move to the native path: it is idle, also in the middle of no reply."""
+        if self.closed or self.asking or not self.is_idle or self._unread or self._splitter.buffered:
+            return False
+        return isinstance(self._lane, DetachableLane) and self._lane.is_connected
+
+    def detach(self) -> int:
+        """Close this lane but not its connection, and return the connection's descriptor or -1."""
+        assert isinstance(self._lane, DetachableLane), "`can_detach` was checked"
+        self.closed = True
+        return self._lane.detach()
+
+    def resume(self, unanswered: int, unread: bytes) -> None:
+        """Continue a connection that the native path has used. The replies to `unanswered` commands are
+        discarded. `unread` is what the native path has received and not handled."""
+        self._pending.extend([_SKIP] * unanswered)
+        if unread:
+            self.on_data(unread)
 
     def on_data(self, data: bytes) -> None:
         """Process bytes from the engine, which may end anywhere inside a reply. A small piece is parsed at

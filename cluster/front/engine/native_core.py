@@ -134,9 +134,11 @@ class ClientState(NamedTuple):
     queued: list[list[bytes]] | None  # the commands since MULTI; None outside a transaction
     watched: frozenset[bytes]
     watch_lost: bool
-    lane: int  # the lane on which the keys are watched, which C has given up; 0 if there is none
-    socket: int  # its socket, which the caller now owns; -1 without the data thread
-    engine_client: int
+    lane: int = 0  # the lane with the watched keys or the settings, which C has given up; 0 if there is none
+    socket: int = -1  # its socket, which the caller now owns; -1 without the data thread
+    engine_client: int = 0
+    unanswered: int = 0  # ROLE commands on that lane
+    unread: bytes = b""  # its push messages that were not sent to the client, and an incomplete reply
 
 
 class LostReplies(NamedTuple):
@@ -230,6 +232,8 @@ class Core(LogCore, Protocol):
     # Lanes:
     def take_wanted_lanes(self) -> list[WantedLane]: ...
     def attach(self, lane: int, socket: int = -1, /) -> None: ...
+    def adopt_lane(self, client: int, socket: int, engine_client: int, /) -> int: ...
+    def take_settings_lost(self) -> list[int]: ...
     def take_failed_lanes(self) -> list[int]: ...
     def lose_lane(self, lane: int, lost: LostReplies, /) -> list[int]: ...
     def close_idle_lanes(self, *, at_once: bool) -> None: ...

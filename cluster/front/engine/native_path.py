@@ -78,7 +78,12 @@ class NativePathHost(Protocol):
         ...
 
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
-        """Give `session` its client's state from C. `connection` holds the WATCH, if there is one."""
+        """Give `session` its client's state from C. `connection` holds the WATCH or the settings, if there
+        are any."""
+        ...
+
+    def on_settings_lost(self, session: object) -> None:
+        """Handle the loss of the lane with CLIENT TRACKING or NO-TOUCH that `session` has passed to C."""
         ...
 
 
@@ -207,9 +212,14 @@ class NativePath:
 
     def _on_replies_lost(self, must_close: list[int]) -> None:
         self._write_output()
+        self._report_lost_settings()
         for client in must_close:
             self._disconnect(client)
         self.wake()
+
+    def _report_lost_settings(self) -> None:
+        for client in self.core.take_settings_lost():
+            self._host.on_settings_lost(self._session_of(client))
 
     def _disconnect(self, client: int) -> None:
         if client in self._native_clients:
@@ -387,6 +397,17 @@ class NativePath:
         assert self._engine is not None, "lanes are created only while serving"
         self._connections.connect(lane, self._engine)
 
+    @property
+    def adopts_lanes(self) -> bool:
+        """Whether C can take over a client's dedicated lane to the primary's engine."""
+        return self.has_thread and self.serves and self.route is NativeRoute.PRIMARY
+
+    def adopt_lane(self, client: int, socket: int, engine_client: int) -> None:
+        """Give C the socket of the lane with a client's settings. A `socket` of -1 counts as a lost lane."""
+        lane = self.core.adopt_lane(client, socket, engine_client)
+        if socket < 0:
+            self.core.fail_lane(lane)
+
     def _close_lanes(self) -> None:
         """Close the connections of the lanes that C has closed. That must not wait for the next turn: the
         engine could pop an element for a blocked client that has gone."""
@@ -398,9 +419,11 @@ class NativePath:
     # -- output -------------------------------------------------------------------------------------------
 
     def restore(self, client: int) -> None:
-        """Move the open transaction and watched keys of a client that C has handed off to its session."""
+        """Move the open transaction, watched keys and dedicated lane of a client that C has handed off to its
+        session."""
         state = self.core.take_state(client)
         if state is not None:
+            self._report_lost_settings()
             connection = self._detach(state) if state.lane else None
             self._host.restore_client(self._session_of(client), state, connection)
 

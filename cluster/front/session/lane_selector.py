@@ -21,6 +21,9 @@ from azimuth.cluster.front.session.watch import Watch
 from azimuth.cluster.types import Slot
 
 CONNECT_US: Final = 5_000_000  # the timeout of a connection to the leader of a plain cluster
+# A client with settings stays in Python for this many commands, because moving its lane costs as much as
+# several commands.
+COMMANDS_BETWEEN_MOVES: Final = 100
 
 
 class LaneSelector:
@@ -50,6 +53,8 @@ class LaneSelector:
         self._route: Route | None = None  # the destination of the dedicated lane
         self._opened_us = 0
         self._lacks_settings = False  # the engine rejected a setting on the dedicated lane
+        self._is_in_native_path = False  # the lane with the settings has moved there
+        self._next_move = 0  # the number of parsed commands from which it may move again
 
     # -- state -------------------------------------------------------------------------------------------
 
@@ -162,6 +167,29 @@ class LaneSelector:
         self.close_dedicated()
         self.dedicated = open_lane(self.on_dedicated_lost, self._client)
         self._route, self._opened_us = Route.PRIMARY, self._host.now_us()
+        self._is_in_native_path = False
+
+    @property
+    def can_detach(self) -> bool:
+        """Whether the dedicated lane, with its settings, can move to the native path now."""
+        if self.dedicated is None or not self.is_at_primary or self._lacks_settings:
+            return False
+        if self._pipeline.commands.parsed < self._next_move:
+            return False
+        return not self._tracking.caching and self._tracking.relay is None and self.dedicated.can_detach
+
+    def detach(self) -> tuple[int, int]:
+        """Give up the dedicated lane for the native path. Returns its descriptor and its ID in the engine."""
+        lane, self.dedicated, self._route = self.dedicated, None, None
+        assert lane is not None, "`can_detach` was checked"
+        self._is_in_native_path = True
+        self._next_move = self._pipeline.commands.parsed + COMMANDS_BETWEEN_MOVES
+        return lane.detach(), lane.client_id
+
+    def on_lost_in_native_path(self) -> None:
+        """Handle the loss of the lane that `detach` has given up."""
+        self._is_in_native_path = False
+        self._tracking.on_lane_closed()
 
     def maybe_queue_for_lane(self, command: Command, route: Route) -> bool:
         """Hold a blocking command if no lane may be opened for it yet, for example because too many are being
@@ -239,7 +267,8 @@ class LaneSelector:
     def renew_tracking(self) -> None:
         """Reopen the lost lane of a client that uses CLIENT TRACKING … BCAST, so that its invalidations
         resume. Other clients get a new lane with their next command, but this one may never send another."""
-        if self.dedicated is not None or self._client.closed or not self._tracking.gets_broadcasts:
+        has_lane = self.dedicated is not None or self._is_in_native_path
+        if has_lane or self._client.closed or not self._tracking.gets_broadcasts:
             return
         with suppress(ReplyError):
             route = self._host.route(None, write=False, readonly=self._client.readonly)

@@ -49,6 +49,15 @@ class NativeLink:
         return native_path is not None and native_path.serves and bool(self.client_id) and not self.is_active
 
     @property
+    def adopts_lanes(self) -> bool:
+        """Whether the native path can take over the client's dedicated lane."""
+        return self._native_path is not None and self._native_path.adopts_lanes
+
+    def adopt_lane(self, socket: int, engine_client: int) -> None:
+        assert self._native_path is not None
+        self._native_path.adopt_lane(self.client_id, socket, engine_client)
+
+    @property
     def has_unread_input(self) -> bool:
         """Whether the thread has received input from the client that is not processed yet."""
         native_path = self._native_path

@@ -188,11 +188,12 @@ class Session:
         and no special session state such as an open transaction."""
         return (
             not (self.replies or self.pipeline.stall or self.input.buffered)
-            and not (self.transactions.is_in_progress or self.watch.fails_exec or self.lanes.has_settings)
+            and not (self.transactions.is_in_progress or self.watch.fails_exec)
             and not (self.replies.mode.is_off or self.replies.mode.skips_next)
             and not (self.output.is_backpressured or self.input.has_ended or self.closed)
             and self.user != ""
             and not self._state_change.failed
+            and (not self.lanes.has_settings or (self.native.adopts_lanes and self.lanes.can_detach))
         )
 
     @property
@@ -354,9 +355,12 @@ class Session:
         return self.native.client_id
 
     def prepare_native_path(self) -> None:
-        """Pass the client's settings to the native path, before the client switches to it. Also closes the
-        idle dedicated lane to the local engine, because the native path opens its own."""
-        if self.lanes.is_at_primary:
+        """Pass the client's settings to the native path, before the client switches to it.
+
+        A dedicated lane with CLIENT TRACKING or NO-TOUCH moves too, so the caller must then switch the client
+        at once. Any other lane to the local engine is closed, because the native path opens its own.
+        """
+        if self.lanes.is_at_primary and not self.lanes.has_settings:
             self.lanes.close_dedicated()
         leader, lane = self.leader, self.lanes.dedicated if self.lanes.is_at_leader else None
         forwards = leader is not None and leader.reached and lane is not None and not lane.busy
@@ -364,6 +368,8 @@ class Session:
         self.native.set_profile(
             ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
         )
+        if self.lanes.has_settings:
+            self.native.adopt_lane(*self.lanes.detach())
 
     @property
     def _greeting(self) -> bytes:
@@ -374,7 +380,7 @@ class Session:
 
     def return_to_native_path(self) -> None:
         """Switch to the native path now if that is possible, instead of at the client's next input."""
-        if self.native.can_take_back and self.can_use_native_path:
+        if self.native.can_take_back and not self.lanes.has_settings and self.can_use_native_path:
             self.prepare_native_path()
             self.native.take_back()
 
@@ -390,7 +396,7 @@ class Session:
         """Take over a client's transaction from the native path, before its remaining input arrives.
 
         `queued` holds the commands since MULTI, or is None outside a transaction. `open_lane(on_lost,
-        pushes_to)` wraps the engine connection on which the keys `watched` are watched, if there is one.
+        pushes_to)` wraps the engine connection with the keys `watched` or the client's settings, if any.
         """
         if open_lane is not None:
             self.lanes.adopt(open_lane)

@@ -95,10 +95,14 @@ Lane *front_flush(Front *front, int64_t now_us) {
     return NULL;
 }
 
-void front_ask_role(Front *front) {
-    Lane *lane = front->route == ROUTE_PRIMARY ? shared_lane(front, (Slice){"", 0}) : NULL;
-    if (lane != NULL && lane_is_idle(lane))
+void lane_ask_role(Front *front, Lane *lane) {
+    if (lane_is_idle(lane))
         add_role(front, lane);
+}
+
+void front_ask_role(Front *front) {
+    if (front->route == ROUTE_PRIMARY)
+        lane_ask_role(front, shared_lane(front, (Slice){"", 0}));
 }
 
 void front_retry_role(Front *front) {

@@ -96,6 +96,7 @@ static void shrink_wire(const Wire *wire) {
 static void shrink_lane(Lane *lane) {
     shrink(&lane->out);
     shrink(&lane->received);
+    shrink(&lane->pushes);
     shrink(&lane->gathered.commands);
     shrink(&lane->replies.queue);
     if (lane->replies.left == lane->replies.queued) /* the last batch is needed only for its replies */

@@ -84,8 +84,10 @@ static HandoffReason submit_command(Front *front, Client *client, const Request 
 static HandoffReason dispatch(Front *front, Client *client, const Request *request) {
     buffer_clear(&front->translated.commands);
     buffer_clear(&front->translated.digests);
-    if (client->watch.is_lost)
+    if (client->watch.is_lost || (client->has_settings && client->dedicated == NULL))
         return REASON_WATCH_LOST;
+    if (client->has_settings && request->blocks && !client->transaction.is_open)
+        return REASON_COMMAND; /* push messages would wait behind it for ROLE */
     if (front->route == ROUTE_LEADER)
         return forward_dispatch(front, client, request);
     if (client->transaction.is_open || request->spec->kind != KIND_DATA)

@@ -28,6 +28,11 @@ static void release_in_order(Front *front, Lane *lane, bool leased, int64_t now_
     while (replies->left < replies->stamped) {
         Reply *reply = reply_at(lane, replies->left);
         bool is_removed = false;
+        if (lane_has_pushes_before(lane, replies->left)) {
+            if (!may_release(front, reply, leased))
+                return;
+            lane_release_pushes(front, lane);
+        }
         /* Effects are checked only while their script is pending, so a script stays queued even without a client. */
         if (reply->is_done && reply->runs_script && lane->is_gated && reply->offset > front->uncommitted.committed)
             return;
@@ -81,7 +86,8 @@ void front_release(Front *front, int64_t now_us) {
         if (lane == NULL)
             continue;
         release_in_order(front, lane, leased, now_us);
-        release_reads(front, lane, leased);
+        if (buffer_size(&lane->pushes) == 0) /* a reply must not overtake an invalidation */
+            release_reads(front, lane, leased);
         lane_count_bytes(front, lane);
         lane->is_at_gate = false;
         if (lane->replies.left < lane->replies.stamped)

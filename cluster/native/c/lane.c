@@ -56,8 +56,8 @@ static int count_commands(Slice commands) {
     return total;
 }
 
-/* Create a lane, and ask Python for its connection. `owner` is NULL for a shared lane. */
-static Lane *open_lane(Front *front, Slice greeting, Client *owner) {
+/* Create a lane without a connection. `owner` is NULL for a shared lane. */
+static Lane *create_lane(Front *front, Slice greeting, Client *owner) {
     Lane *lane = allocate_zeroed(sizeof *lane);
     add_to_table(front, lane);
     lane->wire.socket = -1;
@@ -65,6 +65,12 @@ static Lane *open_lane(Front *front, Slice greeting, Client *owner) {
     lane->is_dedicated = owner != NULL;
     lane->owner = owner;
     append_slice(&lane->greeting, greeting);
+    return lane;
+}
+
+/* Create a lane, and ask Python for its connection. */
+static Lane *open_lane(Front *front, Slice greeting, Client *owner) {
+    Lane *lane = create_lane(front, greeting, owner);
     if (lane->is_dedicated) /* first, because the client's user may lack the permission */
         append_text(&lane->out, "*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n");
     append_slice(&lane->out, greeting);
@@ -91,7 +97,18 @@ Lane *dedicated_lane(Front *front, Client *client) {
     return client->dedicated;
 }
 
+Lane *lane_with_settings(Front *front, Client *client) {
+    INVARIANT(front->route == ROUTE_PRIMARY && client->inflight == 0, "only an idle client of a primary brings a lane");
+    if (client->dedicated != NULL)
+        lane_close(front, client->dedicated, NULL);
+    client->dedicated = create_lane(front, buffer_slice(&client->greeting), client);
+    client->has_settings = client->dedicated->has_settings = true;
+    return client->dedicated;
+}
+
 Lane *usual_lane(Front *front, Client *client) {
+    if (client->has_settings)
+        return client->dedicated;
     if (client->inflight > 0)
         return client->lane;
     Lane *lane = lane_find(front, client->shared_lane);
@@ -141,8 +158,10 @@ static void remove_from_table(Front *front, Lane *lane) {
         }
 }
 
-static void remove_owner(Lane *lane) {
+static void remove_owner(Front *front, Lane *lane) {
     if (lane->owner != NULL) {
+        if (lane->owner->has_settings && !lane->owner->gone)
+            buffer_append(&front->settings_lost, &lane->owner->id, sizeof lane->owner->id);
         lane->owner->watch.is_lost = is_watching(lane->owner);
         lane->owner->dedicated = NULL;
         lane->owner = NULL;
@@ -154,7 +173,7 @@ void lane_close(Front *front, Lane *lane, const LostReplies *lost) {
     lane_lose_replies(front, lane, NULL, lost);
     for (uint64_t number = replies->left; number < replies->queued; number++)
         reply_forget(front, reply_at(lane, number));
-    remove_owner(lane);
+    remove_owner(front, lane);
     front->connecting_count -= lane->state == LANE_GREETING;
     remove_from_table(front, lane);
     lane->state = LANE_CLOSED;
@@ -177,7 +196,7 @@ void lane_abandon(Front *front, Lane *lane, const LostReplies *lost) {
         return;
     }
     lane_lose_replies(front, lane, NULL, lost);
-    remove_owner(lane);
+    remove_owner(front, lane);
 }
 
 Lane *front_next_closed(Front *front) {
@@ -190,7 +209,7 @@ Lane *front_next_closed(Front *front) {
 void lane_free(Lane *lane) {
     Buffer *buffers[] = {&lane->greeting,           &lane->gathered.commands, &lane->gathered.digests,
                          &lane->last_batch.commands, &lane->last_batch.digests, &lane->out,
-                         &lane->received,           &lane->replies.queue};
+                         &lane->received,           &lane->replies.queue,      &lane->pushes};
     for (size_t i = 0; i < sizeof buffers / sizeof *buffers; i++)
         buffer_free(buffers[i]);
     free(lane);
@@ -219,7 +238,7 @@ void front_close_idle_lanes(Front *front, int sweeps_max) {
             continue;
         /* The shared lane without a greeting is the node's own. It is kept to detect the loss of the engine. */
         bool is_nodes_own = !lane->is_dedicated && buffer_size(&lane->greeting) == 0;
-        bool is_needed = lane->owner != NULL ? is_watching(lane->owner) : is_nodes_own;
+        bool is_needed = lane->owner != NULL ? is_watching(lane->owner) || lane->has_settings : is_nodes_own;
         if (!is_needed && ++lane->idle_sweeps > sweeps_max)
             lane_close(front, lane, NULL);
     }

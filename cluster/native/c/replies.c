@@ -135,6 +135,13 @@ void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
     Replies *replies = &lane->replies;
     uint64_t end = lane->received_before + buffer_size(&lane->received);
     while (lane->scanned < end && lane->state != LANE_CLOSED) {
+        if (lane->has_settings && *lane_text(lane, lane->scanned) == '>') {
+            size_t held = lane_hold_pushes(front, lane, (size_t)(end - lane->scanned));
+            if (held == 0)
+                break;
+            end -= held;
+            continue;
+        }
         if (lane->state != LANE_GREETING && replies->answered == replies->sent) {
             lane_fail(front, lane); /* an unexpected reply: the order is lost */
             return;

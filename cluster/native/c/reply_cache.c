@@ -31,6 +31,8 @@ static bool may_use_cache(const Front *front, const Client *client) {
     if (front->route == ROUTE_NONE || front->broken || policy->holds_commands || policy->may_be_busy ||
         policy->is_unavailable)
         return false;
+    if (client->has_settings) /* the reply to PING must follow all earlier invalidations */
+        return false;
     return !client->is_restricted && !client->transaction.is_open && !client->watch.is_lost;
 }
 

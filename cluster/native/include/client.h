@@ -3,7 +3,7 @@
    Only one side, C or Python, owns a client's input at a time. At the first command that C cannot handle, the client
    waits until it has nothing in flight, and is then handed off. Its state moves with it: the commands of an open
    transaction, the watched keys, and the lane on which they are watched. Python returns a client only when it has
-   nothing in flight and no such state. */
+   nothing in flight and no such state. A lane with settings, such as CLIENT TRACKING, moves in both directions. */
 
 #pragma once
 
@@ -34,7 +34,7 @@ typedef enum {
     REASON_SCRIPT,      /* Python has not seen the script yet, or must check what scripts write */
     REASON_EFFECTS,     /* the command's effects may be too large for a log entry */
     REASON_TRANSACTION, /* the command needs Python only because it is inside, or outside, a transaction */
-    REASON_WATCH_LOST,  /* the next EXEC must fail */
+    REASON_WATCH_LOST,  /* the next EXEC must fail, or the lane with the client's settings is lost */
     REASON_BACKLOG,     /* too many commands or replies are buffered */
     REASON_UNBLOCKED,   /* the node interrupted a blocking command, which must run elsewhere */
     REASON_CLOSED,      /* the client has sent EOF */
@@ -95,6 +95,7 @@ typedef struct {
     bool is_restricted; /* a subscriber in RESP2, which may run no data command */
     bool may_not_transact; /* its user lacks MULTI, EXEC or UNWATCH, so Python checks these commands */
     bool forwards;      /* Python has logged in on the upstream to the leader, and awaits no reply there */
+    bool has_settings;  /* CLIENT TRACKING or NO-TOUCH is on, so all commands need the lane that Python has passed */
     Upstream *upstreams[2]; /* by `UpstreamKind`; NULL if there is none */
     /* Lanes have no order between them, so all commands in flight are on one. */
     Lane *lane;           /* valid only while `inflight` > 0 */

@@ -73,6 +73,7 @@ typedef struct {
     /* FIFO queues of ids. An id may belong to a client or lane that was closed meanwhile. */
     Buffer with_events;    /* clients */
     Buffer grown;          /* clients that hold more memory than Python knows */
+    Buffer settings_lost;  /* clients whose lane with settings was closed */
     Buffer wanted, failed; /* lanes that need a connection; dedicated lanes that Python must close */
     Buffer to_flush, at_gate;
     Lane *closed; /* a linked list */
@@ -181,6 +182,8 @@ void lane_enqueue(Buffer *ids, const Lane *lane, bool *is_queued); /* unless `*i
 Lane *shared_lane(Front *front, Slice greeting);
 Lane *dedicated_lane(Front *front, Client *client);
 Lane *usual_lane(Front *front, Client *client); /* the lane of the client's commands in flight, or its shared lane */
+/* Create the dedicated lane for a connection on which Python has sent the client's greeting and settings. */
+Lane *lane_with_settings(Front *front, Client *client);
 bool front_wants_lane(const Front *front);      /* whether Python may take a lane from `wanted` now */
 void lane_connected(Front *front, Lane *lane);
 void lane_greeted(Front *front, Lane *lane);
@@ -206,6 +209,7 @@ void lane_submit(Front *front, Lane *lane, Reply reply, Slice commands, Slice di
 /* Return the next lane that has bytes in `out` to write, or NULL if there is none. */
 Lane *front_flush(Front *front, int64_t now_us);
 void lane_set_working(Front *front, Lane *lane, bool is_working);
+void lane_ask_role(Front *front, Lane *lane); /* queues ROLE if the lane is idle */
 void front_ask_role(Front *front);   /* fetches the engine's offset, unless the node's lane is doing so */
 void front_retry_role(Front *front); /* repeats ROLE on the lanes on which it was refused */
 /* Fail the unsent commands on `lane` with `error`, except those of clients that wait for earlier replies. */
@@ -216,6 +220,14 @@ void front_refuse_gathered(Front *front, Slice error);
 /* -- replies.c -- */
 void lane_on_replies(Front *front, Lane *lane, int64_t now_us); /* processes the bytes appended to `received` */
 void reply_executed(Front *front, Reply *reply); /* records that the log need not wait for this command any longer */
+
+/* -- pushes.c -- */
+/* Move the complete push messages among the `available` bytes at `lane->scanned` to `pushes`. Returns their size. */
+size_t lane_hold_pushes(Front *front, Lane *lane, size_t available);
+bool lane_has_pushes_before(const Lane *lane, uint64_t reply_number);
+/* Remove the messages that precede that reply, and append them to `out` unless it is NULL. */
+void lane_take_pushes(Lane *lane, uint64_t reply_number, Buffer *out);
+void lane_release_pushes(Front *front, Lane *lane); /* sends the client those that precede the oldest reply */
 
 /* -- effects.c -- */
 void front_effects(Front *front, const char *data, size_t size); /* takes the next bytes of the effect stream */

@@ -92,6 +92,7 @@ struct Lane {
     bool is_gated;
     bool is_dedicated;
     Client *owner; /* of a dedicated lane that is neither closed nor abandoned */
+    bool has_settings; /* a dedicated lane from Python with CLIENT TRACKING or NO-TOUCH, which may carry pushes */
     Buffer greeting;
     int greeting_replies;  /* still expected */
     int64_t engine_client; /* a dedicated lane's CLIENT ID in the engine; 0 until it is known */
@@ -114,6 +115,7 @@ struct Lane {
     uint64_t scanned;         /* the position up to which whole replies were found */
     ReplyScan scan;
     Replies replies;
+    Buffer pushes; /* moved out of `received`, and not yet released (pushes.c) */
     size_t counted_gathered, counted_received; /* this lane's share of the front's totals */
     /* Used by the data thread: */
     Wire wire;

@@ -8,6 +8,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
+from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.upstreams import UpstreamKind
@@ -103,14 +104,15 @@ class Lanes:
     def adopt(
         self,
         connection: OpensLanes,
-        engine_client: int,
+        state: ClientState,
         on_lost: Callable[[], None],
         pushes_to: Blocking | None,
     ) -> ClientLane:
         """Continue a dedicated lane of the native path in Python. The connection already has its client's
-        database, user and RESP version, and is known to the engine as `engine_client`."""
+        database, user and RESP version, and `state` describes it."""
         lane = self._open(Route.PRIMARY, 2, None, on_lost, pushes_to, connection, is_new=False)
-        lane.client_id = engine_client
+        lane.client_id = state.engine_client
+        lane.resume(state.unanswered, state.unread)
         return lane
 
     def engine_of(

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects
@@ -59,7 +60,9 @@ class NativeHost:
             else [limit_effects(Command(args, encode_command(args))) for args in queued],
             state.watched,
             watch_lost=state.watch_lost,
-            open_lane=None
-            if connection is None
-            else partial(self._lanes.adopt, connection, state.engine_client),
+            open_lane=None if connection is None else partial(self._lanes.adopt, connection, state),
         )
+
+    def on_settings_lost(self, session: object) -> None:
+        assert isinstance(session, Session)
+        call_for(session, session.lanes.on_lost_in_native_path)

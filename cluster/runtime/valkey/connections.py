@@ -119,6 +119,20 @@ class LaneLink(asyncio.Protocol):
         if transport is not None and not transport.is_closing():
             (transport.resume_reading if is_reading else transport.pause_reading)()
 
+    @property
+    def is_connected(self) -> bool:
+        return self._transport is not None and not self._transport.is_closing()
+
+    def detach(self) -> int:
+        """Stop using the connection, and return a copy of its descriptor, or -1 if none is free."""
+        transport, self._transport, descriptor = self._transport, None, -1
+        assert transport is not None, "`is_connected` was checked"
+        with suppress(OSError):
+            descriptor = os.dup(transport.get_extra_info("socket").fileno())
+        self.close()
+        transport.abort()
+        return descriptor
+
     def close(self) -> None:
         """Close the connection without calling its `on_closed` callback."""
         self._on_closed = None
