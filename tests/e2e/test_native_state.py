@@ -112,7 +112,7 @@ def test_lanes_of_disconnected_clients_are_closed(plain, connect):
     for number in range(60):
         with closing(connect()) as client:
             client.call("WATCH", "k")
-            client.send(*[("BLPOP", "q", 0), ("PING",), ("MULTI",)][number % 3])
+            client.send(*[("BLPOP", "q", 0), ("ECHO", "python"), ("MULTI",)][number % 3])
     wait_until(lambda: len(os.listdir(descriptors)) <= before + 2, "the engine has no more connections")
 
 
