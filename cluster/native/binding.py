@@ -275,8 +275,10 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def close(self, number: int) -> None:
         client, place = self._clients.pop(number), number % (1 << PLACE_BITS)
         self.upstreams.release_client(client)
+        has_lane = bool(client.dedicated)
         lib.client_close(self._front, client)
-        self._on_lanes_closed()
+        if has_lane:
+            self._on_lanes_closed()
         close_wire(client.wire)
         self._client_tls.pop(number, None)
         self._places[place] = ffi.NULL
@@ -477,9 +479,11 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def lose_client(self, number: int, lost: LostReplies) -> None:
         """Fail the client's commands in flight, and close its dedicated lane."""
-        with as_lost(lost) as errors:
-            lib.client_lose_replies(self._front, self._clients[number], errors)
-        self._on_lanes_closed()
+        client = self._clients[number]
+        if client.inflight or client.dedicated:
+            with as_lost(lost) as errors:
+                lib.client_lose_replies(self._front, client, errors)
+            self._on_lanes_closed()
 
     # -- without the data thread, and so without its lock --------------------------------------------------
 

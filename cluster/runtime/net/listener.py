@@ -10,6 +10,7 @@ import errno
 import os
 import socket
 import ssl
+import sys
 from collections import Counter, OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,6 +27,7 @@ LAST_HANDSHAKES_S = 1.0
 HANDSHAKE_GRACE_S = 1.0  # at the connection limit, an older TLS handshake gives way to a new connection
 # Like Valkey's tcp-keepalive of 300: three probes after 300 s of silence.
 KEEPALIVE = {"TCP_KEEPIDLE": 300, "TCP_KEEPINTVL": 100, "TCP_KEEPCNT": 3}
+INHERITS_OPTIONS = sys.platform == "linux"  # an accepted socket has the TCP options of the listening one
 NO_DESCRIPTOR_PAUSE_S = 0.1
 ACCEPTED_A_ROUND = 16  # per turn of the event loop, so that a burst of clients does not delay heartbeats
 
@@ -60,7 +62,7 @@ class Listener:
         adopt: Callable[[socket.socket, str, Tls | None], None] | None = None,
         admits: Callable[[str], bool] = lambda host: True,
     ) -> None:
-        """Start accepting connections on the socket `listening`.
+        """Start accepting connections on the socket `listening`, which `listen` has set up.
 
         * `crowded(host, total, from_host)` returns a reason to refuse a new TLS connection, or "" to accept
           it. `total` counts all TLS handshakes in progress, and `from_host` counts those from `host`.
@@ -142,7 +144,8 @@ class Listener:
             return
         try:
             connection.setblocking(False)
-            prepare(connection)
+            if not INHERITS_OPTIONS:
+                prepare(connection)
         except OSError:  # the client has already gone
             connection.close()
             return
@@ -218,6 +221,8 @@ def listen(bound: socket.socket) -> None:
     """Start listening on `bound`. Raises ConfigError if another process bound the same address concurrently
     and listened first."""
     try:
+        if INHERITS_OPTIONS:
+            prepare(bound)
         bound.listen(BACKLOG)
     except OSError as error:
         host, port = bound.getsockname()[:2]

@@ -38,6 +38,7 @@ DRAIN_INTERVAL_S = 0.1  # doubled after each drain that does not return the clie
 DRAIN_INTERVAL_MAX_S = 10.0
 DRAIN_TIMEOUT_S = 0.25
 DRAIN_POLL_S = 0.001
+LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))
 
 
 class DetachedLane:
@@ -328,8 +329,7 @@ class ThreadClient(SocketTransport):
     def _finish(self, *, at_once: bool) -> None:
         if not self._gone:
             self._waits = False
-            lost = LostReplies(*lost_replies(CONNECTION_CLOSING))
-            self._core.lose_client(self._number, lost)  # it may wait for a reply
+            self._core.lose_client(self._number, LOST_ON_CLOSE)  # it may wait for a reply
             self._core.finish(self._number, at_once)
 
     def pause_reading(self) -> None:

@@ -4,7 +4,7 @@ import asyncio
 import socket
 import ssl
 
-from azimuth.cluster.runtime.net.listener import Listener
+from azimuth.cluster.runtime.net.listener import KEEPALIVE, Listener, bind, listen
 from azimuth.cluster.types import NullLog
 
 
@@ -56,6 +56,21 @@ async def test_client_that_is_not_admitted_is_disconnected_unread() -> None:
         writer.close()
         assert made == []
     finally:
+        listener.close()
+
+
+async def test_accepted_connection_has_nodelay_and_keepalive() -> None:
+    bound, accepted = bind("127.0.0.1", 0), asyncio.Queue()
+    listen(bound)
+    with socket.create_connection(bound.getsockname()):  # before the listener exists
+        adopt = lambda connection, *_: accepted.put_nowait(connection)  # noqa: E731
+        listener = Listener(bound, asyncio.Protocol, lambda *_: "", None, NullLog(), adopt)
+        with await accepted.get() as connection:
+            assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+            assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            for name, value in KEEPALIVE.items():
+                if hasattr(socket, name):
+                    assert connection.getsockopt(socket.IPPROTO_TCP, getattr(socket, name)) == value
         listener.close()
 
 
