@@ -19,6 +19,13 @@ MUTANTS = (
         test=TRACKING + "test_invalidation_for_an_idle_client_waits_for_the_commit",
     ),
     Mutant(
+        why="an invalidation is sent before its commit if the engine refuses ROLE",
+        file="cluster/native/c/replies.c",
+        old="if (!has_offset && lane_has_pushes_before(lane, replies->stamped))",
+        new="if (false)",
+        test=TRACKING + "test_invalidation_waits_for_an_offset_if_a_busy_engine_refuses_role",
+    ),
+    Mutant(
         why="an invalidation overtakes the value that it invalidates",
         file="cluster/native/c/pushes.c",
         old="{.next_reply = lane->replies.answered}",

@@ -9,6 +9,7 @@ from tests.native.scripted_front import OK, QUEUED, ScriptedFront, encode, real_
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
 VALUE = b"$1\r\n>\r\n"
+BUSY = b"-BUSY Valkey is busy running a script.\r\n"
 LOST = LostReplies(b"-INDOUBT\r\n", b"-TRYAGAIN\r\n")
 
 
@@ -39,6 +40,23 @@ def test_invalidation_for_an_idle_client_waits_for_the_commit(table):
     assert front.replies(client) == invalidation(b"a")
     front.commit(60)
     assert front.replies(client) == invalidation(b"b")
+
+
+@pytest.mark.parametrize("command", ["", "GET b"])
+def test_invalidation_waits_for_an_offset_if_a_busy_engine_refuses_role(table, command):
+    front, client, lane = tracking_client(table)
+    refusal = BUSY if command else b""
+    if command:
+        front.send(client, command)
+    front.answer(lane, invalidation(b"a"))
+    front.answer(lane, refusal + BUSY)
+    assert front.replies(client) == b""
+    front.core.retry_role()
+    front.turn()
+    front.answer(lane, role(30))
+    assert front.replies(client) == b""
+    front.commit(30)
+    assert front.replies(client) == invalidation(b"a") + refusal
 
 
 @pytest.mark.parametrize("piece_bytes", [1, 7, 50, 100_000])

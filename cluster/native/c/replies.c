@@ -45,7 +45,7 @@ void reply_executed(Front *front, Reply *reply) {
 }
 
 /* Pass the answered replies to the gate with `offset`. If the engine reported none, stop at the first reply that needs
-   one. */
+   one, or that follows an invalidation. */
 static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_offset, int64_t now_us) {
     Replies *replies = &lane->replies;
     note_if_slow(front, lane, now_us);
@@ -53,6 +53,8 @@ static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_of
     for (; replies->stamped < replies->answered; replies->stamped++) {
         Reply *reply = reply_at(lane, replies->stamped);
         if (!has_offset && !reply->is_done && !shows_nothing(lane, reply))
+            break;
+        if (!has_offset && lane_has_pushes_before(lane, replies->stamped))
             break;
         reply->offset = offset;
         reply->stamp = front->stamps;
