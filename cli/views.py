@@ -37,7 +37,7 @@ def status_view(overview: Mapping[str, Any], console: Console) -> RenderableType
         table = status_table(overview, [name for name in columns if name not in FIRST_TO_GO])
     lines = region_lines(overview)
     if migration := overview.get("replication"):
-        refusal = "" if migration["state"] in ENDED else "writes are refused; "
+        refusal = "" if migration["state"] in ("none", *ENDED) else "writes are refused; "
         lines.append(Text(refusal + summary(migration), style="yellow"))
     return Group(verdict, *lines, table)
 

@@ -1,5 +1,6 @@
 """`azimuth snapshot verify`: prove that a snapshot, or a time of the log archive, can be restored."""
 
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,7 +12,7 @@ from azimuth.cli.output import print_json
 from azimuth.cli.snapshot.master_key import key_providers, suggesting_key_option
 from azimuth.cli.snapshot.stores import bar, open_store, size_text, store_option, vars_of
 from azimuth.cli.snapshot.to_time import check_source, choose_time, cluster_option, describe_choice
-from azimuth.cluster.control.archive.times import EXAMPLE
+from azimuth.cluster.control.archive.times import EXAMPLE, age_text, parse_time
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.snapshots.catalog import load_set
 from azimuth.cluster.control.snapshots.needed_modules import modules_in
@@ -77,6 +78,7 @@ def verify(
         return Replayer(choice, find_engine(engine), files, providers)
 
     fields: dict[str, object]
+    age_s: int | None = None  # of the newest restorable time
     if name is not None:
         with suggesting_key_option("--key"), bar() as report:
             checked = verify_set(source, name, engine, report, providers, modules)
@@ -85,14 +87,19 @@ def verify(
         choice = choose_time(
             source, str(to_time), cluster, Launcher(directory), open_replayer, is_rehearsal=True
         )
+        if parse_time(str(to_time)) is None:  # before the rehearsal, which may take long
+            age_s = max(0, int(time.time() - choice.plan.time_ms / 1000))
         with suggesting_key_option("--key"), bar() as report:
             checked = open_replayer(choice).rehearse(report)
         (what, fields), incomplete = describe_choice(choice), choice.plan.incomplete
+        fields["latest_age_s"] = age_s
     _print_shards(checked, fields, incomplete, as_json=as_json)
     if incomplete:
         raise SnapshotInvalid(f"{what} can be read, but has incomplete data: {incomplete}")
     if not as_json:
         click.echo(f"{what} can be restored" if name is None else f"{what} is whole")
+        if age_s is not None:
+            click.echo(f"that is the newest restorable time, and it is {age_text(age_s)} old")
 
 
 def _print_shards(

@@ -5,6 +5,7 @@ On the wire (`StatusReply` in proto/admin.proto), states are strings, and many v
 lacks some counters; `NodeStatus.from_reply` defines what their absence means.
 """
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, StrEnum
@@ -208,3 +209,9 @@ def _member_or_none(kind: type[_E], value: object) -> _E | None:
         return kind(value)
     except ValueError:
         return None
+
+
+def parse_release(version: str) -> tuple[int, ...]:
+    """Parse "0.2.0.dev0" into (0, 2, 0). Returns () for a node that is too old to report a version."""
+    found = re.match(r"\d+(\.\d+)*", version)
+    return tuple(int(part) for part in found[0].split(".")) if found else ()

@@ -13,7 +13,7 @@ import pytest
 import redis
 
 from azimuth.cluster.control.archive.store import RepositoryStore
-from azimuth.cluster.control.archive.times import time_text
+from azimuth.cluster.control.archive.times import parse_time, time_text
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.control.snapshots.locations import open_repository
@@ -64,7 +64,10 @@ def test_the_end_of_the_archive_is_rehearsed_and_restored_after_the_cluster_is_g
     fill(old)
     azimuth(old.launcher.directory, "down", "--wipe")
     latest = ("--to-time", "latest", "--store", store)
+    before_s = time.time()
     rehearsal = json.loads(azimuth(short_path / "none", "snapshot", "verify", *latest, "--json"))
+    end_s = parse_time(rehearsal["time"]) / 1000
+    assert int(before_s - end_s) <= rehearsal["latest_age_s"] <= time.time() - end_s
     assert (rehearsal["ok"], rehearsal["shards"][0]["keys"]) == (True, 20)
     with restored(short_path / "new", *latest) as (new, result), new.client() as client:
         assert (result["time"], client.dbsize(), client.get("key7")) == (rehearsal["time"], 20, "7")

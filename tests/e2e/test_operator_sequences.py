@@ -7,7 +7,7 @@ knows the data after each write, and the writes that came before it. The seed fi
 import json
 import random
 import shutil
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,8 +15,9 @@ import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from tests.support.killed_restore import kill_restore
 from tests.support.migration import Migration
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth, azimuth_json, refusal, run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.source_servers import source_server, wait_for_replica
 from tests.support.stock_engine import valkey_binary
@@ -181,6 +182,22 @@ class Operator:
         finally:
             cluster.close()
 
+    def kill_and_repeat_a_restore(self):
+        """Kill the restore of a snapshot into a running cluster. Its backups must not pass as complete until
+        the restore is repeated."""
+        name = self.rng.choice(sorted(self.snapshots))
+        restore, step = ("restore", name, "--store", self.store), self.rng.choice(["keys", "files"])
+        with closing(self.make_cluster(plain=True)) as cluster:
+            cluster.wait_caught_up()
+            kill_restore(cluster.launcher.directory, step, *restore)
+            azimuth(cluster, "snapshot", "create", "killed")
+            assert "incomplete data" in refusal(cluster, "snapshot", "verify", "killed")
+            client = Migration(cluster).primary_client()
+            client.flushall()
+            azimuth(cluster, "snapshot", *restore)
+            assert read_data(client) == self.snapshots[name]
+            assert azimuth_json(cluster, "snapshot", "create", "repeated")["incomplete_data"] is None
+
     def check_a_backup(self):
         if len(self.archives) > 1:
             data, message = self.restore("--to-time", "latest")
@@ -222,3 +239,5 @@ def test_every_command_that_succeeds_has_the_data_that_it_claims(seed, make_clus
             if operator.promote():
                 operator.back_up_and_stop()
                 operator.check_a_backup()
+        if operator.snapshots:
+            operator.kill_and_repeat_a_restore()

@@ -47,3 +47,11 @@ def time_text(time_ms: int) -> str:
     """Format Unix milliseconds in ISO 8601 and UTC. The fraction is left out if it is zero."""
     time = _EPOCH + time_ms * _MILLISECOND
     return time.isoformat(timespec="milliseconds" if time_ms % 1000 else "seconds").replace("+00:00", "Z")
+
+
+def age_text(seconds: int) -> str:
+    """Format an age in the largest unit of which it has at least two, rounded down."""
+    for unit, length_s in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
+        if seconds >= 2 * length_s:
+            return f"{seconds // length_s:,} {unit}"
+    return f"{seconds} s"

@@ -14,7 +14,7 @@ The report has the form of `azimuth replication status --json`:
   write. Both are null while they are unknown. At the top level they are those of the slowest shard.
 * `copied`: the fraction of the full copy that is done. `eta_s` estimates the time for the rest.
 * `incomplete_data`: why the cluster lacks a part of the source's data, such as an unfinished copy; or null.
-  It outlasts the migration, until the operator accepts the data.
+  It outlasts the migration, until the operator accepts the data. An unfinished restore sets it too.
 * `caught_up`: whether every write that the source had made when the report was requested is committed here.
 """
 
@@ -36,6 +36,8 @@ ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses 
 ENDED: Final = ("promoted", "cancelled")
 Goals = Mapping[str, ServerInfo]  # the state of each source shard's primary, by its slots
 ESTIMATE_FROM: Final = 0.01  # the copied fraction from which the rest is estimated
+UNFINISHED_RESTORE: Final = "a restore or import has not finished"  # a reason why data are incomplete
+MARK_REMOVAL: Final = "a restore succeeds, or you run `azimuth replication cancel --accept-incomplete`"
 
 
 def goals_of(source: admin_pb2.SourceReply) -> Goals:
@@ -74,7 +76,9 @@ def describe(primaries: Primaries, goals: Goals | None = None, problem: str = ""
     """
     known = [status.replication for status in primaries.values() if status is not None]
     newest = max(
-        known, key=lambda it: (it.state in ACTIVE, it.started_ms), default=admin_pb2.ReplicationStatus()
+        (it for it in known if it.url),  # the record of a restore has no source
+        key=lambda it: (it.state in ACTIVE, it.started_ms),
+        default=admin_pb2.ReplicationStatus(),
     )
     shards = [_describe_shard(shard, status, newest.id, goals) for shard, status in primaries.items()]
     sources = [source for shard in shards for source in shard["sources"]]
@@ -187,6 +191,8 @@ def total(values: Iterable[int | None]) -> int | None:
 def summary(report: Report) -> str:
     """Describe the state of a migration in one line."""
     state, source = report["state"], report["source"]
+    if state == "none" and report["incomplete_data"]:
+        return incomplete_data_notice(report)
     if state == "none":
         return "no migration: `azimuth replication start URL` begins one"
     if state == "copying":
@@ -200,8 +206,6 @@ def summary(report: Report) -> str:
         return f"following {source}: {lag_text(report)}"
     if state in ENDED:
         text = f"{state}: the cluster no longer follows {source}, and takes writes"
-        if source is None:  # the record of a restore
-            text = "no migration is running"
         return f"{text}. {incomplete_data_notice(report)}" if report["incomplete_data"] else text
     reason = f"{report['reason']}. {options_after_stop(report)}" if state == "stopped" else report["reason"]
     if report["incomplete_data"]:
@@ -210,11 +214,9 @@ def summary(report: Report) -> str:
 
 
 def incomplete_data_notice(report: Report) -> str:
-    """Describe the mark of a migration that has ended with incomplete data, and how to remove it."""
-    return (
-        f"The data are incomplete ({report['incomplete_data']}). Snapshots and the archive are marked until "
-        "you run `azimuth replication cancel --accept-incomplete`"
-    )
+    """Describe the mark that a restore or an ended migration has left, and how to remove it."""
+    reason = report["incomplete_data"]
+    return f"The data are incomplete ({reason}). Snapshots and the archive are marked until {MARK_REMOVAL}"
 
 
 def has_complete_copy(report: Report) -> bool:

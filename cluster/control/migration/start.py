@@ -7,10 +7,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
 
-from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.migration import preflight
 from azimuth.cluster.control.migration.report import ACTIVE, Report, describe, incomplete_reason, summary
-from azimuth.cluster.control.migration.target import POLL_S, Target, open_target
+from azimuth.cluster.control.migration.target import POLL_S, Target
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
@@ -208,14 +207,6 @@ def cancel(target: Target, *, discard: bool) -> tuple[Report, bool]:
     if any(status.replication.state in ACTIVE for status in primaries.values()):
         raise AzimuthError("another command has started a migration meanwhile")
     return describe(primaries), bool(running)
-
-
-def mark_incomplete(launcher: Launcher, restore_id: str, reason: str) -> None:
-    """Mark the data of every shard as incomplete. Raises AzimuthError unless all shards confirm that."""
-    request = admin_pb2.ReplicationRequest(action="mark_incomplete", id=restore_id, reason=reason)
-    with open_target(launcher) as target:
-        for shard in launcher.topology.shards:
-            target.change(shard.id, request)
 
 
 def accept_incomplete(target: Target) -> tuple[Report, bool]:

@@ -14,7 +14,6 @@ Supervised nodes are restarted with the operator's own command, in the same orde
 There is no downgrade, because an older version may be unable to read newer logs and snapshots.
 """
 
-import re
 import subprocess
 import time
 from collections.abc import Iterable, Mapping, Sequence
@@ -45,7 +44,7 @@ from azimuth.cluster.control.progress import within
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.node_status import NodeStatus
+from azimuth.cluster.runtime.node_status import NodeStatus, parse_release
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.runtime.valkey.modules import find_modules, locate_modules, versions_of
 from azimuth.cluster.runtime.valkey.trial import try_engine
@@ -232,7 +231,7 @@ def check_no_step_back(answers: Iterable[NodeStatus], version: str, engine: str)
     node's current engine.
     """
     for answer in answers:
-        if _release(answer.version) > _release(version):
+        if parse_release(answer.version) > parse_release(version):
             raise ConfigError(
                 f"{answer.node} runs version {answer.version}, and {version} is installed here: an older "
                 "version may not read its log (restore a snapshot into a new cluster instead)"
@@ -242,9 +241,3 @@ def check_no_step_back(answers: Iterable[NodeStatus], version: str, engine: str)
                 f"{answer.node} runs {answer.engine_version}, and {engine} could not apply what that has "
                 "written (restore a snapshot into a new cluster instead)"
             )
-
-
-def _release(version: str) -> tuple[int, ...]:
-    """Parse "0.2.0.dev0" into (0, 2, 0). Returns () for a node that is too old to report a version."""
-    found = re.match(r"\d+(\.\d+)*", version)
-    return tuple(int(part) for part in found[0].split(".")) if found else ()

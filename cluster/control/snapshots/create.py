@@ -13,8 +13,8 @@ Once today's exists, this cluster's automatic snapshots older than `retention_da
 cluster does this by itself (cluster/runtime/daily_snapshot.py).
 
 A snapshot fails if slots move while it is taken: each shard's manifest lists its slots, and together they
-must cover every slot exactly once. If a shard follows a source and its copy is incomplete, the snapshot is
-marked as incomplete, and no older automatic snapshot is deleted.
+must cover every slot exactly once. If a restore or the copy of a followed source is unfinished at any time
+meanwhile, the snapshot is marked as incomplete, and no older automatic snapshot is deleted.
 
 The next command removes the leftovers of a killed one: its received files, and the files that it stored under
 the same name.
@@ -35,7 +35,7 @@ from typing import Final, Protocol
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.cluster_status import describe_states, primary_of
-from azimuth.cluster.control.migration.report import ACTIVE, incomplete_reason
+from azimuth.cluster.control.migration.report import ACTIVE, UNFINISHED_RESTORE, incomplete_reason
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.snapshots.catalog import (
     Listing,
@@ -86,6 +86,11 @@ class Source(Protocol):
         """A directory with enough free space for the data of one shard."""
         ...
 
+    @property
+    def half_restored(self) -> str:
+        """A warning if the restore that creates the cluster has not finished, otherwise ""."""
+        ...
+
 
 class AsksNodes(Protocol):
     """The methods of `AdminClient` that taking a snapshot needs."""
@@ -115,16 +120,19 @@ def create_set(
         raise ConfigError("an asynchronous cluster has no log, so it cannot make snapshots")
     check_free(store, name)
     attempt = new_attempt()
-    pieces, incomplete = [], []
+    pieces, incomplete = [], [UNFINISHED_RESTORE] if source.half_restored else []
     provider = encryption or config.encryption
     keys, key = make_key(provider) if provider else (None, None)
     with undone_on_error(store, name, attempt):
+        last_import = _last_import_id(config, admin)
         for shard in config.topology.shards:
             with _received(source.directory, config, shard, keys, admin, report) as (snapshot, path, reason):
                 incomplete.append(reason)
                 piece = Piece(f"{attempt}/{shard.id}.rdb", snapshot)
                 put_piece(store, name, piece, path, report)
                 pieces.append(piece)
+        if _last_import_id(config, admin) != last_import and not any(incomplete):
+            incomplete.append("a restore or migration began while the snapshot was taken")
         topology = config.topology
         found = SnapshotSet(
             name,
@@ -144,6 +152,12 @@ def create_set(
                 found = rewrap_set(store, found, current, [provider])
     remove_other_attempts(store, name, attempt)
     return found
+
+
+def _last_import_id(config: ClusterConfig, admin: AsksNodes) -> str:
+    """Return the id of the newest restore or migration, or "". The first shard records it before any shard
+    gets data, and keeps it afterwards."""
+    return _ask_primary(config.topology.shards[0], admin)[1].replication.id
 
 
 def check_whole(found: SnapshotSet) -> None:

@@ -34,6 +34,7 @@ class ConfiguredCluster:
     config: ClusterConfig
     config_path: Path
     directory: Path
+    half_restored: str = ""  # a node sees an unfinished restore only by the mark in the shards' logs
 
 
 def main(argv: Sequence[str]) -> int:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.control.archive.times import parse_time, time_text
+from azimuth.cluster.control.archive.times import age_text, parse_time, time_text
 from azimuth.cluster.errors import ConfigError
 
 
@@ -37,3 +37,8 @@ def test_fractions_are_kept_to_the_millisecond() -> None:
 def test_other_texts_are_refused_with_the_reason(text: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
         parse_time(text)
+
+
+def test_an_age_is_shown_in_its_largest_unit():
+    ages = [age_text(seconds) for seconds in (0, 119, 120, 7_200, 172_799, 86_400 * 40)]
+    assert ages == ["0 s", "119 s", "2 minutes", "2 hours", "47 hours", "40 days"]

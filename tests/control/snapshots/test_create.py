@@ -88,6 +88,23 @@ def test_a_copy_that_runs_while_the_snapshot_is_taken_marks_it(launcher, nodes, 
     assert "copied again" in create_set(store, "one", launcher, nodes, no_report, NOW).incomplete
 
 
+def test_a_restore_that_begins_and_ends_between_two_shards_marks_the_snapshot(launcher, nodes, store):
+    def restore_meanwhile(what, done, total):
+        if what == "storing shard 0001":
+            nodes.replication = admin_pb2.ReplicationStatus(state="cancelled", id="restore-1")
+
+    assert (
+        "restore or migration began"
+        in create_set(store, "one", launcher, nodes, restore_meanwhile, NOW).incomplete
+    )
+    assert not create_set(store, "two", launcher, nodes, no_report, NOW).incomplete
+
+
+def test_a_snapshot_of_a_new_cluster_whose_restore_has_not_finished_is_marked(launcher, nodes, store):
+    (launcher.directory / "restoring").touch()
+    assert "has not finished" in create_set(store, "one", launcher, nodes, no_report, NOW).incomplete
+
+
 def test_replicas_that_are_up_to_date_are_asked_first(launcher: Launcher, nodes: FakeNodes) -> None:
     shard = launcher.topology.shards[0]
     one, two, three = (NodeId(f"0001-00{n}") for n in (1, 2, 3))

@@ -46,6 +46,7 @@ def test_interrupted_restore_keeps_the_cluster_only_if_a_client_wrote(
         assert "stopped but not deleted" in caught.value.__notes__[0]
         new.again()
         assert new.client().get("key:1") == "of the client"
+        assert "has not finished" in new.overview()["replication"]["incomplete_data"]
 
 
 @nightly

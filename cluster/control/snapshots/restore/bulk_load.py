@@ -33,6 +33,7 @@ from azimuth.cluster.control.snapshots.catalog import Report, no_report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace, memory_bytes, memory_limits
 from azimuth.cluster.control.snapshots.restore.key_writer import STATUS_TIMEOUT_S, RestoreFailed, Target
+from azimuth.cluster.control.snapshots.restore.mark import RestoreMark
 from azimuth.cluster.control.snapshots.restore.new_cluster import (
     Inspect,
     Seeding,
@@ -90,11 +91,17 @@ class Loading:
     """A bulk load: a restore that sends each shard of a running cluster a whole data file.
 
     After `run`, `taken` holds the shards that loaded their file. `left` holds the files that were not loaded,
-    which the caller must restore key by key.
+    which the caller must restore key by key. After a failure, `in_doubt` holds the shards that may have
+    loaded their file without the target's knowledge.
     """
 
     def __init__(
-        self, launcher: Launcher, target: Target, primaries: dict[ShardId, NodeStatus], directory: Path
+        self,
+        launcher: Launcher,
+        target: Target,
+        primaries: dict[ShardId, NodeStatus],
+        directory: Path,
+        mark: RestoreMark,
     ) -> None:
         """Prepare a restore that sends each shard a whole data file.
 
@@ -103,6 +110,8 @@ class Loading:
         """
         self.taken: dict[ShardId, ShardFile] = {}
         self.left: list[Source] = []
+        self.in_doubt: set[ShardId] = set()
+        self._mark = mark
         self._launcher = launcher
         self._target = target
         self._primaries = primaries
@@ -119,7 +128,7 @@ class Loading:
         keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if self._launcher.config.encryption else None
         places = {shard: [DataFile(self._directory / shard, keys)] for shard in self._primaries}
         seeding = Seeding(self._launcher, known_owners(self._launcher), places, inspect)
-        self._files = seeding.run(sources, report)
+        self._files = seeding.run(sources, report, self._mark.encoded)
         functions |= seeding.functions
         self._target.check_libraries(functions)
         self._target.before_undo.add(self._await_quietly)
@@ -170,6 +179,7 @@ class Loading:
         with uninterrupted():  # otherwise the call might arrive after its outcome was checked
             for shard in self._files:
                 self._awaited.append(shard)
+                self.in_doubt.add(shard)
                 self._step(admin, shard, finish=True)
 
     def _step(self, admin: AdminClient, shard: ShardId, **step: bytes | int) -> bool:
@@ -200,6 +210,7 @@ class Loading:
                     if shard in self.taken:
                         self._note_loaded(shard, primary)
                     self._awaited.remove(shard)
+                    self.in_doubt.remove(shard)
             if is_late or not self._awaited:
                 break
             waiter.sleep()

@@ -455,7 +455,13 @@ class Target:
             self.select(database)
             for shard in sorted(self._changed & self._counts.keys()):
                 self._remove_keys(shard, report)
-        return [shard for shard in sorted(self._changed) if self._key_count(shard)]
+        self._changed = {shard for shard in self._changed if self._key_count(shard)}
+        return sorted(self._changed)
+
+    @property
+    def may_hold_restored_keys(self) -> bool:
+        """Whether a shard was sent keys or has loaded a file, and `take_back` has not left it empty."""
+        return bool(self._changed)
 
     def _remove_unfinished(self, shard: ShardId) -> None:
         if shard in self._unfinished:

@@ -160,10 +160,10 @@ class Seeding:
         self._difference = 0  # XOR of their digests
         self._counts: Counter[int] | None = Counter()  # or keys per database, if digests are skipped
 
-    def run(self, sources: Sequence[Source], report: Report) -> dict[ShardId, ShardFile]:
-        """Build and verify the files, and return them by shard. Raises AzimuthError on failure."""
-        if reason := mark_of(sources):
-            self._following = restored_record(RESTORE_ID, reason).encode().hex()
+    def run(self, sources: Sequence[Source], report: Report, mark: str) -> dict[ShardId, ShardFile]:
+        """Build and verify the files, and return them by shard. `mark` is the encoded mark of incomplete data
+        for their manifests, or "". Raises AzimuthError on failure."""
+        self._following = mark
         try:
             self._make(sources, report)
         except OSError as error:
@@ -414,7 +414,8 @@ def seed(
     topology = launcher.topology
     places = {shard.id: [_place_of(launcher, node.id) for node in shard.nodes] for shard in topology.shards}
     seeding = Seeding(launcher, ShardMap(topology), places, inspect)
-    made = seeding.run(sources, report)
+    reason = mark_of(sources)
+    made = seeding.run(sources, report, reason and restored_record(RESTORE_ID, reason).encode().hex())
     for shard, files in places.items():
         for file in files:
             with closing(RealDirectory(file.path.parent)) as plain:

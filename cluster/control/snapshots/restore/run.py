@@ -14,6 +14,7 @@ index definitions (indexes.py) go to every shard.
 3. Only keys that expire during the restore may be missing.
 4. After a failure, a cluster that was created for the restore is stopped and deleted. From any other cluster
    the restored keys are removed. Neither happens where a client has written (undo.py).
+5. While a cluster serves with only part of the keys, its data are marked as incomplete (mark.py).
 """
 
 import time
@@ -35,7 +36,6 @@ from azimuth.cluster.control.local.new_cluster import freeze_and_find_writes, re
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.up import Seed, UpOptions, up
 from azimuth.cluster.control.migration.report import ACTIVE
-from azimuth.cluster.control.migration.start import mark_incomplete
 from azimuth.cluster.control.snapshots.catalog import (
     Report,
     check_complete,
@@ -57,9 +57,9 @@ from azimuth.cluster.control.snapshots.restore.key_writer import (
     Target,
     printable,
 )
+from azimuth.cluster.control.snapshots.restore.mark import RestoreMark
 from azimuth.cluster.control.snapshots.restore.new_cluster import (
     AT_ONCE,
-    RESTORE_ID,
     ShardFile,
     Source,
     can_seed,
@@ -325,20 +325,7 @@ def restore_sources(
     check_target_has(sources[0].label, needed_by(source.manifest for source in sources), launcher, options)
     done = Restored()
     if options is None:
-        _mark_if_incomplete(launcher, sources, login)
-        primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
-        with Target(launcher, login) as target, ExitStack() as files:
-            target.learn_owners(launcher)
-            indexes, loading = IndexRestore(target, read_indexes(target, sources, report)), None
-            if primaries and not indexes.target_has_indexes:
-                directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
-                loading = Loading(launcher, target, primaries, Path(directory))
-            fill(target, sources, done, report, loading)
-            try:
-                indexes.finish()
-            except BaseException as why:
-                why.add_note(_INDEXES_INCOMPLETE)
-                raise
+        _restore_to_running_cluster(sources, launcher, login, done, report, may_pause=may_pause)
     else:
         _restore_to_new_cluster(sources, launcher, options, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]
@@ -347,13 +334,33 @@ def restore_sources(
     return done
 
 
-def _mark_if_incomplete(launcher: Launcher, sources: Sequence[Source], login: Login | None) -> None:
-    """Mark an empty running cluster before it gets incomplete data, so that no backup has them unmarked."""
-    if (reason := mark_of(sources)) and launcher.config.durability != "async":
-        with Target(launcher, login) as target:
-            target.learn_owners(launcher)
-            target.check_empty()
-        mark_incomplete(launcher, RESTORE_ID, reason)
+def _restore_to_running_cluster(
+    sources: Sequence[Source],
+    launcher: Launcher,
+    login: Login | None,
+    done: Restored,
+    report: Report,
+    *,
+    may_pause: bool,
+) -> None:
+    mark, loading = RestoreMark(launcher, mark_of(sources)), None
+    primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
+    with Target(launcher, login) as target, ExitStack() as files:
+        target.learn_owners(launcher)
+        indexes = IndexRestore(target, read_indexes(target, sources, report))
+        if primaries and not indexes.target_has_indexes:
+            directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
+            loading = Loading(launcher, target, primaries, Path(directory), mark)
+        target.check_empty()  # a cluster that has other data must never be marked
+        with mark.while_restoring(
+            lambda: target.may_hold_restored_keys or bool(loading and loading.in_doubt)
+        ):
+            fill(target, sources, done, report, loading)
+            try:
+                indexes.finish()
+            except BaseException as why:
+                why.add_note(_INDEXES_INCOMPLETE)
+                raise
 
 
 def _restore_to_new_cluster(
@@ -373,15 +380,17 @@ def _restore_to_new_cluster(
         # wrote.
         return freeze_and_find_writes(launcher) if files or not target else target.may_have_client_writes()
 
+    mark = RestoreMark(launcher, mark_of(sources))
     with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
         target = links.enter_context(Target(launcher, undoes=False))
-        indexes = IndexRestore(target, read_indexes(target, sources, report))
-        if files:
-            _check_seeded(target, files, functions, done)
-        else:
-            _mark_if_incomplete(launcher, sources, None)
-            fill(target, sources, done, report)
-        indexes.finish()
+        # Shards that start from files have every key at once, so their first backups need no mark.
+        with mark.after_failure() if files else mark.until_success():
+            indexes = IndexRestore(target, read_indexes(target, sources, report))
+            if files:
+                _check_seeded(target, files, functions, done)
+            else:
+                fill(target, sources, done, report)
+            indexes.finish()
 
 
 def _check_seeded(

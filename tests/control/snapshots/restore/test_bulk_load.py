@@ -223,8 +223,10 @@ def test_interrupted_load_leaves_the_cluster_empty(
     with pytest.raises(KeyboardInterrupt):
         fill(cluster, foreign, once_at(step, interrupt))
     assert size_of(cluster) == 0
+    assert "replication" not in cluster.overview(), "an empty cluster is not marked as incomplete"
     assert fill(cluster, foreign).keys == KEYS
     check_holds(cluster.launcher, foreign.client)
+    assert "replication" not in cluster.overview()
 
 
 @pytest.mark.nightly

@@ -44,7 +44,7 @@ def test_load_is_recognized_after_time_marks_have_advanced_the_offset(mark_bytes
         memory=FILE_BYTES,
         **{"manifest.size": FILE_BYTES, "file.pieces.return_value": [bytes(FILE_BYTES)]},
     )
-    seeding = SimpleNamespace(functions={}, run=lambda sources, report: {"0001": file})
+    seeding = SimpleNamespace(functions={}, run=lambda sources, report, mark: {"0001": file})
     monkeypatch.setattr(bulk_load, "Seeding", lambda *arguments: seeding)
     monkeypatch.setattr(bulk_load, "known_owners", lambda launcher: None)
     monkeypatch.setattr(bulk_load, "memory_limits", lambda launcher: {"0001": 2 * FILE_BYTES})
@@ -54,6 +54,6 @@ def test_load_is_recognized_after_time_marks_have_advanced_the_offset(mark_bytes
         node_ids=lambda: ["0001-001"],
     )
 
-    loading = bulk_load.Loading(launcher, Mock(), {"0001": primary.statuses()["0001-001"]}, tmp_path)
+    loading = bulk_load.Loading(launcher, Mock(), {"0001": primary.statuses()["0001-001"]}, tmp_path, Mock())
     loading.run([], Mock(), {}, no_report)
     assert (list(loading.taken), loading.left) == (["0001"], [])
