@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from azimuth.cluster.control.snapshots.catalog import no_report
-from azimuth.cluster.control.snapshots.restore import key_writer, large_values, shard_link
+from azimuth.cluster.control.snapshots.restore import key_writer, large_values, shard_link, undo
 from azimuth.cluster.control.snapshots.restore import run as restore
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from tests.control.snapshots.fake_cluster import fake_launcher, use_as_cluster
@@ -109,6 +109,14 @@ def test_failed_import_removes_its_keys_if_clients_only_read(why, step, client, 
         run_import(once_at(step, fail))
     assert (client.dbsize(), client.function_list()) == (0, [])
     assert not hasattr(caught.value, "__notes__")
+
+
+def test_only_a_clients_reset_of_the_statistics_counts_as_a_write(client):
+    client.config_resetstat()
+    client.execute_command("SCRIPT", "DEBUG", "NO")  # both as at the start of a node's engine
+    assert client.execute_command(*undo.read_count(b"key"))[1] == 0
+    client.config_resetstat()
+    assert client.execute_command(*undo.read_count(b"key"))[1] == 1
 
 
 @pytest.mark.parametrize(
