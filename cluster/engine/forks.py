@@ -1,9 +1,12 @@
 """The interface for writing a snapshot from a fork of the engine that serves a node's clients."""
 
 from collections.abc import Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from azimuth.cluster.types import Offset
+
+# The error of a dump that may be repeated at once, because nothing is wrong with the node.
+ENDED_BY_COMMAND: Final = "a client's command has ended the engine's child process"
 
 
 class DumpCheck(Protocol):

@@ -63,24 +63,41 @@ def test_every_node_forks_under_load_and_restarts_from_its_file(tmp_path, encryp
         load.verify()
 
 
-def test_wait_and_promotion_do_not_wait_for_a_running_fork(tmp_path):
-    def is_forking(node):
-        return bool(psutil.Process(cluster.engine_pid(node)).children())
+def all_are_forking(cluster):
+    return all(psutil.Process(cluster.engine_pid(node)).children() for node in NODES)
 
-    def set_delay_per_key(nodes, delay_us):
-        for node in nodes:
+
+def start_endless_forks(cluster):
+    """Write until every engine has a child that does not finish. Later children run normally."""
+
+    def set_delay_per_key(delay_us):
+        for node in NODES:
             with engine_client(cluster, node) as engine:
                 engine.config_set("rdb-key-save-delay", delay_us)
 
-    def all_are_forking():
+    def have_started():
         cluster.write(LOG_BYTES)
-        return all(map(is_forking, NODES))
+        return all_are_forking(cluster)
 
+    set_delay_per_key(600_000_000)
+    wait_until(have_started, "every engine has a child")
+    set_delay_per_key(0)
+
+
+def test_flushall_during_a_fork_is_no_failure(tmp_path):
+    with SmallLogs(tmp_path / "c", plain=True) as cluster:
+        start_endless_forks(cluster)
+        with cluster.node_client(cluster.primary()) as client:
+            cluster.try_until_acked(client, "FLUSHALL")
+        wait_until(lambda: all(methods(cluster, node) for node in NODES), "every node has a snapshot")
+        assert not any(cluster.events(node, "snapshot_failed") for node in NODES)
+
+
+def test_wait_and_promotion_do_not_wait_for_a_running_fork(tmp_path):
     with SmallLogs(tmp_path / "c") as cluster:
         old = cluster.primary()
         replicas = [node for node in NODES if node != old]
-        set_delay_per_key(NODES, 600_000_000)
-        wait_until(all_are_forking, "every engine has a child")
+        start_endless_forks(cluster)
         with closing(Connection(cluster.address(old))) as writer:
             assert writer.call("SET", "during", "the fork") == b"OK"
             assert writer.call("WAIT", 2, 0) == 2
@@ -88,9 +105,8 @@ def test_wait_and_promotion_do_not_wait_for_a_running_fork(tmp_path):
             with closing(Connection(cluster.address(node))) as reader:
                 assert reader.call("READONLY") == b"OK"
                 assert reader.call("GET", "during") == b"the fork"
-        assert all(map(is_forking, NODES))
+        assert all_are_forking(cluster)
 
-        set_delay_per_key(NODES, 0)  # running children keep the delay
         cluster.launcher.kill([old])
         new = cluster.primary(but=old)
         assert cluster.events(new, "snapshot_interrupted")

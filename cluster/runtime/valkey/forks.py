@@ -7,20 +7,25 @@ engine also kills the child when the connection closes, and the child exits when
 Every page that the engine changes while the child runs is copied. When memory runs short, a replica stops
 applying the log until the file is complete (backpressure). A primary cannot wait, so its fork is abandoned
 before the kernel's OOM killer would act.
+
+Clients can end the child: FLUSHALL kills it, and it fails on an expiring hash field if the RDB version was
+chosen before that field existed. The engine's statistics reveal both cases, and the dump is then repeated.
 """
 
 import asyncio
 import itertools
 import re
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import hiredis
 
+from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.search.valkey_search import is_version_of_valkey_search
 from azimuth.cluster.runtime.memory.limits import has_memory_for, memory_pools, process_memory
 from azimuth.cluster.runtime.memory.pressure import Pressure, PressureMonitor
 from azimuth.cluster.runtime.valkey import rdb_version
@@ -29,7 +34,7 @@ from azimuth.cluster.runtime.valkey.connections import command
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
-from azimuth.cluster.runtime.valkey.rdb_transfer import receive_rdb
+from azimuth.cluster.runtime.valkey.rdb_transfer import IncompleteDump, receive_rdb
 from azimuth.cluster.shard.snapshot.store import TEMPORARY_SUFFIX
 from azimuth.cluster.types import Offset
 
@@ -37,9 +42,17 @@ PRESSURE_CHECK_S: Final = 0.025  # copy-on-write can take about 1 GB a second
 OTHER_CHILD_POLL_S: Final = 0.025
 OTHER_CHILD_POLLS: Final = 10  # an engine notices the exit of a child within 0.1 s
 MEMORY_PER_FILE_BYTE: Final = 2  # an estimate, for a node that has no engine to measure
+REPEATS_MAX: Final = 3  # in a row; then a dump that a command has ended counts as failed
+STATISTICS_TIMEOUT_S: Final = 5.0
 _REPLY_BYTES: Final = 16 << 10
 _FULL_SYNC: Final = re.compile(rb"\+FULLRESYNC [0-9a-f]{40} (\d+)")
 _CHILD_FIELDS: Final = ("rdb_bgsave_in_progress", "module_fork_in_progress")
+_FIELD_EXPIRY_COMMANDS: Final = (
+    "hexpire", "hexpireat", "hpexpire", "hpexpireat", "hgetex", "hsetex", "restore",
+)  # fmt: skip
+# By default valkey-search indexes nothing while a child runs. Indexed writes then block, and in version 1.2 a
+# query after a transaction deadlocks the engine.
+_KEEP_INDEXING: Final = command("CONFIG", "SET", "search.max-worker-suspension-secs", "0")
 
 
 class ValkeyForks:
@@ -59,7 +72,7 @@ class ValkeyForks:
         self.cancel_dump()
         # The thread of a cancelled dump may still be running, so each dump writes a file of its own.
         partial = engine.snapshot_path(f"{name}.{next(self._numbers)}{TEMPORARY_SUFFIX}")
-        self._dump = _Dump(engine, partial, engine.snapshot_path(name), on_forked, on_dumped)
+        self._dump = _Dump(engine, partial, engine.snapshot_path(name), on_forked, on_dumped, self._dump)
 
     def cancel_dump(self) -> None:
         if self._dump is not None:
@@ -80,7 +93,8 @@ class ValkeyForks:
 
 
 class _Dump:
-    """One running fork. Its data goes to the file `partial`, which is renamed to `path` once complete."""
+    """One running fork. Its data goes to the file `partial`, which is renamed to `path` once complete.
+    `previous` is the node's last dump, if any."""
 
     def __init__(
         self,
@@ -89,8 +103,14 @@ class _Dump:
         path: Path,
         on_forked: Callable[[Offset], None],
         on_dumped: Callable[[str], None],
+        previous: "_Dump | None",
     ) -> None:
         self.engine = engine
+        self.repeats = 0  # dumps in a row that a command has ended; set if this is one of them
+        self.needs_new_version = False  # a hash field may have got an expiry time just before the fork
+        self._earlier_repeats: int = 0 if previous is None else previous.repeats
+        self._uses_new_version: bool = previous is not None and previous.needs_new_version
+        self._info: Mapping[str, str] = {}  # just before the fork
         self.path = path
         self.executable = engine.binary  # the program itself, once known; `binary` may be a wrapper script
         self._partial = partial
@@ -115,6 +135,8 @@ class _Dump:
                 self._loop.call_soon(self._report_fork, offset)
                 await self._receive(connection, received, monitor)
             self._partial.replace(self.path)
+        except IncompleteDump:
+            error = await self._explain_exit()
         except (OSError, EngineError) as failure:
             error = str(failure)
         finally:
@@ -122,6 +144,25 @@ class _Dump:
             with suppress(RuntimeError):  # the loop is being closed: the next start removes the file
                 self._loop.run_in_executor(None, _remove, self._partial)
         self._loop.call_soon(self._report_end, error)
+
+    async def _explain_exit(self) -> str:
+        """Return the error for a child that has exited before the end of the file."""
+        with suppress(OSError, EngineError), self.engine.connect() as connection:
+            async with asyncio.timeout(STATISTICS_TIMEOUT_S):
+                (reply,) = await self._ask(connection, command("INFO", "commandstats"))
+            called = {
+                name.removeprefix("cmdstat_")
+                for name, statistics in parse_info(reply).items()
+                if statistics != self._info.get(name)
+            }
+            if not self._uses_new_version:
+                self.needs_new_version = not called.isdisjoint(_FIELD_EXPIRY_COMMANDS)
+            if self.needs_new_version or "flushall" in called:
+                self.repeats = self._earlier_repeats + 1
+                if self.repeats <= REPEATS_MAX:
+                    return ENDED_BY_COMMAND
+                return f"{ENDED_BY_COMMAND} {self.repeats} times in a row, as FLUSHALL does"
+        return "its child process exited before the end of the file; see engine.log"
 
     def _report_fork(self, offset: Offset) -> None:
         if not self._is_over:
@@ -134,11 +175,15 @@ class _Dump:
 
     async def _fork(self, connection: socket.socket) -> tuple[Offset, bytes]:
         """Make the engine fork. Returns the offset of the child's data, and the bytes that followed it."""
+        search_version = self.engine.loaded_modules.get("search")
+        if search_version is not None and is_version_of_valkey_search(search_version):
+            with suppress(EngineError):  # older versions lack the option, and get no queries
+                await self._ask(connection, _KEEP_INDEXING)
         for _ in range(OTHER_CHILD_POLLS):
             _, reply = await self._ask(
                 connection,
                 command("REPLCONF", "capa", "eof", "rdb-only", "1"),
-                command("INFO", "server", "persistence", "keyspace"),
+                command("INFO", "server", "persistence", "keyspace", "commandstats"),
             )
             info = parse_info(reply)
             if all(info.get(field, "0") == "0" for field in _CHILD_FIELDS):
@@ -147,9 +192,10 @@ class _Dump:
         else:
             raise EngineError("the engine has another child process, and cannot fork")
         self.executable = Path(info.get("executable") or self.executable)
-        # Without this option Valkey writes RDB version 11. Its child fails if a field gets an expiry time
-        # between INFO and the fork, and the next attempt then uses the new version.
-        if "valkey_version" in info and rdb_version.needs_new_version(reply):
+        self._info = info
+        self._uses_new_version |= rdb_version.needs_new_version(reply)
+        # Without this option Valkey writes RDB version 11.
+        if "valkey_version" in info and self._uses_new_version:
             with suppress(EngineError):  # an engine that refuses the option has one format only
                 await self._ask(connection, command("REPLCONF", "version", info["valkey_version"]))
         await self._loop.sock_sendall(connection, command("PSYNC", "?", "-1"))

@@ -40,6 +40,10 @@ TRAILER_BYTES = 9  # the opcode and the CRC-64
 _sendfile = os.sendfile
 
 
+class IncompleteDump(EngineError):
+    """The engine has closed the connection before the end of the RDB."""
+
+
 class DataFile(Protocol):
     """A snapshot's data file, open for reading."""
 
@@ -207,7 +211,7 @@ def _receive_piece(connection: socket.socket) -> bytes:
         with suppress(BlockingIOError):
             if data := connection.recv(PIECE_BYTES, socket.MSG_WAITALL):
                 return data
-            raise EngineError("closed the connection while sending the snapshot")
+            raise IncompleteDump("closed the connection while sending the snapshot")
 
 
 def _with_checksum(pieces: Iterable[tuple[bytes, bool]]) -> Iterator[bytes]:

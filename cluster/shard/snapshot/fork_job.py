@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from azimuth.cluster.engine.forks import EngineForks
+from azimuth.cluster.engine.forks import ENDED_BY_COMMAND, EngineForks
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
@@ -54,7 +54,7 @@ class ForkJob(SnapshotJob):
         """Create the job. `committed` returns the shard's state at the end of the committed stream."""
         assert can_fork(replica), f"a fork while {replica.serving.value}"
         super().__init__(services, Phase.FORK, replica.stream.whole_index)
-        self.was_interrupted = False  # ended by a change of the serving state, which is no failure
+        self.was_interrupted = False  # ended by a new serving state or by a command, which is no failure
         self._forks = forks
         self._replica = replica
         self._committed = committed
@@ -83,9 +83,12 @@ class ForkJob(SnapshotJob):
 
     def on_serving_changed(self, serving: Serving) -> None:
         if serving is not self._serving and self.phase in (Phase.FORK, Phase.DUMP):
-            self.was_interrupted = True
-            self._log.info("snapshot_interrupted", serving=serving.value)
-            self._give_up(f"the node is {serving.value} now")
+            self._interrupt(f"the node is {serving.value} now")
+
+    def _interrupt(self, reason: str) -> None:
+        self.was_interrupted = True
+        self._log.info("snapshot_interrupted", reason=reason)
+        self._give_up(reason)
 
     # -- the position of the fork --
 
@@ -142,7 +145,9 @@ class ForkJob(SnapshotJob):
     # -- the file --
 
     def _on_dumped(self, error: str) -> None:
-        if error:
+        if error == ENDED_BY_COMMAND:
+            self._interrupt(error)
+        elif error:
             self._fail(f"the engine could not write it: {error}")
         else:
             self._is_dumped = True

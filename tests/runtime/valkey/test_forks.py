@@ -7,11 +7,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.rdb.encoding import crc64
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.valkey import forks as forks_module
-from azimuth.cluster.runtime.valkey import rdb_check
+from azimuth.cluster.runtime.valkey import rdb_check, rdb_version
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.forks import ValkeyForks
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
@@ -144,6 +145,86 @@ def test_only_expiring_hash_fields_need_the_new_rdb_version(tmp_path):
     run(test())
 
 
+def test_field_that_gets_an_expiry_time_just_before_the_fork_repeats_it_in_the_new_version(
+    tmp_path, monkeypatch
+):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+
+            def add_field_after_the_decision(keyspace):
+                with engine.connect() as connection:
+                    connection.settimeout(DEADLINE_S)
+                    connection.sendall(pack("HSETEX", "hash", "EX", 1000, "FIELDS", 1, "field", "v"))
+                    assert connection.recv(100) == b":1\r\n"
+                return False
+
+            with monkeypatch.context() as patch:
+                patch.setattr(rdb_version, "needs_new_version", add_field_after_the_decision)
+                first = Fork(engine)
+                assert await first.error() == ENDED_BY_COMMAND
+                assert (await Fork(engine, first.forks).checked()).startswith(b"VALKEY080")
+            await client.call("DEL", "hash")
+            assert (await Fork(engine, first.forks).checked()).startswith(b"REDIS0011")
+
+    run(test())
+
+
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_flushall_repeats_a_fork_unless_it_has_ended_too_many_in_a_row(tmp_path, kind, monkeypatch):
+    monkeypatch.setattr(forks_module, "REPEATS_MAX", 1)
+
+    async def test():
+        async with engines(kind, tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            forks = ValkeyForks(lambda: engine)
+
+            async def flush_during_fork():
+                await slow_down(client)
+                fork = Fork(engine, forks)
+                await fork.forked
+                await client.call("FLUSHALL")
+                return await fork.error()
+
+            assert await flush_during_fork() == ENDED_BY_COMMAND
+            assert "2 times in a row" in await flush_during_fork()
+            await Fork(engine, forks).checked()
+            assert await flush_during_fork() == ENDED_BY_COMMAND
+
+    run(test())
+
+
+def test_killed_child_is_a_failure_even_after_an_earlier_flushall(tmp_path):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            await client.call("FLUSHALL")
+            await slow_down(client)
+            fork = Fork(engine)
+            await until(lambda: psutil.Process(engine.pid).children())
+            psutil.Process(engine.pid).children()[0].kill()
+            assert "child process exited before the end" in await fork.error()
+
+    run(test())
+
+
+@pytest.mark.parametrize(("version", "is_configured"), [(0x010201, True), (21005, False)])
+def test_only_valkey_search_is_configured_to_keep_indexing_during_a_fork(
+    tmp_path, monkeypatch, version, is_configured
+):
+    # The module is not installed, so an option of the engine stands in for its option.
+    monkeypatch.setattr(forks_module, "_KEEP_INDEXING", pack("CONFIG", "SET", "hz", 11))
+
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            engine.loaded_modules = {"search": version}
+            await Fork(engine).checked()
+            assert (await client.call("CONFIG", "GET", "hz") == [b"hz", b"11"]) == is_configured
+
+    run(test())
+
+
 @pytest.mark.parametrize("kind", KINDS[1:])
 def test_cancelled_fork_leaves_no_child_and_no_file_and_the_next_one_succeeds(tmp_path, kind):
     async def test():
@@ -154,7 +235,7 @@ def test_cancelled_fork_leaves_no_child_and_no_file_and_the_next_one_succeeds(tm
             early.forks.cancel_dump()
             late = Fork(engine, early.forks)
             await until(lambda: list(engine.snapshot_directory.iterdir()))
-            assert psutil.Process(engine.pid).children()
+            await until(psutil.Process(engine.pid).children)  # the engine answers PSYNC before it forks
             late.forks.cancel_dump()
             await until_nothing_is_left(engine)
             await client.call("FLUSHALL")
