@@ -83,6 +83,7 @@ class NodeStatus:
     engine_deaths: int  # since the engine last ran
     engine_loaded_bytes: int | None  # of the snapshot that it is loading
     blocked: bool  # by a script
+    has_mismatches: bool  # it is a primary, and the consistency check has found a replica that differs
     installed_modules: Mapping[str, int]
     needed_modules: Mapping[str, int]
     loaded_modules: Mapping[str, int]
@@ -155,6 +156,7 @@ class NodeStatus:
             engine_trouble=reply.engine_trouble,
             engine_deaths=reply.engine_deaths,
             engine_loaded_bytes=counters.get("engine_loaded_bytes"),
+            has_mismatches=bool(counters.get("check_mismatches")),
             blocked=reply.blocked,
             installed_modules=dict(reply.installed_modules),
             needed_modules=dict(reply.needed_modules),

@@ -10,10 +10,11 @@ import psutil
 import pytest
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, down, free_base_port
+from azimuth.cluster.control.operations.check import check_cluster
 from azimuth.cluster.runtime.config import save
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from tests.e2e.raw import Connection
-from tests.e2e.sabotage import engine_client
+from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, needs_modules
@@ -135,6 +136,19 @@ def test_user_snapshot_is_forked_when_the_second_engine_runs_out_of_memory(tmp_p
         assert "ran out of memory" in failure["reason"]
         (shard,) = azimuth_json(cluster, "snapshot", "verify", "s")["shards"]
         assert shard["keys"] == 8 and not shard["digest_compared"]
+
+
+def test_user_snapshot_lacks_the_extra_key_of_a_replica_that_is_known_to_differ(tmp_path):
+    with SmallLogs(tmp_path / "c") as cluster:
+        cluster.write(LOG_BYTES // 2, keys=100)
+        cluster.wait_caught_up()
+        for node in set(NODES) - {cluster.primary()}:
+            write_on_replica_only(cluster, node, "SET", "extra", "v")
+        write_until_two_more_snapshots(cluster)
+        (result,) = check_cluster(cluster.launcher, [], lambda text: None)
+        assert result.mismatches
+        azimuth_json(cluster, "snapshot", "create", "s")
+        assert azimuth_json(cluster, "snapshot", "verify", "s")["shards"][0]["keys"] == 100
 
 
 def test_journal_only_node_copies_a_file_from_which_the_shard_can_recover(tmp_path):

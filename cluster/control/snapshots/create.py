@@ -300,10 +300,14 @@ def preferred(shard: ShardSpec, answers: dict[NodeId, NodeStatus]) -> list[NodeI
     """Return the shard's serving nodes in the order in which to ask them for a snapshot.
 
     Up-to-date replicas come first, then the primary, then the other replicas with the most advanced first.
+    While members are known to differ, only the primary is asked: a node's files hold what its engine holds,
+    and clients have seen the primary's data.
     """
     engines = {node.id for node in shard.nodes if not node.journal_only}
     serving = {node: answers[node] for node in sorted(answers) if node in engines}
     primaries = [node for node, answer in serving.items() if answer.is_primary]
+    if any(serving[node].has_mismatches for node in primaries):
+        return primaries
     committed = max((serving[node].commit_offset for node in primaries), default=0)
     replicas = sorted(
         (node for node, answer in serving.items() if answer.is_replica),

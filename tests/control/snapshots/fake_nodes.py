@@ -47,6 +47,7 @@ class FakeNodes:
         self.cut_off = False  # the primaries are isolated from the majority
         self.replication = admin_pb2.ReplicationStatus()
         self.lagging: set[NodeId] = set()
+        self.with_mismatches: set[NodeId] = set()  # primaries whose consistency check has found any
         self.offsets: dict[NodeId, int] = {}  # offset that each node's snapshot covers; 100 by default
         self.change: ReplyHook = lambda node, replies: replies
 
@@ -61,6 +62,7 @@ class FakeNodes:
             commit_offset=100,
             replication=self.replication,
             applied_offset=applied,
+            counters={"check_mismatches": int(node in self.with_mismatches)},
             confirmed=serving == "primary" and not self.cut_off,
         )
 

@@ -114,6 +114,15 @@ def test_replicas_that_are_up_to_date_are_asked_first(launcher: Launcher, nodes:
     assert preferred(shard, nodes.statuses([one, two, three])) == [one, two]
 
 
+def test_no_replica_is_asked_while_members_are_known_to_differ(launcher, nodes, store) -> None:
+    nodes.with_mismatches = {NodeId("0002-001")}
+    create_set(store, "one", launcher, nodes, no_report, NOW)
+    assert nodes.asked == ["0001-002", "0002-001"]
+    nodes.offsets = {NodeId("0002-001"): 99}
+    with pytest.raises(Unreachable, match="0002-001"):
+        create_set(store, "two", launcher, nodes, no_report, NOW)
+
+
 def test_next_node_is_asked_when_one_fails(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
