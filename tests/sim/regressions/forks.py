@@ -74,6 +74,16 @@ def forks_amid_writes(*, native: bool) -> list[str]:
     return stage.play(script)
 
 
+@played_on(lambda: make_quiet_stage(native=True, fork_us=200 * MS, has_replay_memory=False))
+def slow_fork_of_native_primary(stage: Stage) -> None:
+    """Fork a primary so slowly that the C extension would take the log again, and propose later writes."""
+    primary, _ = start(stage)
+    stage.go(200 * MS)
+    results = request(stage, primary)
+    write_during(stage, results, 5 * MS)
+    stage.expect([type(one) for one in results] == [Snapshot], f"a slow fork gave {results}")
+
+
 @played_on(make_quiet_stage)
 def late_fork(stage: Stage) -> None:
     """Delay a replica's fork until its feed has resumed. The file is then not that of the chosen entry."""
@@ -142,7 +152,8 @@ def digest_of_a_fork(stage: Stage) -> None:
 
 
 def scenario_44_forks() -> list[str]:
-    found = forks_amid_writes(native=False) + forks_amid_writes(native=True) + late_fork()
+    found = forks_amid_writes(native=False) + forks_amid_writes(native=True)
+    found += slow_fork_of_native_primary() + late_fork()
     return found + uncommitted_fork() + damaged_dumps() + promotion_during_dump() + digest_of_a_fork()
 
 
