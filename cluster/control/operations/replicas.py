@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import zip_longest
-from typing import Literal
+from typing import Final, Literal
 
 from azimuth.cluster.az.replicas import Plan, check_plan, on_hosts, plan_replicas
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, voters_needed
@@ -26,8 +26,15 @@ from azimuth.cluster.control.operations.replace_node import (
     write_down,
 )
 from azimuth.cluster.control.progress import within
+from azimuth.cluster.control.settings import read_settings
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.memory.node import is_same_host
+from azimuth.cluster.runtime.settings.schema import PARAMETER
+from azimuth.cluster.runtime.valkey.binary import parse_info
+from azimuth.cluster.runtime.valkey.parameters import AUTO
 from azimuth.cluster.types import Az, NodeId, ShardId
+
+REPORT_TIMEOUT_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +152,35 @@ def plan_change(launcher: Launcher, shard_id: str, by: Literal[1, -1], az: str |
     plan = plan_replicas(nodes, azs, by, primary=primary, az=None if az is None else Az(az), regions=regions)
     if not launcher.config.allow_unsafe_placement:
         check_plan(nodes, plan, regions)
+    if halves_maxmemory(nodes, plan):
+        _check_data_fit_in_half(launcher, shard, primary)
     return plan
+
+
+def halves_maxmemory(nodes: Sequence[NodeSpec], plan: Plan) -> bool:
+    """Return whether `plan` halves the automatic `maxmemory` of the shard with these `nodes`. A shard's only
+    engine needs memory for a second copy of its data, unless a replica on its host leaves that memory."""
+    engines = [node for node in nodes if not (node.journal_only or node.joining)]
+    return len(engines) == 2 and any(node in plan.goes for node in engines) and not is_same_host(*engines)
+
+
+def _check_data_fit_in_half(launcher: Launcher, shard: ShardId, primary: NodeId) -> None:
+    """Raise ConfigError if `maxmemory` is automatic, and the shard's data exceed half of it."""
+    name = PARAMETER + "maxmemory"
+    if read_settings(launcher, name).values.get(name, AUTO) != AUTO:
+        return
+    with launcher.admin() as admin:
+        report = admin.engine_reports([primary], REPORT_TIMEOUT_S).get(primary)
+    info = {} if report is None else parse_info(report.info)
+    if "maxmemory" not in info:
+        raise LaunchError(f"the engine of {primary} did not report its memory: try again")
+    used, limit = int(info["used_memory"]), int(info["maxmemory"]) // 2
+    if used > limit > 0:
+        raise ConfigError(
+            f"shard {shard} uses {used >> 20} MB, but without replicas its `maxmemory` would be "
+            f"{limit >> 20} MB, so it would evict keys or refuse writes: add shards, or choose the limit "
+            "with `azimuth parameters set maxmemory`"
+        )
 
 
 def _ask_primary(launcher: Launcher, shard: ShardId) -> NodeId:

@@ -51,7 +51,7 @@ def memory_budget(
         return MemoryBudget(UNLIMITED_BYTES, UNLIMITED_BYTES, "nothing")
     others = [other for other in nodes if other.id != node.id]
     engines = Counter(each.shard for each in (node, *others) if not each.journal_only)
-    on_host = [node, *(other for other in others if _same_host(node, other))]
+    on_host = [node, *(other for other in others if is_same_host(node, other))]
     budgets = [_pool_budget(node, on_host, engines, pool) for pool in pools]
     if rlimit_room is not None:
         data = max(min(rlimit_room * DATA_FRACTION, rlimit_room - COMMAND_BYTES), rlimit_room / 3)
@@ -78,7 +78,7 @@ def _pool_budget(
     )
 
 
-def _same_host(one: NodeSpec, other: NodeSpec) -> bool:
+def is_same_host(one: NodeSpec, other: NodeSpec) -> bool:
     return one.host == other.host or (_is_loopback(one.host) and _is_loopback(other.host))
 
 
