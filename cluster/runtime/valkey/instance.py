@@ -72,6 +72,8 @@ class EngineInstance:
         self._answer_pending = False  # the engine is not yet known to have accepted the last PSYNC answer
         self._loading: str | None = None  # the snapshot that was last sent, until it is known to be loaded
         self._is_piping = False  # the engine has its offset, but not yet its data (pipe_load.py)
+        self._swaps_data = False  # it keeps its old data until a full sync has been loaded
+        self._was_fed = False
         self._loads_failed = 0  # consecutive aborted loads
         self._long_commands = 0  # unanswered commands that may take long
         self._worked_s = 0.0  # time that the engine has worked since its last reply
@@ -173,6 +175,7 @@ class EngineInstance:
         except EngineError:
             if self.engine.keys is not None:
                 await self._ask("CONFIG", "SET", "repl-diskless-load", "swapdb")
+                self._swaps_data = True
         with suppress(EngineError):  # Redis lacks it
             await self._ask("CONFIG", "SET", PLACE_SETTING, self.engine.place)
         for name in self.engine.parameters:
@@ -452,13 +455,16 @@ class EngineInstance:
         if self._feed is None or not self._feed.reported:
             return
         self._answer_pending = self._feed.answered = True
+        would_hold_two_copies, self._was_fed = self._swaps_data and self._was_fed, True
         head = f"+FULLRESYNC {self.engine.replication_id} {offset}\r\n".encode()
         if snapshot is None:
             self._feed.write(head + b"$%d\r\n" % len(EMPTY_RDB) + EMPTY_RDB)
         else:
             self._loading = snapshot.name
             self._feed.hold()
-            self._is_piping = self.engine.keys is not None and self.engine.has_modules
+            self._is_piping = self.engine.keys is not None and (
+                self.engine.has_modules or would_hold_two_copies
+            )
             self._spawn_task(self._send_snapshot(self._feed, head, snapshot))
 
     async def _send_snapshot(self, feed: Feed, head: bytes, snapshot: Path) -> None:

@@ -1,8 +1,9 @@
-"""Loads an encrypted snapshot into an engine that has modules, without an unencrypted copy on disk.
+"""Loads an encrypted snapshot through a named pipe, without an unencrypted copy on disk.
 
 An engine normally reads a full sync straight from its socket. If one of its modules cannot handle read
 errors, as RedisBloom cannot, it first writes the data to a file. So such an engine gets an empty full sync,
-which sets its replication offset, and then reloads its data from a named pipe.
+which sets its replication offset, and then reloads its data from a named pipe. An engine before Valkey 8.1 is
+reloaded in the same way, because it would keep its old data in memory while it reads from its socket.
 
 Between the two steps the engine reports an offset whose data it lacks. The caller must ignore that offset,
 and must kill the engine if the load fails or the engine asks for a new sync meanwhile.

@@ -133,6 +133,41 @@ def test_fork_of_a_replica_records_the_selected_database_and_omits_an_open_trans
     run(test())
 
 
+@pytest.mark.parametrize("kind", KINDS[1:])
+def test_encrypted_engine_drops_its_old_data_before_it_loads_a_file(tmp_path, kind):
+    """The default `maxmemory` leaves no memory for both."""
+
+    async def test():
+        async with engines(kind, tmp_path) as make:
+            engine, recorder, client = await new_primary(make, keys=file_keys(), crc32c_of=lambda name: None)
+            await client.call("SELECT", 3)
+            await client.call("DEBUG", "POPULATE", 20_000, "k", 100)
+            await client.call("SET", "a", 1)
+            fork = Fork(engine)
+            await fork.checked()
+            await client.call("SELECT", 7)
+            await client.call("SET", "uncommitted", 1)
+            await client.call("CONFIG", "SET", "loading-process-events-interval-bytes", 1024)
+            await client.call("CONFIG", "SET", "key-load-delay", 10_000)
+            recorder.log.clear()
+            engine.demote()
+            await recorder.until_event("feed_requested")
+            engine.feed_full(fork.forked.result(), NAME)
+            client = Client(engine)
+            async with asyncio.timeout(DEADLINE_S):
+                while b"db3:keys=20001" in (info := await client.call("INFO", "keyspace")):  # noqa: ASYNC110
+                    await asyncio.sleep(0.005)
+            assert b"db7" not in info
+            await client.call("CONFIG", "SET", "key-load-delay", 0)
+            engine.feed(more := pack("INCR", "a"))
+            await until_offset(engine, recorder, fork.forked.result() + len(more))
+            await client.call("SELECT", 3)
+            assert (await client.call("GET", "a"), await client.call("DBSIZE")) == (b"2", 20_001)
+            assert not [path for path in engine.directory.glob("*.rdb") if path.is_file()]
+
+    run(test())
+
+
 def test_only_expiring_hash_fields_need_the_new_rdb_version(tmp_path):
     async def test():
         async with engines("valkey", tmp_path) as make:
