@@ -15,7 +15,8 @@ its last index (`RecoveryResponse`). Recovery is complete when, counting only re
 incarnation:
 
 1. **Every** other voter has responded. A candidate's term is durable before it requests votes, so all
-   forgotten votes were cast in terms up to the highest reported term, `M`.
+   forgotten votes were cast in terms up to the highest reported term, `M`. The exception is its vote for
+   itself in a later term. It has not won that election, and nobody else counts that vote.
 2. The leader of the member's current term has responded, and that term is at least `M`. The member records a
    vote for that leader, so it can grant votes only in later terms, in which it has never voted.
 3. The log up to that leader's last index is committed and locally durable. Every forgotten acknowledgement

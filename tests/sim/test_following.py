@@ -3,6 +3,7 @@
 import random
 from dataclasses import replace
 
+import msgpack
 import pytest
 
 from azimuth.cluster.node.migration.record import Position, Record, Source
@@ -11,6 +12,7 @@ from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.migration.checker import check_effects
 from azimuth.cluster.sim.migration.driver import MigrationDriver
 from azimuth.cluster.sim.migration.source import SimSource
+from azimuth.cluster.sim.model import move, snapshot
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
@@ -73,6 +75,12 @@ def verdict(source, effects, offset, *, has_caught_up=False):
 
 def test_checker_accepts_the_stream_itself(source):
     assert verdict(source, source.stream, len(source.stream), has_caught_up=True) is None
+
+
+def test_checker_accepts_the_dumps_of_an_upgraded_engine(source):
+    dump = move.NEWER_MAGIC + msgpack.packb(snapshot.canonical(b"moved"))
+    moved = pack([b"RESTORE", b"k", b"0", dump]) + pack([b"DEL", b"k"])
+    assert verdict(source, moved + source.stream, len(source.stream)) is None
 
 
 def test_checker_finds_repeated_and_skipped_commands(source):

@@ -236,9 +236,14 @@ class Safety(Watcher):
     def on_lost(self, node: NodeId) -> None:
         """Clear the checker's record of a node's disk, because the node has lost its log.
 
-        The checker still remembers the node's past votes, to detect a second vote in one term.
+        The checker still remembers the node's past votes, to detect a second vote in one term. It forgets
+        those that the node gave itself in elections that it did not win: only the ended process counted them.
         """
         self._disks[node] = _Disk()
+        shard = self.shards[self._machines[node].spec.shard]
+        for (voter, term), candidate in list(shard.votes.items()):
+            if voter == candidate == node and shard.leaders.get(term) != node:
+                del shard.votes[voter, term]
 
     def on_persist(self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Check Raft's Log Matching property for the entries that a node is about to write (invariant 2).

@@ -30,6 +30,7 @@ def check_effects(
     """
     db = Keyspace(lambda members, wanted: members[:wanted])
     db.fed = True
+    db.newer = True  # after an upgrade, a slot move restores the newer engine's dumps
     last: dict[int, Data] = {}  # the shard's keys of each source at its last marker
     for words, _ in cut_whole(effects) or ():
         name = words[0].lower()
