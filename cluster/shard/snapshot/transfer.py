@@ -5,8 +5,8 @@
                 └────────────────────────────────────┘
 
 1. **Pulled.** The follower requests chunks, a window at a time, and retries with exponential backoff. It also
-   lengthens its timeout when a chunk arrives twice, so that duplicates do not fill a slow link. The leader
-   keeps no state, so it has nothing to clean up.
+   lengthens its timeout when a chunk that it requested again arrives twice, so that duplicates do not fill a
+   slow link. The leader keeps no state, so it has nothing to clean up.
 2. **Never half-applied.** Chunks go to a separate file. Only when that is complete and has the manifest's
    SHA-256 does the node publish and install it.
 3. **Resumable.** The durable position is recorded periodically. The transfer resumes there after a lost link,
@@ -95,6 +95,7 @@ class SnapshotReceiver:
         self._checking = False
         self._retry_us = RETRY_US  # timeout before chunks are requested again
         self._retries = 0  # retries since the last chunk arrived
+        self._repeated: set[int] = set()  # the positions that were requested more than once
         self._paced_us = 0  # earliest time of the next request
         self._pacing = False  # a pacing timer is pending
         self._pause_until_us = 0
@@ -157,6 +158,7 @@ class SnapshotReceiver:
         self.position = self._asked = self._noted = self._begun_at = 0
         self._opened = self._checking = self._writing = False
         self._retry_us, self._retries = RETRY_US, 0
+        self._repeated.clear()
         self._waiting.clear()
         self._log.info("snapshot_transfer_began", leader=leader, index=snapshot.index, bytes=snapshot.size)
         # Check before allocating: other nodes may share this disk, and a node stops if its log finds the disk
@@ -218,6 +220,7 @@ class SnapshotReceiver:
 
     def _ask_again(self) -> None:
         """Resend the requests for snapshot chunks that have not arrived."""
+        self._repeated |= set(range(self.position, self._asked, self._chunk_bytes)) - self._waiting.keys()
         self._asked = self.position
         self._ask()
 
@@ -275,7 +278,8 @@ class SnapshotReceiver:
         position = chunk.position
         written = position < self.position or (position == self.position and self._writing)
         if written or position in self._waiting:
-            self._retry_us = min(self._retry_us * 2, RETRY_US_MAX)  # a duplicate: the timeout was too short
+            if position in self._repeated:  # the timeout was too short
+                self._retry_us = min(self._retry_us * 2, RETRY_US_MAX)
         elif position < self._window_end and self._fits(snapshot, chunk):
             self._waiting[position] = chunk.data
             self._write()

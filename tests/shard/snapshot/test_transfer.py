@@ -294,6 +294,21 @@ def test_slow_link_is_not_flooded_with_duplicates() -> None:
     assert bench.network.fetched_bytes() < 2 * SIZE
 
 
+def test_duplicates_that_no_retry_has_caused_do_not_lengthen_the_timeout() -> None:
+    bench, to_lose = Bench(), {10 * CHUNK}
+
+    def doubled(message: SnapshotMessage) -> list[int]:
+        if isinstance(message, SnapshotChunk) and message.position in to_lose:
+            to_lose.clear()
+            return []
+        return [500, 600] if isinstance(message, SnapshotChunk) else [500]
+
+    bench.network.fate = doubled
+    bench.offer()
+    bench.until_received(limit_us=4 * RETRY_US)
+    assert not to_lose
+
+
 def test_transfer_ends_when_the_leader_no_longer_has_the_snapshot() -> None:
     bench = Bench()
     bench.offer()
