@@ -111,7 +111,10 @@ class SimLogHandoff(LogHandoff):
 
     def takes_message(self, sender: NodeId, message: object) -> bool:
         handed_off = self._handoff
-        if handed_off is None or handed_off.links.get(sender) is None:  # Python handles a returning peer
+        if handed_off is None:
+            return False
+        if handed_off.links.get(sender) is None:
+            self.on_linked(sender)  # a returning peer has connected, as the real transport reports
             return False
         if not isinstance(message, (AppendEntries, AppendResponse)):
             return False
