@@ -31,6 +31,7 @@ from azimuth.cluster.types import Offset
 
 PARSE_BYTES_MAX: Final = 256 << 10  # takes about 6 ms to parse
 _ERROR_TEXT: Final = "attempted to access a non local key in a cluster node. Other writes were kept"
+_CHANNELS_OF_NODES: Final = b"azimuth."  # of marks in the log, which may lie beside a script's effects
 # Feed hiredis small pieces, because it repeatedly moves the rest of its buffer
 _PIECE_BYTES: Final = 16 << 10
 
@@ -120,6 +121,8 @@ class CrossShardWrites:
         for begin in range(0, min(len(effects), PARSE_BYTES_MAX), _PIECE_BYTES):
             reader.feed(effects[begin : begin + _PIECE_BYTES])
             while (effect := reader.gets()) is not False:
+                if effect[0].upper() == b"SPUBLISH" and effect[1].startswith(_CHANNELS_OF_NODES):
+                    continue
                 for key in self._keys_of(effect) or ():
                     if not self._is_ours(key, effect[0].upper()):
                         yield key

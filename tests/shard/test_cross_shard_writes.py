@@ -4,10 +4,11 @@ from dataclasses import dataclass
 
 import pytest
 
+from azimuth.cluster.node.migration.record import CHANNEL_PREFIX
 from azimuth.cluster.shard.cross_shard_writes import PARSE_BYTES_MAX, CrossShardWrites
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.model.parser import pack
-from azimuth.cluster.types import Offset
+from azimuth.cluster.types import MARK_PREFIX, Offset
 
 
 @dataclass(slots=True, eq=False)
@@ -52,6 +53,13 @@ def test_only_the_script_that_wrote_a_foreign_key_gets_an_error(stage: Stage) ->
     assert guilty.refusal.startswith(b"-INDOUBT Script attempted to access a non local key")
     assert before.refusal == after.refusal == b""
     assert stage.removed == [b"theirs"]
+
+
+@pytest.mark.parametrize("prefix", [MARK_PREFIX.encode(), CHANNEL_PREFIX])
+def test_a_nodes_mark_beside_a_script_is_not_a_foreign_key(stage: Stage, prefix: bytes) -> None:
+    script, data = stage.execute([b"SET", b"ours", b"1"], [b"SPUBLISH", prefix + b"c", b"1"])
+    stage.commit(data)
+    assert (script.refusal, stage.removed) == (b"", [])
 
 
 def test_scripts_that_share_an_offset_range_are_all_in_doubt(stage: Stage) -> None:
