@@ -123,7 +123,7 @@ class CopySources(Protocol):
 
     @property
     def leader_is_too_old(self) -> bool:
-        """Whether the leader is known to run a release that offers no copies."""
+        """Whether the leader is known to run a release that cannot send its snapshots on request."""
         ...
 
     def sources(self) -> Sequence[NodeId]:
@@ -328,7 +328,8 @@ class ShardSnapshots:
 
     @property
     def _can_replay(self) -> bool:
-        """Whether the log continues the newest snapshot, or is complete."""
+        """Whether the log still has all entries after the newest snapshot, so that a second engine can
+        rebuild the data. Without a snapshot, the log must begin at its first entry."""
         return (0 if self.newest is None else self.newest.index) >= self._raft.first_index - 1
 
     def _may_begin(self, now_us: int) -> bool:
