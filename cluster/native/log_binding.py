@@ -95,15 +95,19 @@ class HandoffLog(Guarded):
     def fetch_log(self, is_over: bool, now_us: int) -> LogReport:
         """Collect the Raft replication progress that the C extension has made while managing the Raft log.
 
-        The result includes the WAL records that became durable since the last call. Pass `is_over=True` to
-        also take control of the log back to Python. The result then also includes the records that are not
-        written yet and the extension's buffered data.
+        The result includes the WAL records that became durable since the last call, and the new ones that are
+        not durable if a leader has committed without its own disk. Pass `is_over=True` to also take control
+        of the log back to Python. The result then includes all records that are not written yet, and the
+        extension's buffered data.
         """
-        log, unwritten_records = self._log, b""
+        log = self._log
+        unwritten_position = ffi.new("uint64_t *", log.position + log.durable)
         if is_over:
             lib.log_end(log, now_us)  # first, so that its heartbeat is returned with the unsent bytes
             unwritten = lib.log_unwritten(log)
-            unwritten_records = ffi.unpack(unwritten.data, unwritten.size)
+        else:
+            unwritten = lib.log_unreported(log, unwritten_position)
+        unwritten_records = ffi.unpack(unwritten.data, unwritten.size)
         batches_before, write_us_before = self._written
         self._written = self._disk.batches, self._disk.write_us
         report = LogReport(
@@ -114,6 +118,7 @@ class HandoffLog(Guarded):
             quiet_us=log.quiet_us if log.received_us < log.turned_us else 0,
             position=log.position,
             durable_records=take(log.records, log.durable),
+            unwritten_position=unwritten_position[0],
             unwritten_records=unwritten_records,
             stream=self._take_stream() if is_over else None,
             messages=list(_split_messages(take(log.passed))),

@@ -267,10 +267,9 @@ class LogHandoff:
             node: native_handoff.PeerProgress(Index(peer.match_index), peer.round, peer.sent_at_us)
             for node, peer in zip(handed_off.links, report.peers, strict=True)
         }
-        unwritten_position = report.position + len(report.durable_records)
         unwritten = [
             Entry(Index(record.entry_index), Term(record.term), ENTRY_KINDS[record.kind], record.payload)
-            for record in handed_off.place.decode(report.unwritten_records, unwritten_position)
+            for record in handed_off.place.decode(report.unwritten_records, report.unwritten_position)
         ]
         progress = native_handoff.HandoffProgress(
             entries=self._log.adopt(report.durable_records, report.batches_written, report.write_us),

@@ -479,7 +479,17 @@ class Node(NodeContext):
         return self._shell.make_snapshot_engine(events)
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        self._shell.mark_snapshot(mark, on_durable)
+        """Record in the WAL that a snapshot covers the log up to `mark`, behind the entries that it covers.
+
+        A leader commits without its own disk, so the C extension may return such entries unwritten. The WAL
+        would take a mark beyond its end for a snapshot that replaces the log.
+        """
+        self.raft.reclaim_log()
+        if self.raft.log.handed_index < mark.index <= self.raft.last_index and not self.installing:
+            self.touch()
+            self.host.call_soon(partial(self.mark_snapshot, mark, on_durable))  # after `_drive`
+        else:
+            self._shell.mark_snapshot(mark, on_durable)
 
     def compact(self, up_to: Index) -> None:
         self._shell.compact(up_to)

@@ -97,13 +97,22 @@ class RaftLog:
         self.last_index = entry.index
         self.last_term = entry.term
 
-    def adopt(self, entries: Sequence[Entry]) -> None:
-        """Append entries that the C extension has already written to disk, and mark them as durable."""
-        assert self.stable_index == self.last_index, "earlier entries are not durable yet"
-        for entry in entries:
-            self.append(entry)
+    def adopt(self, durable: Sequence[Entry], unwritten: Sequence[Entry]) -> None:
+        """Append the entries that the C extension has written to disk (`durable`) or has yet to write.
+        Entries that an earlier call passed as `unwritten` are not appended again."""
+        assert self.handed_index == self.last_index, "Python has entries of its own to write"
+        assert not durable or durable[0].index == self.stable_index + 1, "entries become durable in order"
+        for entry in (*durable, *unwritten):
+            if entry.index > self.last_index:
+                self.append(entry)
         self.handed_index = self.last_index
-        self.stable_to(self.last_index)
+        if durable:
+            self.stable_to(durable[-1].index)
+
+    def hand_out_again(self) -> None:
+        """Make `hand_out` return all entries that are not durable, because the C extension has stopped
+        writing them."""
+        self.handed_index = self.stable_index
 
     def matches(self, index: Index, term: Term) -> bool:
         """Return whether this log contains an entry with the given index and term, as AppendEntries requires.

@@ -52,8 +52,10 @@ class HandoffProgress(NamedTuple):
     """The new entries, commit index and acknowledgements that the C extension reports while it replicates the
     log."""
 
-    entries: Sequence[Entry]  # new entries that are durable
-    others: Sequence[Entry]  # new entries that may not be durable; only if `is_over`
+    entries: Sequence[Entry]  # entries that have become durable
+    # Entries that may not be durable: all if `is_over`, and before that only on a leader that has committed
+    # without its own disk. A later report has them again.
+    others: Sequence[Entry]
     commit_index: Index
     round: int
     leader_contact_us: int  # when a follower last received a message from its leader
@@ -141,11 +143,12 @@ def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None
     `report.is_over`, the node also takes log replication back from the extension."""
     log = node.log
     node.clock.advance_to(now_us)
-    log.adopt(report.entries)
-    for entry in report.others:
-        log.append(entry)
+    log.adopt(report.entries, report.others)
+    if report.is_over:
+        log.hand_out_again()
     assert log.last_term == node.term, "entries of another term"
     if node._leadership is not None:
+        assert report.commit_index <= log.last_index, "a client was answered for an entry that Python lacks"
         _merge_follower_progress(node, node._leadership, report)
     else:
         if report.leader_contact_us:
@@ -160,13 +163,13 @@ def merge_progress(node: RaftNode, report: HandoffProgress, now_us: int) -> None
         node.clock.skip_to_now()
         if node._leadership is not None:
             node._leadership._commit_moved_ticked_us = node.clock.ticked_us
-            node._leadership.maybe_commit()  # unlike the native path, this does not wait for the local disk
+            node._leadership.maybe_commit()
     invariants.check_roles(node, node._leadership)
 
 
 def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: HandoffProgress) -> None:
-    """Merge the follower acknowledgements that the C extension received into the leader's state. On the
-    extension's final report, also assert that a quorum has reached the reported commit index."""
+    """Merge the follower acknowledgements that the C extension received into the leader's state. Also
+    assert that a quorum has reached the reported commit index."""
     log, lease = node.log, leadership.lease
     reached = {node.node_id: int(log.stable_index)}
     for peer, reported in report.peers.items():
@@ -185,8 +188,8 @@ def _merge_follower_progress(node: RaftNode, leadership: Leadership, report: Han
             progress.sent_at_us = node.clock.now_us
             progress.sent_commit = Index(0) if report.is_over else log.last_index
     lease.adopt(report.round, report.peers)
+    assert report.commit_index <= max(log.commit_index, node.quorum.value(reached)), (
+        "committed without a quorum"
+    )
     if report.is_over:
-        assert report.commit_index <= max(log.commit_index, node.quorum.value(reached)), (
-            "committed without a quorum"
-        )
         leadership.committed_us = node.clock.now_us

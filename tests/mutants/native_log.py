@@ -4,7 +4,7 @@ from tests.mutants import Mutant
 
 LOG, ENCRYPT = "cluster/native/c/log.c", "cluster/native/c/encrypt.c"
 LOG_TESTS, ENCRYPT_TESTS = "tests/native/test_log_bytes.py::", "tests/native/test_encrypt.py::"
-COMMIT_TEST = LOG_TESTS + "test_commit_needs_a_majority_that_includes_the_leaders_disk"
+COMMIT_TEST = LOG_TESTS + "test_commit_needs_a_majority_of_disks"
 UNSUPPORTED_TEST = LOG_TESTS + "test_unsupported_input_is_returned_to_python_unchanged"
 READABLE_TEST = (
     ENCRYPT_TESTS + "test_natively_encrypted_records_hide_their_payload_and_are_readable_by_python"
@@ -17,6 +17,13 @@ MUTANTS = (
         old="reached[(count - 1) / 2]",
         new="reached[count - 1]",
         test=COMMIT_TEST,
+    ),
+    Mutant(
+        why="the leader counts itself for an entry that it has not synced",
+        file=LOG,
+        old="{(int64_t)log->stable}",
+        new="{(int64_t)log->last}",
+        test=LOG_TESTS + "test_followers_commit_without_the_leaders_disk_and_python_gets_each_entry_once",
     ),
     Mutant(
         why="an entry is acknowledged before it is durable",

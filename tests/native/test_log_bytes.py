@@ -231,7 +231,7 @@ def test_entry_waits_briefly_for_writes_in_the_engine(engine_answers: bool) -> N
     assert batch.count(EFFECT) == 1 + engine_answers
 
 
-def test_commit_needs_a_majority_that_includes_the_leaders_disk() -> None:
+def test_commit_needs_a_majority_of_disks() -> None:
     core = leader()
     _, batch, sent, _ = core.turn_log(False, 5_000)
     assert batch
@@ -247,3 +247,35 @@ def test_commit_needs_a_majority_that_includes_the_leaders_disk() -> None:
     assert core.fetch_log(False, 7_000).commit_index == 11
     assert core.is_clean(b"k", END)
     assert core.log_lease() == 5_000 + 100_000, "from when the message was sent"
+
+
+def test_followers_commit_without_the_leaders_disk_and_python_gets_each_entry_once() -> None:
+    core = leader()
+
+    def acknowledge(peer, index):
+        core.receive_for_log(
+            peer, framed(index - 10, AppendResponse(TERM, True, Index(index), TERM, 0)), 6_000
+        )
+        return core.turn_log(False, 6_000)
+
+    def fetch(is_over=False):
+        report = core.fetch_log(is_over, 6_000)
+        records = decode_records(SEED, report.unwritten_records, report.unwritten_position)
+        return report.commit_index, [record.entry_index for record in records], report.durable_records
+
+    first_batch = core.turn_log(False, 5_000).batch
+    acknowledge(0, 11)
+    assert fetch() == (10, [], b""), "one follower's disk is no majority"
+    acknowledge(1, 11)
+    assert core.is_clean(b"k", END)
+    assert fetch() == (11, [11], b"")
+    assert fetch() == (11, [], b"")
+
+    core.receive_for_log(-1, EFFECT, 6_000)
+    core.note_boundary(END + len(EFFECT))
+    assert not core.turn_log(False, 6_000).batch, "the first write has not finished"
+    acknowledge(0, 12)
+    acknowledge(1, 12)
+    assert fetch() == (12, [12], b"")
+    assert core.turn_log(True, 6_000).position == POSITION + len(first_batch)
+    assert fetch(is_over=True) == (12, [12], first_batch)

@@ -35,6 +35,25 @@ def test_entry_on_both_followers_is_committed_on_reclaim_despite_a_stalled_disk(
     assert leader.log.stable_index < leader.log.commit_index == entry.index
 
 
+def test_entry_committed_before_the_leader_has_synced_it_is_applied_and_written_after_a_reclaim() -> None:
+    group = led_by_1()
+    leader = group.node("1")
+    handed_off = native_handoff.hand_off(leader, ["2", "3"], lambda: None, lambda: 0)
+    one, two = (Entry(handed_off.last_index + n, handed_off.term, EntryKind.EFFECTS, b"x") for n in (1, 2))
+    peers = {peer: progress._replace(match_index=two.index) for peer, progress in handed_off.peers.items()}
+
+    def merge(durable, unwritten, is_over):
+        report = native_handoff.HandoffProgress(
+            durable, unwritten, two.index, handed_off.round, 0, peers, is_over
+        )
+        native_handoff.merge_progress(leader, report, group.now_us)
+        ready = leader.ready()
+        return list(ready.committed), list(ready.entries), leader.stable_index
+
+    assert merge([], [one, two], False) == ([one, two], [], handed_off.last_index)
+    assert merge([one], [two], True) == ([], [two], one.index)
+
+
 def test_clock_jump_during_a_handoff_does_not_shorten_leader_stickiness() -> None:
     group = led_by_1()
     follower, now_us = group.node("2"), group.now_us

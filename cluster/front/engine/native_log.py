@@ -78,7 +78,8 @@ class LogReport(NamedTuple):
     quiet_us: int  # time that has certainly passed since `leader_contact_us`, even if the clock jumped
     position: int  # of `durable_records` in the segment
     durable_records: bytes
-    unwritten_records: bytes  # follow the durable ones; only at the end of a handoff
+    unwritten_position: int  # of `unwritten_records` in the segment
+    unwritten_records: bytes  # all at the end of a handoff; before, those needed to cover `commit_index`
     stream: EffectStream | None  # only at the end of a handoff
     messages: list[tuple[int, bytes]]  # received messages that Python must handle, each with its peer number
     bytes_sent: int

@@ -92,6 +92,18 @@ Slice log_unwritten(Log *log) {
     return (Slice){start, size};
 }
 
+Slice log_unreported(Log *log, uint64_t *position) {
+    size_t begin = log->reported > log->position + log->durable ? (size_t)(log->reported - log->position) : log->durable;
+    size_t end = buffer_size(&log->records), unfinished = begin > log->writing ? begin : log->writing;
+    *position = log->position + begin;
+    if (!log->leads || log->committed <= log->stable || begin == end)
+        return (Slice){"", 0};
+    /* The batch that is being written must stay as it is. The later records are finished again for their own write. */
+    end_batch(buffer_start(&log->records) + unfinished, end - unfinished, log->seed, log->position + log->writing);
+    log->reported = end_of_records(log);
+    return (Slice){buffer_start(&log->records) + begin, end - begin};
+}
+
 bool log_write(Log *log, Slice *batch, uint64_t *position) {
     if (log->writing > log->durable || buffer_size(&log->records) == log->durable)
         return false;
@@ -115,9 +127,9 @@ static int64_t majority(int64_t *reached, int count) {
     return reached[(count - 1) / 2];
 }
 
-/* Check the commit index and the lease by counting members, independently of `majority`. The leader counts as one. */
+/* Check the commit index and the lease by counting members, independently of `majority`. */
 static void check_quorum(const Log *log, uint64_t commit_index) {
-    int with_entry = 1, within_lease = 1, quorum = (log->peers_count + 1) / 2 + 1;
+    int with_entry = log->stable >= commit_index, within_lease = 1, quorum = (log->peers_count + 1) / 2 + 1;
     for (int i = 0; i < log->peers_count; i++) {
         const Peer *peer = &log->peers[i];
         INVARIANT(peer->match <= log->last, "no follower is ahead of the leader's log");
@@ -125,7 +137,7 @@ static void check_quorum(const Log *log, uint64_t commit_index) {
         within_lease += peer->sent_us >= log->lease_until_us - log->lease_us;
     }
     INVARIANT(log->leads, "only a leader commits and holds a lease");
-    INVARIANT(commit_index <= log->stable && with_entry >= quorum, "an entry commits only when a quorum has it on disk");
+    INVARIANT(commit_index <= log->last && with_entry >= quorum, "an entry commits only when a quorum has it on disk");
     INVARIANT(within_lease >= quorum, "a lease starts with a round that a quorum has answered");
 }
 
@@ -136,9 +148,7 @@ void log_count_answers(Log *log) {
         sent_us[i + 1] = log->peers[i].sent_us;
     }
     log->lease_until_us = majority(sent_us, log->peers_count + 1) + log->lease_us;
-    /* Never commit beyond the local disk, because Python could not merge that. If the disk stays behind, Python
-       reclaims the log. */
-    uint64_t index = (uint64_t)least(majority(durable, log->peers_count + 1), (int64_t)log->stable);
+    uint64_t index = (uint64_t)majority(durable, log->peers_count + 1); /* which need not include the leader */
     check_quorum(log, index);
     if (index <= log->committed)
         return;

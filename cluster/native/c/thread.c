@@ -242,7 +242,8 @@ bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us) {
     const Log *log = &thread->log;
     bool has_commits = log_has_commits(log) && now_us >= log_feed_due_us(log);
     return log->runs && (log->stops != NULL || log->is_stuck || log->committed_offset >= thread->wanted || has_commits ||
-                         buffer_size(&log->passed) > 0 || buffer_size(&log->records) > RECORDS_BYTES_MAX);
+                         buffer_size(&log->passed) > 0 ||
+                         (log->durable > 0 && buffer_size(&log->records) > RECORDS_BYTES_MAX));
 }
 
 void thread_turn_log(DataThread *thread, int64_t now_us) {

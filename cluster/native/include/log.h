@@ -20,7 +20,7 @@ enum {
     ENTRY_BYTES_MAX = 1000 << 10, /* so that a message fits into one HTTP/2 frame */
     RECORDS_BYTES_MAX = 8 << 20,  /* beyond this, Python must fetch the records */
     HOLD_US = 2000,        /* how long an entry waits at most for writes that are under way */
-    SLOW_DISK_US = 200000, /* per batch; then Python commits without this disk, or stops the node if it failed */
+    SLOW_DISK_US = 200000, /* per batch; then Python reclaims the log, and stops the node if the disk failed */
     STRAY_US = 10000,      /* after this long with effects but no boundary, ask for the engine's offset */
     COMMIT_NOTICE_US = 10000,       /* longest delay before followers are sent a commit that no entry follows */
     BUSY_US = 8 * COMMIT_NOTICE_US, /* allows a burst of eight commits to be announced immediately */
@@ -76,6 +76,7 @@ typedef struct {
     uint64_t writing_last;
     int64_t disk_idle_us; /* when the disk last had nothing to write */
     /* Used on the leader: */
+    uint64_t reported; /* the file offset up to which `log_unreported` has returned records */
     uint64_t first_round, sent_commit; /* `sent_commit` is the commit index last sent to the followers */
     uint64_t awaited_commit;         /* a commit index that is sent without delay, because a client is in WAIT */
     int64_t last_sent_us;            /* when the followers were last sent a message */
@@ -118,3 +119,6 @@ int64_t log_due_us(const Log *log);      /* returns when `log_turn` is next due 
 bool log_write(Log *log, Slice *batch, uint64_t *position);
 void log_written(Log *log);
 Slice log_unwritten(Log *log); /* returns all records that are not durable, as one batch */
+/* Return the records that are not durable and were not returned before, and their file offset, if a leader has committed
+   beyond its own disk. Python must know every committed entry. */
+Slice log_unreported(Log *log, uint64_t *position);
