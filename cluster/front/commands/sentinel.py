@@ -2,12 +2,15 @@
 
 Every node of a plain cluster acts as a Sentinel for one master, the cluster's leader. The other nodes are
 reported as replicas. Replies contain the fields that describe the cluster, and omit those that describe
-Sentinel's own monitoring, such as the time of its last PING.
+Sentinel's own monitoring, such as the time of its last PING. `events` gives the messages that a Sentinel
+publishes about a change.
 
 Raft elects the leader, so the subcommands that change a Sentinel's configuration or state are refused.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum, auto
+from functools import partial
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err, Loading, ReplyError
@@ -19,13 +22,11 @@ from azimuth.cluster.front.protocol.resp import (
 )
 
 DEFAULT_MASTER_NAME: Final = "mymaster"
-SWITCH_CHANNEL: Final = b"+switch-master"
-# Valkey's names for subcommands, and Redis' older name for REPLICAS.
+# Valkey's names for subcommands.
 _ALIASES: Final = {
     "get-primary-addr-by-name": "get-master-addr-by-name",
     "primaries": "masters",
     "primary": "master",
-    "slaves": "replicas",
 }
 _NOT_A_SENTINEL: Final = "the cluster monitors its own nodes and elects its own leader"
 _REFUSED: Final = {
@@ -51,11 +52,25 @@ _HELP: Final = (
     "    Describe the nodes other than the leader.",
     "SENTINELS <master-name>",
     "    Describe the nodes other than this one.",
+    "SLAVES <master-name>",
+    "    As REPLICAS, but with the flag `disconnected`, so that clients read from the leader.",
 )
 
 
 class NoQuorum(ReplyError):
     code = "NOQUORUM"
+
+
+class LeaderUnknown(ReplyError):
+    code = "IDONTKNOW"
+
+
+class Liveness(Enum):
+    """A node's knowledge of whether another node responds."""
+
+    UP = auto()
+    UNCONFIRMED = auto()  # a former leader that has sent nothing since it was replaced
+    DOWN = auto()
 
 
 class Instance(NamedTuple):
@@ -64,7 +79,15 @@ class Instance(NamedTuple):
     run_id: str
     host: str  # as announced to clients
     port: int
-    is_down: bool
+    liveness: Liveness
+
+    @property
+    def is_down(self) -> bool:
+        return self.liveness is Liveness.DOWN
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
 
 
 class SentinelView(NamedTuple):
@@ -81,14 +104,42 @@ class SentinelView(NamedTuple):
     election_timeout_ms: int
 
 
-def switch_message(master_name: str, old: Instance, new: Instance) -> bytes:
-    """Return the message that is published on `SWITCH_CHANNEL` when the leader changes."""
-    return f"{master_name} {old.host} {old.port} {new.host} {new.port}".encode()
+def events(old: SentinelView, new: SentinelView) -> Iterator[tuple[str, str]]:
+    """Yield the channel and the text of each message about the change from `old` to `new`. Both views must
+    have a leader.
+
+    A new leader is announced with `+switch-master`, and then each of its replicas with `+slave`. node-redis
+    ignores the former, and asks for the leader again after any of the other events.
+    """
+    assert old.leader is not None and new.leader is not None
+    name, leader = new.master_name, f"{new.leader.host} {new.leader.port}"
+    has_switched = old.leader.address != new.leader.address
+    if has_switched:
+        yield "+switch-master", f"{name} {old.leader.host} {old.leader.port} {leader}"
+    known = {instance.run_id: instance for instance in old.instances}
+    for instance in new.instances:
+        before = known.get(instance.run_id)
+        details = f"{instance.host} {instance.port} @ {name} {leader}"
+        if instance != new.leader and instance.liveness is not Liveness.UNCONFIRMED:
+            is_announced = before is not None and before.liveness is not Liveness.UNCONFIRMED
+            for channel in _changes("slave", before if is_announced and not has_switched else None, instance):
+                yield channel, f"slave {instance.address} {details}"
+        if instance != new.own:
+            for channel in _changes("sentinel", before, instance):
+                yield channel, f"sentinel {instance.run_id} {details}"
+
+
+def _changes(role: str, before: Instance | None, now: Instance) -> Iterator[str]:
+    """Yield the channels of the events about one instance. `before` is None if it is new in `role`."""
+    if before is None:
+        yield f"+{role}"
+    if now.is_down != (before is not None and before.is_down):
+        yield "+sdown" if now.is_down else "-sdown"
 
 
 def answer(args: list[bytes], view: SentinelView, protocol: int) -> bytes:
-    """Return the reply to a SENTINEL command. Raises Loading if it needs a leader and there is none, and Err
-    if it is invalid or refused."""
+    """Return the reply to a SENTINEL command. Raises LeaderUnknown or Loading if it needs a leader and there
+    is none, and Err if it is invalid or refused."""
     name = _subcommand(args)
     if name in _REFUSED:
         raise Err(f"'sentinel|{name}' is refused: {_REFUSED[name]}")
@@ -110,19 +161,26 @@ def _subcommand(args: list[bytes]) -> str:
 
 
 def _leader(view: SentinelView) -> Instance:
-    """Return the leader. Raises Loading if there is none, which makes clients ask their next Sentinel."""
+    """Return the leader. Raises LeaderUnknown if there is none: after any other error, Predis does not ask
+    its next Sentinel."""
     if view.leader is None:
-        raise Loading("The shard has no serving primary")
+        raise LeaderUnknown("The shard has no serving primary")
     return view.leader
 
 
-def _describe(instance: Instance, name: str, role: str, more: Mapping[str, object], protocol: int) -> bytes:
+def _flags(instance: Instance, role: str, *, is_usable: bool = True) -> str:
+    if instance.is_down:
+        return f"s_down,{role},disconnected"
+    return role if is_usable else f"{role},disconnected"
+
+
+def _describe(instance: Instance, name: str, flags: str, more: Mapping[str, object], protocol: int) -> bytes:
     fields = {
         "name": name,
         "ip": instance.host,
         "port": instance.port,
         "runid": instance.run_id,
-        "flags": f"s_down,{role},disconnected" if instance.is_down else role,
+        "flags": flags,
         **more,
     }
     pairs = [(encode_bulk(key.encode()), encode_bulk(str(value).encode())) for key, value in fields.items()]
@@ -143,32 +201,35 @@ def _master(view: SentinelView, protocol: int) -> bytes:
         "num-other-sentinels": sum(instance != view.own for instance in view.instances),
         "quorum": view.quorum,
     }
-    return _describe(_leader(view), view.master_name, "master", fields, protocol)
+    leader = _leader(view)
+    return _describe(leader, view.master_name, _flags(leader, "master"), fields, protocol)
 
 
 def _masters(view: SentinelView, protocol: int) -> bytes:
+    if view.leader is None:  # older versions of redis-py skip a Sentinel after LOADING, but not IDONTKNOW
+        raise Loading("The shard has no serving primary")
     return encode_array([_master(view, protocol)])
 
 
-def _replicas(view: SentinelView, protocol: int) -> bytes:
+def _replicas(view: SentinelView, protocol: int, *, offers_reads: bool) -> bytes:
     leader, replicas = _leader(view), []
     for instance in view.instances:
         if instance != leader:
+            is_up = instance.liveness is Liveness.UP
             fields = {
                 "role-reported": "slave",
-                "master-link-status": "err" if instance.is_down else "ok",
+                "master-link-status": "ok" if is_up else "err",
                 "master-host": leader.host,
                 "master-port": leader.port,
             }
-            replicas.append(
-                _describe(instance, f"{instance.host}:{instance.port}", "slave", fields, protocol)
-            )
+            flags = _flags(instance, "slave", is_usable=is_up and offers_reads)
+            replicas.append(_describe(instance, instance.address, flags, fields, protocol))
     return encode_array(replicas)
 
 
 def _sentinels(view: SentinelView, protocol: int) -> bytes:
     others = [instance for instance in view.instances if instance != view.own]
-    return encode_array([_describe(other, other.run_id, "sentinel", {}, protocol) for other in others])
+    return encode_array([_describe(one, one.run_id, _flags(one, "sentinel"), {}, protocol) for one in others])
 
 
 def _check_quorum(view: SentinelView, protocol: int) -> bytes:
@@ -187,6 +248,10 @@ _SUBCOMMANDS: Final[dict[str, tuple[bool, Callable[[SentinelView, int], bytes]]]
     "master": (True, _master),
     "masters": (False, _masters),
     "myid": (False, lambda view, protocol: encode_bulk(view.own.run_id.encode())),
-    "replicas": (True, _replicas),
+    "replicas": (True, partial(_replicas, offers_reads=True)),
     "sentinels": (True, _sentinels),
+    # Predis and ioredis ask by this name, and reject a replica that says `master` in ROLE or INFO. A follower
+    # must say so, or clients that connect to it directly would not write. The list is not empty, because
+    # redis-py, which ignores `disconnected`, can use the followers.
+    "slaves": (True, partial(_replicas, offers_reads=False)),
 }

@@ -7,7 +7,7 @@ in local_commands.py.
 from collections.abc import Callable
 from contextlib import suppress
 
-from azimuth.cluster.errors import NoPermission, ReadOnly, ReplyError
+from azimuth.cluster.errors import Loading, NoPermission, ReadOnly, ReplyError
 from azimuth.cluster.front.commands.wait import replica_error, wanted
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.reply_rewriting import is_busy
@@ -79,6 +79,8 @@ class NodeCommands:
         if spec.full_name in command_sets.ANSWERED_ALONE and pipeline.maybe_hold_until_drained(command):
             pipeline.end_wait()
             return
+        if spec.name == "hello":
+            self._check_usable_as_sentinel()
         if spec.name in command_sets.WAITS:
             self._wait_for_replicas(command)
             return
@@ -127,6 +129,13 @@ class NodeCommands:
                 return
         if self.authorize(command, spec):
             self._pipeline.ask_host(command, self._host.change_functions, Effect.WRITE)
+
+    def _check_usable_as_sentinel(self) -> None:
+        """Raise Loading if this node is a Sentinel that cannot serve clients. Lettuce asks its next Sentinel
+        only if the handshake fails. A node that forwards a client ignores the reply, so it is exempt."""
+        state = self._host.server_state
+        if state.sentinel_view is not None and state.is_unavailable() and not self._client.farewell:
+            raise Loading("The shard has no serving primary")
 
     def _wait_for_replicas(self, command: Command) -> None:
         wanted(command.args)  # raises Err for invalid arguments
