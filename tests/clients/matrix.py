@@ -166,12 +166,16 @@ def _json(text: str) -> object:
 
 
 def installed_ioredis(directory: Path) -> Path | None:
-    """Copy the ioredis scripts to `directory` and install their dependencies. Return the copy, or None
+    return installed_node_scripts("ioredis", directory)
+
+
+def installed_node_scripts(folder: str, directory: Path) -> Path | None:
+    """Copy the scripts of `folder` to `directory` and install their dependencies. Return the copy, or None
     without node and npm."""
     if shutil.which("node") is None or shutil.which("npm") is None:
         return None
-    copy = directory / "ioredis"
-    shutil.copytree(HERE / "ioredis", copy, ignore=shutil.ignore_patterns("node_modules"))
+    copy = directory / folder
+    shutil.copytree(HERE / folder, copy, ignore=shutil.ignore_patterns("node_modules"))
     command = ["npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund"]
     subprocess.run(command, cwd=copy, capture_output=True, check=True)
     return copy

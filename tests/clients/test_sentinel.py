@@ -12,8 +12,8 @@ import redis
 from redis.exceptions import NoPermissionError
 from redis.sentinel import MasterNotFoundError, Sentinel
 
-from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.clients import matrix
+from tests.clients.sentinel_setups import plain_cluster
 from tests.e2e.raw import Connection
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import NO_RETRY, RunningCluster
@@ -23,13 +23,6 @@ pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
 FAULTS = pytest.mark.parametrize("fault", ["kill", "isolate"])
 PASSWORD = "a-password-of-some-length"
-
-
-@contextmanager
-def plain_cluster(**options: object) -> Iterator[RunningCluster]:
-    with TemporaryClusters() as temporary, closing(RunningCluster(temporary.launcher())) as cluster:
-        cluster.up(plain=True, **options)
-        yield cluster
 
 
 @pytest.fixture

@@ -74,22 +74,24 @@ def source_server(binary, *options, password=None):
 
 
 @contextmanager
-def sentinel_of(primary):
-    """Yield a Sentinel that monitors `primary` under the name `app`, and has found its replica."""
+def sentinel_of(primary, name="app", quorum=1):
+    """Yield a Sentinel that monitors `primary` under `name`, and has found its replicas."""
     with tempfile.TemporaryDirectory(prefix="azimuth-sentinel-") as directory:
         server = SourceServer(primary.command[0], Path(directory) / "server")
         file = Path(directory) / "sentinel.conf"
         file.write_text(
             f"port {server.port}\nbind 127.0.0.1\nlogfile {directory}/server/log\n"
-            f"sentinel monitor app 127.0.0.1 {primary.port} 1\n"
+            f"sentinel monitor {name} 127.0.0.1 {primary.port} {quorum}\n"
         )
         server.command = [primary.command[0], str(file), "--sentinel"]
         try:
             server.start()
-            wait_until(
-                lambda: any(it["master-link-status"] == "ok" for it in server.client.sentinel_slaves("app")),
-                "Sentinel has found the replica",
-            )
+
+            def has_found_replicas():
+                links = [it["master-link-status"] for it in server.client.sentinel_slaves(name)]
+                return set(links) == {"ok"}
+
+            wait_until(has_found_replicas, "Sentinel has found the replicas")
             yield server
         finally:
             server.kill()
