@@ -9,12 +9,13 @@
 * **planned failover**: how long a shard held back writes during each planned failover.
 * **throughput**: the workloads' acknowledgements per second before the first fault, while a fault is active,
   and after the last.
+* **recovery**: the time from the first fault until the throughput is back at 80 %, while that fault lasts.
 * **latency**: nearest-rank percentiles of acknowledged operations, without those that block by design.
 """
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from math import ceil
+from math import ceil, inf
 from typing import Any, Final
 
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
@@ -25,6 +26,8 @@ from azimuth.cluster.types import NodeId, ShardId
 GAP_AFTER_US: Final = 3_000_000
 CLIENT_TIMEOUT_US: Final = 2_000_000  # covers a timeout and a retry of the workloads' clients
 RATE_US_MIN: Final = 200_000  # a shorter period has no throughput
+RECOVERED_SHARE: Final = 0.8  # of the throughput before the first fault
+RECOVERY_WINDOW_US: Final = 1_000_000
 
 Period = tuple[int, int]  # from, until
 
@@ -140,13 +143,39 @@ def phases(run: Observations) -> dict[str, list[Period]]:
 def throughput(run: Observations) -> dict[str, float | None]:
     """Return the workloads' acknowledgements per second in each phase, or None for a phase that is too
     short."""
-    acks = sorted(op.ended_us for op in run.worked if op.result is Result.OK and not run.is_probe(op))
+    acks = _workload_ack_times(run)
     rates: dict[str, float | None] = {}
     for name, periods in phases(run).items():
         length_us = sum(until_us - from_us for from_us, until_us in periods)
         count = sum(bisect_left(acks, until_us) - bisect_left(acks, from_us) for from_us, until_us in periods)
         rates[name] = round(count * 1e6 / length_us, 1) if length_us > RATE_US_MIN else None
     return rates
+
+
+def recovery_ms(run: Observations) -> float | None:
+    """Return the time from the first fault until the throughput was back at RECOVERED_SHARE, both in the next
+    second and for as long as faults then stayed active.
+
+    Returns infinity if that never happened. Returns None if there was no throughput before the fault, or the
+    fault was too short to measure it.
+    """
+    rate, during = throughput(run)["before"], phases(run)["during"]
+    if not rate or not during or during[0][1] - during[0][0] < RECOVERY_WINDOW_US:
+        return None
+    acks, (fault_us, end_us) = _workload_ack_times(run), during[0]
+    needed_per_us = RECOVERED_SHARE * rate / 1e6
+    for first in range(bisect_left(acks, fault_us), bisect_right(acks, end_us - RECOVERY_WINDOW_US)):
+        at_us = acks[first]
+        if all(
+            bisect_left(acks, until_us) - first >= needed_per_us * (until_us - at_us)
+            for until_us in (at_us + RECOVERY_WINDOW_US, end_us)
+        ):
+            return (at_us - fault_us) // 1000
+    return inf
+
+
+def _workload_ack_times(run: Observations) -> list[int]:
+    return sorted(op.ended_us for op in run.worked if op.result is Result.OK and not run.is_probe(op))
 
 
 def acked_since_first_fault(run: Observations) -> int:
