@@ -50,6 +50,7 @@ nav:
       - operate/sizing.md
       - operate/memory.md
       - operate/recovery.md
+      - operate/gray-failures.md
       - operate/point-in-time.md
       - operate/lost-shard.md
       - operate/followers.md

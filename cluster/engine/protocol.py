@@ -198,6 +198,14 @@ class Engine(OpensLanes, Protocol):
         """
         ...
 
+    def ping(self, on_answer: Callable[[], None]) -> None:
+        """Send PING, and call `on_answer` on any reply. It is never called if the engine dies first."""
+        ...
+
+    def cpu_us(self) -> int:
+        """Return the CPU time that the engine's process has used, or 0 if that is unknown."""
+        ...
+
     def promote(self) -> None:
         """Make the engine a primary at its current offset, and start reading its replication stream. The
         engine reports `on_promoted` or `on_died`.

@@ -1,9 +1,10 @@
 """Move primaries back to a zone that has recovered.
 
-Only a primary that was elected after a failure takes part. Once its shard has been healthy for a while, it
-checks whether another zone has too few primaries (cluster/az/balance.py). A primary chosen by a planned
-failover stays. Checking ends for the term as soon as there is nothing to gain. So primaries do not oscillate,
-and balancing does not undo an operator's draining of a zone.
+Only a primary that replaced a failed or slow one takes part. Once its shard has been healthy for a while, it
+checks whether another zone has too few primaries (cluster/az/balance.py). A primary chosen by any other
+planned failover stays. Checking ends for the term as soon as there is nothing to gain. So primaries do not
+oscillate, and balancing does not undo an operator's draining of a zone. A node that soon has to try again
+waits twice as long each time.
 
 A primary outside the preferred region follows the rules of preferred_region.py instead.
 """
@@ -14,9 +15,11 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from azimuth.cluster.az.balance import better_place
+from azimuth.cluster.node.backoff import Backoff
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.part import Part
-from azimuth.cluster.node.preferred_region import PreferredRegion, known_primaries
+from azimuth.cluster.node.preferred_region import BACKOFF_MAX, PreferredRegion, known_primaries
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId, Term
@@ -26,16 +29,19 @@ class Balancing(Part):
     def __init__(
         self,
         context: NodeContext,
+        health: HealthMonitor,
         rng: random.Random,
         transfer: Callable[[NodeId, str], object],
         settings: Callable[[], Values],
     ) -> None:
         self._context = context
+        self._health = health
+        self._backoff = Backoff(context.settings.primaries_return_after_us, BACKOFF_MAX)
         self._rng = rng
         self._transfer = transfer
         self._settled_term: Term | None = None  # the term in which balancing is finished
         self._healthy_since_us = 0
-        self._preferred_region = PreferredRegion(context, transfer, settings)
+        self._preferred_region = PreferredRegion(context, health, transfer, settings)
 
     def on_slow_tick(self, now_us: int) -> None:
         """Transfer leadership if that spreads the cluster's primaries more evenly over the zones. The shard
@@ -46,9 +52,10 @@ class Balancing(Part):
         if term is None or not after_us or self._preferred_region.is_outside or not self._is_healthy():
             self._healthy_since_us = now_us
             return
-        if context.raft.campaigned_by_transfer or term == self._settled_term:
+        was_chosen = context.raft.campaigned_by_transfer and not self._health.follows_handover(term)
+        if was_chosen or term == self._settled_term:
             return
-        if now_us - self._healthy_since_us < after_us:
+        if now_us - self._healthy_since_us < self._backoff.factor(now_us) * after_us:
             return
         primaries = known_primaries(context)
         able, preferred = context.raft.successors(), self._preferred_region.name
@@ -56,17 +63,24 @@ class Balancing(Part):
         if to is None:
             self._settled_term = term
             return
+        if not self._health.is_fit_to_lead(to):
+            return
         # Randomize so that usually one primary moves at a time, and the others then recount.
         zones = Counter(context.topology.node(node).az for node in primaries.values())
         if self._rng.randrange(zones[context.spec.az]) == 0:
             context.log.info("primary_returns", to=to, az=context.topology.node(to).az)
-            with suppress(ValueError):  # retried on a later call
+            self._healthy_since_us = now_us
+            self._backoff.on_attempt(now_us)
+            with suppress(ValueError):  # retried after the backoff
                 self._transfer(to, "zone_balance")
 
     def _is_healthy(self) -> bool:
-        """Return whether every member of this shard is responsive and online."""
+        """Return whether every member of this shard is responsive and online, and no other one is slow."""
         health, shard = self._context.shard_map.health, self._context.shard
         answering = {self._context.node_id, *self._context.raft.answering()}
         return all(
-            node.id in answering and health.of(node.id, shard.id) is Health.ONLINE for node in shard.nodes
+            node.id in answering
+            and health.of(node.id, shard.id) is Health.ONLINE
+            and not self._health.is_slow(node.id)
+            for node in shard.nodes
         )

@@ -30,6 +30,7 @@ class Feature(StrEnum):
     APPLIED = "applied"  # applied_indexes.py
     NODE_TOKEN = "node-token"  # front/engine/node_tokens.py
     SNAPSHOT_COPIES = "snapshot-copies"  # snapshot_copies.py
+    HEALTH = "health"  # health/monitor.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 
 

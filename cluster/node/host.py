@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.forks import EngineForks
@@ -19,6 +19,8 @@ from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
 from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
+
+CLOCK_SKEW_MS_MAX = 2_000  # a larger offset between two members' wall clocks is a fault
 
 
 class Host(Protocol):
@@ -51,6 +53,14 @@ class Host(Protocol):
     def on_topology(self, topology: Topology) -> None:
         """Switch to a new topology: from now on, exchange messages only with its nodes."""
         ...
+
+
+class DiskTotals(NamedTuple):
+    """The synced writes of a node's log since its start."""
+
+    writes: int = 0
+    write_us: int = 0
+    written_bytes: int = 0
 
 
 class SnapshotShell(Protocol):
@@ -137,6 +147,7 @@ class NodeSettings:
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX  # see clients/memory_budget.py
     primaries_return_after_us: int = 30_000_000  # see balancing.py; 0: never
     auto_replace_after_us: int = 0  # see auto_replace.py; 0: never
+    clock_skew_ms_max: int = CLOCK_SKEW_MS_MAX
     sentinel_master_name: str = DEFAULT_MASTER_NAME  # of a plain cluster; "": SENTINEL is refused
     needs_users: bool = False  # reachable from other machines, so clients must log in
     # False makes a bug in handling one client fatal, as tests need (front/engine/client_errors.py).

@@ -46,7 +46,9 @@ from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.flush_log import FlushLog
 from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
-from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
+from azimuth.cluster.node.health.handover import SlowPrimaryHandover
+from azimuth.cluster.node.health.monitor import HealthMonitor
+from azimuth.cluster.node.host import DiskTotals, Host, NodeSettings, SnapshotSetup, SnapshotShell
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration.manager import Migration
 from azimuth.cluster.node.modules import ClusterModules
@@ -124,13 +126,15 @@ class Node(NodeContext):
         connect: Connect | None = None,
         verify_token: Callable[[str, str], bool] | None = None,
         process_facts: Callable[[], Mapping[str, object]] = dict,
+        disk_totals: Callable[[], DiskTotals] | None = None,
     ) -> None:
         """Create the node.
 
         If `snapshot_setup` is None, the log is never compacted. `make_native_path` creates the C fast path;
         if it is None, Python handles all commands. Passing `connect` disables Redis cluster mode. The node
         then uses `connect` to forward client commands to the leader. `verify_token(user, token)` checks a
-        login with a temporary token, and `process_facts` returns the INFO fields about the process.
+        login with a temporary token, and `process_facts` returns the INFO fields about the process. Without
+        `disk_totals`, a slow disk is not detected.
         """
         super().__init__(node_id, topology, settings, host, log, cluster_enabled=connect is None)
         self._rng = rng
@@ -150,7 +154,7 @@ class Node(NodeContext):
             had_user_record=storage.had_user_record,
             verify_token=verify_token,
         )
-        self.parts = self._make_parts(connect, process_facts)
+        self.parts = self._make_parts(connect, process_facts, disk_totals)
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
             self.clients.attach_native_path(make_native_path)
@@ -165,7 +169,10 @@ class Node(NodeContext):
         self._next_sweep_us = host.now_us() + SWEEP_INTERVAL_US
 
     def _make_parts(
-        self, connect: Connect | None, process_facts: Callable[[], Mapping[str, object]]
+        self,
+        connect: Connect | None,
+        process_facts: Callable[[], Mapping[str, object]],
+        disk_totals: Callable[[], DiskTotals] | None,
     ) -> tuple[Part, ...]:
         """Create the node's parts, and return them in the order in which their lifecycle hooks are called.
 
@@ -189,6 +196,8 @@ class Node(NodeContext):
         self.auto_replace = AutoReplace(self)
         self.snapshot_copies = SnapshotCopies(self, self._sender_for(Feature.SNAPSHOT_COPIES))
         gossip.add_handler(Feature.SNAPSHOT_COPIES, self.snapshot_copies.on_request)
+        self.health = HealthMonitor(self, self._sender_for(Feature.HEALTH), disk_totals)
+        gossip.add_handler(Feature.HEALTH, self.health.on_message)
 
         sessions: dict[int, Session] = {}
         turns = Turns(host.call_soon, self.grace.expect)
@@ -251,7 +260,9 @@ class Node(NodeContext):
             self.modules,
             self.clients,
             self._applied,
-            Balancing(self, self._rng, self.transfer, lambda: settings.values),
+            self.health,
+            SlowPrimaryHandover(self, self.health, lambda: settings.values),
+            Balancing(self, self.health, self._rng, self.transfer, lambda: settings.values),
             self.auto_replace,
             gossip,
             FunctionsPart(self),
@@ -854,23 +865,44 @@ class Node(NodeContext):
 
     def transfer(self, to: NodeId | None, reason: str = "") -> NodeId:
         """Start a planned failover to the member `to`, and return the target. If `to` is None, the most
-        caught-up member with an engine is chosen. `reason` is logged for `azimuth events`. Raises ValueError
-        if the failover cannot start."""
+        caught-up healthy member with an engine is chosen. `reason` is logged for `azimuth events`. Raises
+        ValueError if the failover cannot start."""
+        to = self._choose_successor(to)
+        self.replica.drain_and_transfer(to, reason)
+        return to
+
+    def transfer_on_request(self, to: NodeId | None) -> NodeId:
+        """Start a planned failover for an operator, like `transfer`. Also raises ClockAhead, a ValueError, if
+        the target's clock is far ahead."""
+        to = self._choose_successor(to)
+        self.health.check_clock(to)
+        return self.transfer(to, "requested")
+
+    def _choose_successor(self, wanted: NodeId | None) -> NodeId:
+        """Return `wanted`, or the best next primary if it is None. Raises ValueError if that member could not
+        serve."""
         candidates = [
             node.id
             for node in self.shard.nodes
             if node.id != self.node_id and not (node.journal_only or node.joining)
         ]
-        if to is None:
-            able = self.raft.successors() if self.raft.is_leader else candidates
-            able = sorted((node for node in able if node in candidates), key=self.is_loading)
-            to = next(iter(able), None)
-            if to is None:
-                raise ValueError("the shard has no other responsive member with an engine")
-        elif to not in candidates:
-            raise ValueError(f"{to} is not another member of shard {self.shard.id} with an engine")
-        self.replica.drain_and_transfer(to, reason)
-        return to
+        if wanted is not None:
+            if wanted not in candidates:
+                raise ValueError(f"{wanted} is not another member of shard {self.shard.id} with an engine")
+            return wanted
+        able = self.raft.successors() if self.raft.is_leader else candidates
+        best = min(
+            (node for node in able if node in candidates),
+            key=lambda node: (
+                self.is_loading(node),
+                self.health.is_clock_ahead(node),
+                self.health.is_slow(node),
+            ),
+            default=None,
+        )
+        if best is None:
+            raise ValueError("the shard has no other responsive member with an engine")
+        return best
 
     # -- users (cluster/shard/acl.py) ---------------------------------------------------------------
 

@@ -3,8 +3,9 @@
 Unlike balancing between zones, this applies to every primary, also after a planned failover, and it does not
 wait for members in other regions. Three rules keep primaries from flapping:
 
-1. The new primary must have been responsive and online for the whole of `primaries_return_after_s`.
-2. A primary inside the preferred region never leaves it by itself.
+1. The new primary must have been responsive, online and not slow for the whole of
+   `primaries_return_after_s`.
+2. A primary inside the preferred region leaves it by itself only if it is slow (health/handover.py).
 3. A node that has to hand the shard over again soon after its last attempt waits twice as long each time.
    Either that attempt failed, or the region keeps failing.
 """
@@ -14,14 +15,15 @@ from contextlib import suppress
 from typing import Final
 
 from azimuth.cluster.az.balance import better_place
+from azimuth.cluster.node.backoff import Backoff
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.setting_names import PREFERRED_REGION
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId, ShardId
 
 BACKOFF_MAX: Final = 16  # the longest wait, as a multiple of `primaries_return_after_s`
-STABLE_AFTER: Final = 2 * BACKOFF_MAX  # likewise: the time without an attempt that resets the backoff
 
 
 def known_primaries(context: NodeContext) -> dict[ShardId, NodeId]:
@@ -30,26 +32,35 @@ def known_primaries(context: NodeContext) -> dict[ShardId, NodeId]:
     return {shard: node for shard, node in led.items() if node is not None}
 
 
+def preferred_region(context: NodeContext, settings: Values) -> str:
+    """Return the preferred region according to the cluster-wide `settings`, or "" if there is none."""
+    regions = context.topology.regions
+    name = settings.get(PREFERRED_REGION, regions.preferred)
+    return name if name in regions.names else ""
+
+
 class PreferredRegion:
     """The policy by which a primary outside the preferred region transfers leadership into it."""
 
     def __init__(
-        self, context: NodeContext, transfer: Callable[[NodeId, str], object], settings: Callable[[], Values]
+        self,
+        context: NodeContext,
+        health: HealthMonitor,
+        transfer: Callable[[NodeId, str], object],
+        settings: Callable[[], Values],
     ) -> None:
         """Create the policy. `settings` returns the current cluster-wide settings."""
         self._settings = settings
         self._context = context
         self._transfer = transfer
         self._healthy_since_us: dict[NodeId, int] = {}
-        self._backoff = 1
-        self._attempted_us = 0
+        self._health = health
+        self._backoff = Backoff(context.settings.primaries_return_after_us, BACKOFF_MAX)
 
     @property
     def name(self) -> str:
         """The preferred region, or "" if there is none."""
-        regions = self._context.topology.regions
-        name = self._settings().get(PREFERRED_REGION, regions.preferred)
-        return name if name in regions.names else ""
+        return preferred_region(self._context, self._settings())
 
     @property
     def is_outside(self) -> bool:
@@ -64,24 +75,24 @@ class PreferredRegion:
             self._healthy_since_us.clear()
             return
         self._healthy_since_us = {node: self._healthy_since_us.get(node, now_us) for node in self._healthy()}
-        if now_us - self._attempted_us > STABLE_AFTER * after_us:
-            self._backoff = 1
         ready = [
             node
             for node, since_us in self._healthy_since_us.items()
-            if now_us - since_us >= self._backoff * after_us and context.raft.has_caught_up(node)
+            if now_us - since_us >= self._backoff.factor(now_us) * after_us
+            and context.raft.has_caught_up(node)
+            and self._health.is_fit_to_lead(node)
         ]
         to = better_place(context.topology, context.shard.id, known_primaries(context), ready, self.name)
         if to is None:
             return
         context.log.info("primary_returns", to=to, az=context.topology.node(to).az)
         self._healthy_since_us.clear()
-        self._backoff, self._attempted_us = min(2 * self._backoff, BACKOFF_MAX), now_us
+        self._backoff.on_attempt(now_us)
         with suppress(ValueError):  # retried after the backoff
             self._transfer(to, "preferred_region")
 
     def _healthy(self) -> list[NodeId]:
-        """Return the other members that are responsive and have an engine that is not loading."""
+        """Return the other members that are responsive and not slow, and whose engine is not loading."""
         context = self._context
         responsive, health = context.raft.successors(), context.shard_map.health
         return [
@@ -90,4 +101,5 @@ class PreferredRegion:
             if node.id in responsive
             and not node.journal_only
             and health.of(node.id, node.shard) is Health.ONLINE
+            and not self._health.is_slow(node.id)
         ]

@@ -6,5 +6,6 @@ They have a module of their own, so that the command line can use them without i
 from typing import Final
 
 ALLOWED_COMMANDS: Final = "commands.allow"  # full names in lower case, separated by spaces
+AUTO_HANDOVER: Final = "auto_handover"  # "false" keeps a slow primary
 PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred

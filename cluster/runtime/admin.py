@@ -22,6 +22,7 @@ import grpc
 
 from azimuth import __version__
 from azimuth.cluster.errors import AzimuthError, ConfigError, NotLeader
+from azimuth.cluster.node.health.monitor import ClockAhead
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
@@ -242,11 +243,11 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def Transfer(self, request: admin_pb2.TransferRequest, context: Context) -> admin_pb2.TransferReply:
         await self._admit(context)
         try:
-            to = self._process.node.transfer(
-                NodeId(request.to_node) if request.to_node else None, "requested"
-            )
+            to = self._process.node.transfer_on_request(NodeId(request.to_node) if request.to_node else None)
         except ValueError as error:
-            return admin_pb2.TransferReply(accepted=False, reason=str(error))
+            return admin_pb2.TransferReply(
+                accepted=False, reason=str(error), is_final=isinstance(error, ClockAhead)
+            )
         return admin_pb2.TransferReply(accepted=True, reason=f"handing over to {to}")
 
     async def Snapshot(

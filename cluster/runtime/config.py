@@ -310,6 +310,9 @@ class ClusterConfig:
             in_chart=True,
         ),
     ] = RETURN_AFTER_S
+    auto_handover: Annotated[
+        bool, Option("a primary that is much slower than a replica hands over to it", in_chart=True)
+    ] = True
     auto_replace_after_s: Annotated[
         int,
         Option("a node that is unreachable for this long is replaced; 0: never", check=_replacement_delay),

@@ -3,11 +3,18 @@
 from typing import Final
 
 from azimuth.cluster.node import Node
+from azimuth.cluster.node.health.monitor import HealthMonitor
+from azimuth.cluster.node.health.slowness import Component
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
 
 CRASH_LOOP_DEATHS: Final = 3
 STABLE_US: Final = 30_000_000  # an engine that has served this long is no longer in a crash loop
+_SLOW: Final = {
+    Component.DISK: "its disk is slow (a synced write takes {} ms, on another member {} ms)",
+    Component.ENGINE: "its engine is slow (an answer takes {} ms, on another member {} ms)",
+    Component.LINKS: "its links are slow (a round trip to a majority takes {} ms, from another member {} ms)",
+}
 
 
 class CrashLoop:
@@ -72,3 +79,22 @@ def follower_problems(node: Node) -> list[str]:
         f"{peer} runs on an outdated copy of its disk: restart it without its wal/ and snapshots/"
         for peer in node.raft.peers_with_lost_entries
     ]
+
+
+def gray_failure_problems(health: HealthMonitor) -> list[str]:
+    """Return a status message for each slow component of this node, and for a skewed clock."""
+    found = [
+        _SLOW[component].format(detector.latency_us // 1000, detector.reference_us // 1000)
+        for component, detector in health.detectors.items()
+        if detector.is_slow
+    ]
+    if skew_ms := health.clock_skew_ms:
+        direction = "ahead of" if skew_ms > 0 else "behind"
+        found.append(f"its clock is {round(abs(skew_ms) / 1000)} s {direction} the other members': run NTP")
+    return found
+
+
+def gray_failure_counters(health: HealthMonitor) -> dict[str, int]:
+    """Return the gauges for slow components and clock skew, for the Status reply."""
+    slow = {f"slow_{component}": int(detector.is_slow) for component, detector in health.detectors.items()}
+    return {**slow, "clock_skew_ms": abs(health.clock_skew_ms)}

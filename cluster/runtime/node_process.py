@@ -56,7 +56,14 @@ from azimuth.cluster.runtime.config import (
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
 from azimuth.cluster.runtime.daily_snapshot import DailySnapshots
 from azimuth.cluster.runtime.delayed_start import DelayedStartHandler
-from azimuth.cluster.runtime.health import CrashLoop, engine_problems, follower_problems, snapshot_problems
+from azimuth.cluster.runtime.health import (
+    CrashLoop,
+    engine_problems,
+    follower_problems,
+    gray_failure_counters,
+    gray_failure_problems,
+    snapshot_problems,
+)
 from azimuth.cluster.runtime.info_fields import process_facts
 from azimuth.cluster.runtime.logs.events import History
 from azimuth.cluster.runtime.memory.clients import release_client_memory
@@ -340,6 +347,7 @@ class NodeProcess:
             connect=self._fronts.connect if config.plain else None,
             verify_token=lambda user, token: self.settings.verify_token(user, token),
             process_facts=lambda: process_facts(self.node, self._config_path, self._client_tls),
+            disk_totals=self.wal.totals,
         )
         self.node.modules.install(versions_of(self.modules), self.engine)
         native_path = self.node.clients.native_path
@@ -628,6 +636,7 @@ class NodeProcess:
         found = [
             *snapshot_problems(self.node),
             *follower_problems(self.node),
+            *gray_failure_problems(self.node.health),
             *self._resolver.problems(),
             *self._daily.problems(),
             *self.replication.problems(),
@@ -686,6 +695,7 @@ class NodeProcess:
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),
             **({} if self.engine is None else {"engine_loaded_bytes": self.engine.loaded_bytes}),
             **({} if self.checker is None else self.checker.counters()),
+            **gray_failure_counters(self.node.health),
             **self.node.bootstrap.counters(),
             **self.replication.counters(),
             **self.node.psync.counters(),

@@ -16,6 +16,7 @@ from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, StatusReply
 from azimuth.cluster.types import Az, NodeId, ShardId
 
+_GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
 _E = TypeVar("_E", bound=Enum)
 
 
@@ -55,6 +56,7 @@ class NodeStatus:
     serving_after_ms: int  # from its start until it first served; 0 until then
     confirmed: bool  # it is a primary that a majority follows now
     handing_over: bool  # a planned failover to another node is in progress
+    has_gray_failure: bool  # its disk, engine or links are slow, or its clock is skewed
     sessions: int
     commands: int | None
     native: bool | None  # simple commands are executed in C
@@ -135,6 +137,7 @@ class NodeStatus:
             serving_after_ms=counters.get("serving_after_ms", 0),
             confirmed=reply.confirmed,
             handing_over=bool(counters.get("handing_over")),
+            has_gray_failure=any(counters.get(name) for name in _GRAY_FAILURES),
             sessions=counters.get("sessions", 0),
             commands=counters.get("commands"),
             native=bool(counters["native"]) if "native" in counters else None,

@@ -132,6 +132,7 @@ class ShardReplica:
         self._polling = False
         self._promote_sent = False
         self._drain_deadline_us = 0
+        self._is_drain_forced = False  # `_when_drained` is also called if the drain times out
         self._moved_offset = Offset(0)  # applied offset when progress was last observed
         self._moved_us = 0  # time of that observation
         self._leader_term: Term | None = None  # the term in which this node leads, or None
@@ -275,8 +276,11 @@ class ShardReplica:
         if self.draining_to is not None:
             gave_up = self._transferring and self.raft.is_leader and self.raft.transferring_to is None
             late = not self._transferring and self._clock.now_us() > self._drain_deadline_us
+            if late and self._is_drain_forced:
+                self._log.warning("drain_cut_short", parked=len(self.gate))
+                self._finish_drain()
             # Once the transfer has started the target may be elected, so only Raft's timeout ends the drain.
-            if gave_up or late:
+            elif gave_up or late:
                 self._log.warning("drain_gave_up", parked=len(self.gate))
                 self._end_drain()
 
@@ -379,9 +383,10 @@ class ShardReplica:
 
     # -- a planned failover ----------------------------------------------------------------------------
 
-    def drain_and_transfer(self, to: NodeId, reason: str = "") -> None:
+    def drain_and_transfer(self, to: NodeId, reason: str = "", *, is_forced: bool = False) -> None:
         """Start a planned failover: hold back new commands, let all executed commands commit, then transfer
-        leadership to `to`. `reason` is logged for `azimuth events`.
+        leadership to `to`. `reason` is logged for `azimuth events`. If the commands do not finish in time,
+        the failover is abandoned, or with `is_forced` goes ahead and leaves them in doubt.
 
         Raises ValueError if this node is not the serving primary or is already draining.
         """
@@ -390,19 +395,19 @@ class ShardReplica:
         if self.draining_to is not None:
             raise ValueError("a failover is under way already")
         self._log.info("failover_started", to=to, reason=reason)
-        self.drain(to, partial(self._hand_over, to))
+        self.drain(to, partial(self._hand_over, to), is_forced=is_forced)
 
-    def drain(self, to: NodeId, then: Callable[[], bool]) -> None:
+    def drain(self, to: NodeId, then: Callable[[], bool], *, is_forced: bool = False) -> None:
         """Pause new client commands, and call `then` once the in-flight ones are committed and answered.
 
         `to` is the node that will be primary afterwards, which may be this node. The callback `then` must
         return True if it started a leadership transfer. If it returns False, the pause ends. If the wait
-        times out, the pause ends and `then` is not called.
+        times out, the pause ends and `then` is not called, unless `is_forced` is True.
 
         The caller must ensure that this node is primary and not already draining.
         """
         self.raft.reclaim_log()
-        self.draining_to, self._when_drained = to, then
+        self.draining_to, self._when_drained, self._is_drain_forced = to, then, is_forced
         self.extend_drain()
         self._host.on_serving_changed(self.serving)
         self._follow_drain()
@@ -424,6 +429,9 @@ class ShardReplica:
             return
         if self.raft.commit_index != self.raft.last_index or self._transferring:
             return
+        self._finish_drain()
+
+    def _finish_drain(self) -> None:
         assert self._when_drained is not None, "a drain has begun"
         self._transferring = self._when_drained()
         if not self._transferring:

@@ -13,7 +13,7 @@ from azimuth.cluster.sim.invariants.availability import Availability
 from azimuth.cluster.sim.invariants.safety import Safety
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.kernel.clock import NodeClock
-from azimuth.cluster.sim.kernel.config import SimConfig
+from azimuth.cluster.sim.kernel.config import BOOT_CLOCK_START_US_MAX, SimConfig
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.kernel.trace import Sink
@@ -64,9 +64,9 @@ class SimCluster(Environment):
     def _make_machine(self, spec: NodeSpec) -> Machine:
         rng = random.Random(f"machine {self.config.seed} {spec.id}")
         drift = int(rng.uniform(-1, 1) * self.config.drift_percent * 10_000)
-        start_us = rng.randrange(1_000_000_000)
+        start_us = rng.randrange(BOOT_CLOCK_START_US_MAX)
         clock = NodeClock(self.world, start_us=start_us, drift_ppm=drift)
-        if any(work.kind == "session" for work in self.config.workloads):
+        if not self.config.wall_clocks_apart_us:
             wall_rng = random.Random(f"wall {self.config.seed} {spec.id}")
             # Within the skew that the session checker assumes
             clock.jump_wall(wall_rng.randrange(CLOCKS_APART_US // 2) - start_us)

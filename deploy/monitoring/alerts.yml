@@ -60,6 +60,38 @@ groups:
           summary: Replica {{ $labels.node }} is {{ $value | humanizeDuration }} behind ({{ $labels.instance }})
           description: Its reads are as old as that. Long scripts there, a slow processor or a slow disk are usual causes.
 
+      - alert: AzimuthSlowDisk
+        expr: azimuth_slow_disk == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of {{ $labels.node }} in {{ $labels.az }} is slow ({{ $labels.instance }})
+          description: "`azimuth status` has the latency. Check the volume's limits and other users, or `azimuth node replace` the node."
+
+      - alert: AzimuthSlowEngine
+        expr: azimuth_slow_engine == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The engine of {{ $labels.node }} in {{ $labels.az }} is slow ({{ $labels.instance }})
+          description: "`azimuth status` has the latency. Check the host's CPU limits and swapping, or `azimuth node replace` the node."
+
+      - alert: AzimuthSlowLinks
+        expr: azimuth_slow_links == 1
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The links of {{ $labels.node }} in {{ $labels.az }} are slow ({{ $labels.instance }})
+          description: "`azimuth status` has the latency. Check the zone's network, or `azimuth node replace` the node."
+
+      - alert: AzimuthClockSkew
+        expr: azimuth_clock_skew_seconds > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of {{ $labels.node }} is off by {{ $value | humanizeDuration }} ({{ $labels.instance }})
+          description: Keys and locks can expire early or late after a failover. Run NTP on every host.
+
       - alert: AzimuthMemoryNearlyFull
         expr: azimuth_engine_memory_bytes / azimuth_engine_memory_limit_bytes > 0.8
         for: 1m

@@ -37,6 +37,13 @@ from tests.support.waiting import wait_until
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
 PROGRAMS = ("prometheus", "promtool", "prometheus-alertmanager")
 DISK_MB = 300
+# These alarms are tested with given values of their metrics. test_gray_failures.py has the real faults.
+GRAY_ALARMS = {
+    "AzimuthSlowDisk": "azimuth_slow_disk",
+    "AzimuthSlowEngine": "azimuth_slow_engine",
+    "AzimuthSlowLinks": "azimuth_slow_links",
+    "AzimuthClockSkew": "azimuth_clock_skew_seconds",
+}
 
 needs_prometheus = pytest.mark.skipif(
     not all(map(shutil.which, PROGRAMS)), reason="needs Debian's prometheus and prometheus-alertmanager"
@@ -267,7 +274,7 @@ def test_each_alarm_fires_on_its_fault(
     expected = {
         f"Azimuth{name}"
         for name in re.findall(r"alert: Azimuth(\w+)", (MONITORING / "alerts.yml").read_text())
-    }
+    } - GRAY_ALARMS.keys()
 
     def fires(*names: str) -> None:
         alarms = {f"Azimuth{name}" for name in names}
@@ -323,3 +330,27 @@ def test_each_alarm_fires_on_its_fault(
     watched.figures.kill()
     fires("NoFigures")
     assert expected == set(), "alarms that nobody has tried"
+
+
+@needs_prometheus
+def test_gray_failure_alarms_fire_only_for_the_affected_node(tmp_path: Path) -> None:
+    tests = [
+        {
+            "interval": "15s",
+            "input_series": [
+                {"series": f'{metric}{{node="sick"}}', "values": "1x8"},
+                {"series": f'{metric}{{node="well"}}', "values": "0x8"},
+            ],
+            "promql_expr_test": [
+                {
+                    "expr": f'count by (node) (ALERTS{{alertname="{alarm}", alertstate="firing"}})',
+                    "eval_time": "2m",
+                    "exp_samples": [{"labels": '{node="sick"}', "value": 1}],
+                }
+            ],
+        }
+        for alarm, metric in GRAY_ALARMS.items()
+    ]
+    rules = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}
+    (tmp_path / "test.yml").write_text(json.dumps(rules))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)

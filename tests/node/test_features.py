@@ -89,7 +89,7 @@ def test_peer_gets_only_the_encodings_and_tags_that_it_knows() -> None:
     world, leader, old = started()
     (other,) = (member for member in world.members.values() if member not in (leader, old))
     world.restart(old, legacy.FEATURES_OF_0_3)
-    world.restart(other, ALL_FEATURES - {Feature.SCRIPTS})
+    world.restart(other, ALL_FEATURES - {Feature.SCRIPTS, Feature.HEALTH})
     sent, deliver = {}, world.deliver
 
     def record(sender: Member, to: str, message: object) -> None:

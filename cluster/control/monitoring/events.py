@@ -28,6 +28,8 @@ _FAILOVER_REASONS: Final = {
     "shutdown": "the primary is shutting down",
     "removal": "the primary is being removed from the shard",
     "slow_disk": "the primary's disk is too slow",
+    "slow_engine": "the primary's engine is too slow",
+    "slow_links": "the primary's links are too slow",
     "no_snapshot": "the primary has no snapshot for a member that needs one",
 }
 # The messages for a shard that follows another server, with the fields of the log line.
@@ -120,6 +122,25 @@ def _in_order(lines: list[Line]) -> list[tuple[str, Line]]:
     return [(place(line)[0], line) for line in sorted(lines, key=place)]
 
 
+def _gray_failure_message(line: Line) -> str:
+    """Return the message for the start or the end of a node's slowness or clock skew."""
+    node, component = line["node"], line.get("component")
+    subject = f"The {component} of node {node} {'are' if component == 'links' else 'is'}"
+    match line["event"]:
+        case "member_slow":
+            return f"{subject} slow: {line['latency_ms']} ms, on another member {line['reference_ms']} ms"
+        case "member_slow_ended":
+            return f"{subject} no longer measured as slow"
+        case "clock_skew":
+            seconds, direction = (
+                round(abs(line["ahead_ms"]) / 1000),
+                "ahead of" if line["ahead_ms"] > 0 else "behind",
+            )
+            return f"The clock of node {node} is {seconds} s {direction} those of the other members"
+        case _:
+            return f"The clock of node {node} agrees with those of the other members again"
+
+
 class _History:
     def __init__(self, topology: Topology) -> None:
         self.events: list[Event] = []
@@ -178,6 +199,8 @@ class _History:
             case _ if kind in _FOLLOWING:
                 message = _FOLLOWING[kind].format_map(line).removesuffix(": ")
                 add_event(kind.replace("following", "replication"), message, "")
+            case "member_slow" | "member_slow_ended" | "clock_skew" | "clock_skew_ended":
+                add_event(kind, _gray_failure_message(line))
             case "all_logs_lost":
                 add_event("all_logs_lost", f"Node {node} found that shard {shard} has lost all its disks")
             case "data_loss_accepted":

@@ -74,6 +74,12 @@ NODE = (
     Figure("following_lag_bytes", "following_lag_bytes", "Of the source, and not committed here.", "gauge"),
     Figure("following_lag_ms", "following_lag_seconds", "Age of the oldest missing write.", "gauge", 0.001),
     Figure("engine_deaths", "engine_deaths", "How often the node's engine has ended unexpectedly."),
+    Figure("slow_disk", "slow_disk", "Whether the disk is much slower than another member's.", "gauge"),
+    Figure("slow_engine", "slow_engine", "Whether the engine is much slower than another member's.", "gauge"),
+    Figure("slow_links", "slow_links", "Whether the links are much slower than another member's.", "gauge"),
+    Figure(
+        "clock_skew_ms", "clock_skew_seconds", "Offset from the other members; 0 if small.", "gauge", 0.001
+    ),
     Figure("key_lost", "master_key_lost", "Whether the node could not start again: no master key.", "gauge"),
     Figure("tls_days_left", "certificate_left_seconds", "Until the certificate ends.", "gauge", DAY_S),
 )

@@ -66,6 +66,8 @@ def fail_over(
         try:
             reply = admin.transfer(old, new)
             refusal = "the transfer did not complete" if reply.accepted else reply.reason
+            if reply.is_final:
+                break
             begin = begin or (asked if reply.accepted else 0.0)
         except Unreachable:
             pass  # the request may still have arrived
@@ -113,7 +115,8 @@ def _wait_ready(
 
     Only the replica `to` is considered if it is given, otherwise any replica that is not in `avoid`. Caught
     up means that the replica has applied everything that was committed when the wait began. A failover to a
-    lagging replica would stall writes. Replicas in the preferred region come first.
+    lagging replica would stall writes. A replica that is slow or has a skewed clock is chosen only if there
+    is no other. Replicas in the preferred region come first.
     """
     shard = launcher.topology.shard(launcher.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
@@ -127,11 +130,9 @@ def _wait_ready(
         answers = admin.statuses([old, *able])
         if committed is None and old in answers:
             committed = answers[old].commit_offset
-        ready = [
-            answer
-            for node, answer in answers.items()
-            if node != old and answer.is_replica and answer.applied_offset >= (committed or 0)
-        ]
+        replicas = [answer for node, answer in answers.items() if node != old and answer.is_replica]
+        healthy = [answer for answer in replicas if not answer.has_gray_failure]
+        ready = [answer for answer in healthy or replicas if answer.applied_offset >= (committed or 0)]
         if ready:
             is_preferred = effective_topology(launcher).regions.is_preferred
             return max(ready, key=lambda it: (is_preferred(it.az), it.applied_offset)).node

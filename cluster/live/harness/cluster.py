@@ -443,8 +443,9 @@ class LiveCluster:
         # It refuses while another failover is in progress, or no replica has caught up yet.
         for _ in Waiter(ANSWER_S * slowness(), poll_s=RETRY_S).polls():
             try:
-                if self.admin.transfer(primary).accepted:
-                    return True
+                reply = self.admin.transfer(primary)
+                if reply.accepted or reply.is_final:
+                    return reply.accepted
             except Unreachable:
                 break  # the primary has died, so there is nothing to transfer
         return False

@@ -163,12 +163,14 @@ class TransferRequest(_message.Message):
     def __init__(self, to_node: _Optional[str] = ...) -> None: ...
 
 class TransferReply(_message.Message):
-    __slots__ = ("accepted", "reason")
+    __slots__ = ("accepted", "reason", "is_final")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
-    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
+    is_final: bool
+    def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., is_final: _Optional[bool] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ()

@@ -15,7 +15,12 @@ from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.config import TIMEOUT
-from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS, PARAMETER_PREFIX, PREFERRED_REGION
+from azimuth.cluster.node.setting_names import (
+    ALLOWED_COMMANDS,
+    AUTO_HANDOVER,
+    PARAMETER_PREFIX,
+    PREFERRED_REGION,
+)
 from azimuth.cluster.runtime.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.runtime.security.allowlist import checked_network, sorted_networks
 from azimuth.cluster.runtime.security.iam import IamKey
@@ -76,6 +81,16 @@ def _write_preferred_region(config: ClusterConfig, value: str | None) -> Cluster
     return replace(config, topology=replace(config.topology, regions=regions))
 
 
+def _read_auto_handover(config: ClusterConfig) -> str | None:
+    return None if config.auto_handover else "false"
+
+
+def _write_auto_handover(config: ClusterConfig, value: str | None) -> ClusterConfig:
+    if value not in (None, "false"):
+        raise ValueError(value)
+    return replace(config, auto_handover=value is None)
+
+
 def _snapshot_setting(field: str) -> Setting:
     default: Any = getattr(SnapshotSettings(), field)
 
@@ -97,6 +112,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     },
     NETWORK_ALLOW: Setting(_read_networks, _write_networks),
     ALLOWED_COMMANDS: Setting(_read_commands, _write_commands),
+    AUTO_HANDOVER: Setting(_read_auto_handover, _write_auto_handover),
     PREFERRED_REGION: Setting(_read_preferred_region, _write_preferred_region),
     SNAPSHOT + "archive_days": _snapshot_setting("archive_days"),
     SNAPSHOT + "daily_at": _snapshot_setting("daily_at"),

@@ -26,6 +26,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.node.host import DiskTotals
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
@@ -185,6 +186,9 @@ class Wal:
     @property
     def had_user_record(self) -> bool:
         return self._durable.had_user_record
+
+    def totals(self) -> DiskTotals:
+        return DiskTotals(self.counters["batches"], self.counters["write_us"], self.counters["bytes"])
 
     def term(self, index: Index) -> Term:
         return self._durable.term(index)

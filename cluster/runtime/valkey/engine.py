@@ -145,6 +145,13 @@ class ValkeyEngine(EngineState):
         if self._incarnation is not None:
             self._incarnation.ask_offset()
 
+    def ping(self, on_answer: Callable[[], None]) -> None:
+        if self._incarnation is not None:
+            self._incarnation.ping(on_answer)
+
+    def cpu_us(self) -> int:
+        return 0 if self._incarnation is None else round(self._incarnation.process.used_s() * 1e6)
+
     def promote(self) -> None:
         if self._incarnation is not None:
             self._incarnation.promote()

@@ -353,6 +353,9 @@ class EngineInstance:
             self._memory.update()
             self._memory.check_full()
 
+    def ping(self, on_answer: Callable[[], None]) -> None:
+        self._call_unchecked(lambda reply: on_answer(), "PING")
+
     def _on_pong(self, reply: object) -> None:
         """Handle the engine's reply to PING, and record whether a script is blocking the engine (BUSY).
 

@@ -13,6 +13,8 @@ from azimuth.cluster.az.regions import NO_REGIONS, Regions
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.types import Az
 
+BOOT_CLOCK_START_US_MAX = 1_000_000_000
+
 
 @dataclass(frozen=True, slots=True)
 class PlannedFault:
@@ -112,6 +114,12 @@ class SimConfig:
         """Whether the simulated nodes use the C extension. It must be both enabled in this configuration and
         built."""
         return self.native and native.core is not None
+
+    @property
+    def wall_clocks_apart_us(self) -> int:
+        """The most by which the machines' wall clocks differ at the start, beyond what the session checker
+        tolerates. They are far apart unless that checker needs them close."""
+        return 0 if any(work.kind == "session" for work in self.workloads) else BOOT_CLOCK_START_US_MAX
 
     def summary(self) -> dict[str, object]:
         """Return the main parameters of the run, for display."""

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.node.host import DiskTotals
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.sim.kernel.disk import SimDisk
@@ -63,6 +64,8 @@ class SimWal(DurableLog):
         self._queue: list[Append | _Mark | _Compact | partial[None]] = []
         self._busy = True
         self._failed = False
+        self._totals = DiskTotals()
+        self._began_us = self._ends_us = 0  # of the disk work in progress
         self.reclaim: Callable[[], None] | None = None  # set while the log is handed off to the C extension
         disk.begin()
         try:
@@ -73,6 +76,14 @@ class SimWal(DurableLog):
         self._turn = 0
         self._on_opened = on_opened
         self._when_done(self._opened)
+
+    def totals(self) -> DiskTotals:
+        return self._totals
+
+    def _count_write(self, size: int) -> None:
+        writes, write_us, written_bytes = self._totals
+        took_us = max(0, self._ends_us - self._began_us)
+        self._totals = DiskTotals(writes + 1, write_us + took_us, written_bytes + size)
 
     def _opened(self) -> None:
         self._next()
@@ -142,6 +153,7 @@ class SimWal(DurableLog):
 
         def done() -> None:
             self._busy = False
+            self._count_write(len(records))
             on_durable()
             if self.reclaim is None and not self._busy:
                 self._next()
@@ -154,6 +166,7 @@ class SimWal(DurableLog):
         disk error `then` is not called."""
         self._busy = True
         self._disk.begin()
+        self._began_us = self._disk.cursor
         try:
             work()
         except OSError as error:
@@ -165,7 +178,7 @@ class SimWal(DurableLog):
         """Call `callback` when the disk has completed all operations issued so far."""
         self._turn += 1
         turn = self._turn
-        self._waits_for = callback
+        self._waits_for, self._ends_us = callback, self._disk.cursor
 
         def done() -> None:
             if turn == self._turn:
@@ -202,6 +215,7 @@ class SimWal(DurableLog):
     def _work(self, write: Callable[[], Written], callbacks: Sequence[Callable[[], None]]) -> None:
         self._busy = True
         self._disk.begin()
+        self._began_us = self._disk.cursor
         try:
             written = write()
         except OSError as error:
@@ -209,6 +223,8 @@ class SimWal(DurableLog):
             return
 
         def done() -> None:
+            if written.bytes_written:
+                self._count_write(written.bytes_written)
             self.on_written(written)
             self._observe(written)
             for on_durable in callbacks:

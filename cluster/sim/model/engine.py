@@ -338,6 +338,12 @@ class ModelEngine:
     def ask_offset(self) -> None:
         self._when_offset_known(lambda: self.events.on_offset(self._offset))
 
+    def ping(self, on_answer: Callable[[], None]) -> None:
+        self.later(on_answer)
+
+    def cpu_us(self) -> int:
+        return 0  # its commands take no time
+
     def _when_offset_known(self, answer: Callable[[], None]) -> None:
         self.later(lambda: answer() if self._has_offset else self._waiting.append(answer))
 

@@ -21,6 +21,7 @@ EVENTS: Final = frozenset(
         "disk_failed",
         "engine_booted",
         "engine_died",
+        "member_slow",
         "node_started",
         "node_stopped",
         "quorum_lost",

@@ -13,6 +13,7 @@ from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings, legacy
 from azimuth.cluster.node.features import ALL_FEATURES
+from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
@@ -90,6 +91,7 @@ class AzimuthNode:
                 unavailable_wait_us=config.unavailable_wait_us,
                 primaries_return_after_us=config.primaries_return_after_us,
                 auto_replace_after_us=config.auto_replace_after_us,
+                clock_skew_ms_max=CLOCK_SKEW_MS_MAX + config.wall_clocks_apart_us // 1000,
                 command_bytes_max=command_bytes_max,
                 node_token=f"token of {process.id}".encode(),
                 features=legacy.FEATURES_OF_0_3 if self._is_old else ALL_FEATURES,
@@ -102,6 +104,7 @@ class AzimuthNode:
             snapshot_setup=setup,
             make_native_path=partial(_native_path, command_bytes_max) if config.uses_native_path else None,
             connect=partial(FrontLink, process) if config.plain else None,
+            disk_totals=process.wal.totals,
         )
         self.refresh()
         self.handshake = legacy.HANDSHAKE if self._is_old else self.inner.handshake
@@ -256,7 +259,7 @@ class AzimuthNode:
 
     def transfer(self) -> bool:
         try:
-            self.inner.transfer(None)
+            self.inner.transfer_on_request(None)
         except (ValueError, ReplyError):
             return False
         return True

@@ -15,6 +15,7 @@
 | loads | 42 | whole nodes |
 | pipelines | 43 | whole nodes |
 | forks | 44, 45 | whole nodes |
+| gray | 46 | whole nodes |
 
 Each has at least one *mutant* in `tests/mutants`: a broken line of the product that must make it fail.
 """
@@ -23,6 +24,7 @@ from tests.sim.regressions import (
     disk,
     engine,
     forks,
+    gray,
     loads,
     members,
     operations,
@@ -55,6 +57,7 @@ REGRESSIONS: dict[int, Regression] = {
             *loads.REGRESSIONS,
             *pipelines.REGRESSIONS,
             *forks.REGRESSIONS,
+            *gray.REGRESSIONS,
         ),
         key=lambda regression: regression.number,
     )

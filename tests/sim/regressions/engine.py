@@ -337,13 +337,13 @@ def _engine_killed(role: str) -> list[str]:
 
 @played_on(lambda: Stage("register", op_timeout_us=20 * SECOND))
 def _engine_hangs(stage: Stage, duration_us: int) -> None:
-    """Hang the primary's engine. No read or write may complete until it wakes or is declared dead."""
+    """Hang the primary's engine. No read or write may complete until it wakes or the primary moves."""
     stage.acked(stage.set())
     stage.settle()
     primary = stage.primary()
     stage.sim.faults.hang_engine(primary, duration_us)
     write, read = stage.set(primary), stage.get(primary)
-    stage.go(min(duration_us, 9 * SECOND) - 50 * MS)
+    stage.go(min(duration_us, 5 * SECOND) - 50 * MS)
     stage.expect(not stage.is_over(write), "a stopped engine's write is acknowledged")
     stage.expect(not stage.is_over(read), f"a stopped engine's read shows {read.reply}")
     stage.done(write)

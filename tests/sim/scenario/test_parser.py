@@ -483,7 +483,7 @@ def test_every_file_is_a_scenario_of_some_seconds_under_load(name: str) -> None:
 
 def test_scenario_files_use_almost_every_action() -> None:
     used = {step.action for name, text in FILES.items() for step in parse_scenario(text, name).steps}
-    assert set(ACTIONS) - used == {"resume", "engine_slow"}  # chaos draws the last
+    assert set(ACTIONS) - used == {"resume"}
 
 
 def test_scenarios_that_expect_async_losses_isolate_a_primary_or_cut_all_power() -> None:

@@ -1,0 +1,277 @@
+"""Measures this member once a second, and compares it with the other members of its shard.
+
+Each member judges only itself (slowness.py), against the reports in its peers' probes. Its links are measured
+by the round trip in which it reaches a majority, which is what a commit would take if it were primary.
+
+Load explains latency, because it would move with the primary: a late event loop on either side, the bytes of
+the log, and an announced large operation (grace.py).
+
+An answer to a probe also bounds the offset between the two wall clocks. A member without the feature sends no
+probes. It is never a reference, and never known to be slow.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.grace import BYTES_A_US
+from azimuth.cluster.node.health.probes import Probe, Report, decode_probe
+from azimuth.cluster.node.health.samplers import DiskSampler, EngineSampler
+from azimuth.cluster.node.health.slowness import ROUNDS, Component, Sample, SlownessDetector
+from azimuth.cluster.node.host import DiskTotals
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.types import NodeId, Term
+
+ROUND_US: Final = 1_000_000
+REPORT_AGE_US_MAX: Final = 3 * ROUND_US
+FLOOR_US: Final = 50_000  # a lower latency is never slow
+FLOORS_PER_ELECTION_TIMEOUT: Final = 20  # long timeouts, as on a slow machine, raise the floor
+LAG_TURNS: Final = 4  # the turns of a late event loop that one measurement may include
+
+
+class ClockAhead(ValueError):
+    """A planned failover was refused, because its target would expire keys early."""
+
+
+@dataclass(slots=True)
+class _Peer:
+    """What this node has received from another member."""
+
+    report: Report
+    received_us: int
+    has_probed: bool = False  # in this round
+    round_trip_us: int | None = None  # of the newest answer in this round
+    clock_ahead_ms: int | None = None  # at least this far from our clock; negative: behind
+
+
+class HealthMonitor(Part):
+    """The health of this member and of its peers. `send(peer, body)` sends a side message. The disk is not
+    measured if `disk_totals` is None."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        send: Callable[[NodeId, bytes], None],
+        disk_totals: Callable[[], DiskTotals] | None,
+    ) -> None:
+        self._context = context
+        self._send = send
+        raft = context.settings.raft
+        floor_us = max(FLOOR_US, raft.election_timeout_min_ms * 1000 // FLOORS_PER_ELECTION_TIMEOUT)
+        self.detectors = {
+            Component.DISK: SlownessDetector(floor_us),
+            Component.ENGINE: SlownessDetector(floor_us),
+            Component.LINKS: SlownessDetector(floor_us + 2 * raft.round_trip_us),
+        }
+        self.clock_skew_ms = 0  # how far this clock is ahead of most other members; 0 within the limit
+        self._disk = None if disk_totals is None else DiskSampler(disk_totals)
+        self._engine = EngineSampler(context.host.now_us)
+        self._lags_us = deque([0], maxlen=ROUNDS + 1)
+        self._peers: dict[NodeId, _Peer] = {}
+        self._report = Report()
+        self._logged_slow: list[Component] = []
+
+    # -- queries ---------------------------------------------------------------------------------------------
+
+    @property
+    def slow(self) -> list[Component]:
+        """The components of this member that are slow."""
+        return [component for component, detector in self.detectors.items() if detector.is_slow]
+
+    def report_of(self, peer: NodeId) -> Report | None:
+        """Return the report of `peer`, or None if no recent one has arrived."""
+        known = self._recent().get(peer)
+        return None if known is None else known.report
+
+    def is_slow(self, peer: NodeId) -> bool:
+        report = self.report_of(peer)
+        return report is not None and report.is_slow
+
+    def is_clock_ahead(self, peer: NodeId) -> bool:
+        """Return whether the clock of `peer` is so far ahead of this node's that a failover would expire keys
+        early."""
+        known = self._recent().get(peer)
+        return known is not None and (known.clock_ahead_ms or 0) > self._context.settings.clock_skew_ms_max
+
+    def check_clock(self, peer: NodeId) -> None:
+        """Raise ClockAhead if `is_clock_ahead(peer)`."""
+        if self.is_clock_ahead(peer):
+            ahead_s = round((self._peers[peer].clock_ahead_ms or 0) / 1000)
+            raise ClockAhead(
+                f"the clock of {peer} is {ahead_s} s ahead of that of {self._context.node_id}, so keys and "
+                "locks would expire early; synchronize the clocks, or choose another node"
+            )
+
+    def is_fit_to_lead(self, peer: NodeId) -> bool:
+        """Return whether `peer` has recently reported that none of its components is suspect, and its clock
+        is not ahead. Returns True for a peer that cannot report."""
+        if not self._context.features.has(peer, Feature.HEALTH):
+            return True
+        report = self.report_of(peer)
+        return report is not None and not report.is_suspect and not self.is_clock_ahead(peer)
+
+    def follows_handover(self, term: Term) -> bool:
+        """Return whether `term` began because the previous primary was slow."""
+        return any(known.report.handover_term == term - 1 > 0 for known in self._peers.values())
+
+    def _members(self) -> list[NodeId]:
+        return [node.id for node in self._context.shard.nodes if node.id != self._context.node_id]
+
+    def _recent(self) -> dict[NodeId, _Peer]:
+        oldest_us = self._context.host.now_us() - REPORT_AGE_US_MAX
+        return {peer: known for peer, known in self._peers.items() if known.received_us >= oldest_us}
+
+    # -- inputs ----------------------------------------------------------------------------------------------
+
+    def on_start(self) -> None:
+        self._engine.reset()
+        self._schedule_round()
+
+    def on_topology(self) -> None:
+        self._peers = {peer: self._peers[peer] for peer in self._members() if peer in self._peers}
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        if serving is Serving.BOOTING:
+            self.detectors[Component.ENGINE].reset()
+        if self._context.replica.is_loading:
+            self._engine.reset()
+
+    def on_message(self, sender: NodeId, body: bytes) -> None:
+        """Answer a peer's probe, or record its answer."""
+        context = self._context
+        try:
+            probe = decode_probe(body)
+        except ValueError:
+            context.log.warning("side_message_not_understood", peer=sender, tag=Feature.HEALTH.value)
+            return
+        if sender not in self._members():
+            return
+        now_us = context.host.now_us()
+        known = self._peers.setdefault(sender, _Peer(probe.report, now_us))
+        known.report, known.received_us = probe.report, now_us
+        if not probe.is_answer:
+            known.has_probed = True
+            self._send(sender, Probe(True, probe.asked_us, context.wall_ms(), self._report).encode())
+        elif probe.asked_us <= now_us:  # otherwise it answers a process from before a reboot
+            known.round_trip_us = now_us - probe.asked_us
+            known.clock_ahead_ms = _clock_offset_ms(probe.wall_ms, context.wall_ms(), known.round_trip_us)
+
+    def announce_handover(self) -> None:
+        """Notify the other members that this primary hands over because it is slow."""
+        self._report = self._report._replace(handover_term=self._context.raft.term)
+        self._send_probes()
+
+    # -- a round ---------------------------------------------------------------------------------------------
+
+    def _schedule_round(self) -> None:
+        context = self._context
+        context.call_later(ROUND_US, partial(self._run_round, context.host.now_us() + ROUND_US))
+
+    def _run_round(self, due_us: int) -> None:
+        context = self._context
+        self._lags_us.append(max(0, context.host.now_us() - due_us))
+        self._schedule_round()
+        context.refresh()
+        self._score_samples()
+        self._report = Report(
+            {name.value: worst for name, it in self.detectors.items() if (worst := it.worst_us) is not None},
+            any(detector.is_suspect for detector in self.detectors.values()),
+            bool(self.slow),
+            max(self._lags_us),
+            self._report.handover_term,
+        )
+        self._log_slowness()
+        self._update_clock_skew()
+        for known in self._peers.values():
+            known.has_probed, known.round_trip_us = False, None
+        self._send_probes()
+
+    def _send_probes(self) -> None:
+        context = self._context
+        body = Probe(False, context.host.now_us(), 0, self._report).encode()
+        for peer in self._members():
+            if context.features.has(peer, Feature.HEALTH):
+                self._send(peer, body)
+
+    def _score_samples(self) -> None:
+        context, now_us = self._context, self._context.host.now_us()
+        engine = None if context.replica.is_loading else context.replica.engine
+        samples = {
+            Component.DISK: None if self._disk is None else self._disk.sample(context.raft, now_us),
+            Component.ENGINE: None if engine is None else self._engine.sample(engine),
+            Component.LINKS: self._sample_links(),
+        }
+        load_us = LAG_TURNS * max(self._lags_us) + max(0, context.raft.clock.grace_until_us - now_us)
+        reports = [known.report for known in self._recent().values()]
+        for component, sample in samples.items():
+            others_us = (report.worst_us[component] for report in reports if component in report.worst_us)
+            self.detectors[component].add(
+                None if sample is None else Sample(sample.latency_us, sample.explained_us + load_us),
+                min(others_us, default=None),
+            )
+        if samples[Component.DISK] is None:  # otherwise an idle disk would stay slow for ever
+            self.detectors[Component.DISK].decay()
+
+    def _sample_links(self) -> Sample | None:
+        """Return the round trip in which this member has reached a majority in this round, or None if too few
+        voters were heard. An answer that is missing although the peer's own probe has arrived counts as a
+        whole round."""
+        voters = self._context.raft.membership.voters
+        transfer_us = 0 if self._disk is None else self._disk.round_bytes // BYTES_A_US
+        samples = [
+            Sample(
+                ROUND_US if known.round_trip_us is None else known.round_trip_us,
+                LAG_TURNS * known.report.lag_us + transfer_us,
+            )
+            for peer, known in self._peers.items()
+            if peer in voters and (known.has_probed or known.round_trip_us is not None)
+        ]
+        needed = len(voters) // 2
+        if not 0 < needed <= len(samples):
+            return None
+        return sorted(samples, key=lambda sample: sample.excess_us)[needed - 1]
+
+    def _log_slowness(self) -> None:
+        log, slow = self._context.log, self.slow
+        for component, detector in self.detectors.items():
+            if detector.is_slow and component not in self._logged_slow:
+                log.warning(
+                    "member_slow",
+                    component=component.value,
+                    latency_ms=detector.latency_us // 1000,
+                    reference_ms=detector.reference_us // 1000,
+                )
+            elif not detector.is_slow and component in self._logged_slow:
+                log.info("member_slow_ended", component=component.value)
+        self._logged_slow = slow
+
+    def _update_clock_skew(self) -> None:
+        """Compare this node's clock with the others. It is skewed if it differs from more than half of them
+        in the same direction."""
+        context = self._context
+        offsets_ms = [-it.clock_ahead_ms for it in self._recent().values() if it.clock_ahead_ms is not None]
+        if not offsets_ms:
+            return
+        offsets_ms.sort()
+        low_ms, high_ms = offsets_ms[(len(offsets_ms) - 1) // 2], offsets_ms[len(offsets_ms) // 2]
+        limit_ms = context.settings.clock_skew_ms_max
+        skew_ms = low_ms if low_ms > limit_ms else high_ms if high_ms < -limit_ms else 0
+        if skew_ms and not self.clock_skew_ms:
+            context.log.warning("clock_skew", ahead_ms=skew_ms)
+        elif self.clock_skew_ms and not skew_ms:
+            context.log.info("clock_skew_ended")
+        self.clock_skew_ms = skew_ms
+
+
+def _clock_offset_ms(peer_ms: int, own_ms: int, round_trip_us: int) -> int | None:
+    """Return the smallest possible offset of a peer's clock, which showed `peer_ms` at some time during the
+    round trip that ended at `own_ms`. Returns None if either time is unknown."""
+    if not (peer_ms and own_ms):
+        return None
+    least_ms = peer_ms - own_ms
+    return least_ms if least_ms > 0 else min(0, least_ms + round_trip_us // 1000)

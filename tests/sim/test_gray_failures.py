@@ -1,0 +1,161 @@
+"""Whole nodes detect slow components and clock skew, and move the primary only where that helps."""
+
+from itertools import pairwise
+
+import pytest
+
+from azimuth.cluster.node import legacy
+from azimuth.cluster.node.health.monitor import ClockAhead
+from azimuth.cluster.node.health.slowness import Component
+from azimuth.cluster.node.setting_names import AUTO_HANDOVER
+from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.runtime.health import gray_failure_counters, gray_failure_problems
+from azimuth.cluster.sim.subjects import azimuth as subject
+from tests.sim.regressions import gray
+from tests.sim.regressions.gray import slow_components
+from tests.sim.regressions.stage import MS, SECOND, Stage
+
+
+def play(stage, script):
+    assert stage.play(lambda: script(stage, stage.primary())) == []
+
+
+def stays(stage, seconds=10):
+    term = stage.highest_term()
+    stage.go(seconds * SECOND)
+    return stage.highest_term() == term
+
+
+@pytest.mark.parametrize("component", [Component.DISK, Component.LINKS])
+def test_slow_primary_hands_over(component):
+    assert gray.slow_primary_hands_over(component) == []
+
+
+@pytest.mark.parametrize("component", [Component.ENGINE, Component.LINKS])
+def test_nothing_moves_if_all_members_are_slow(component):
+    assert gray.equally_slow_members_stay(component) == []
+
+
+def test_engine_that_is_busy_with_a_command_is_not_slow():
+    def script(stage, primary):
+        stage.replica(primary).engine.cpu_us = lambda: stage.sim.world.now // 10  # on a crowded machine
+        primary.process.hang_engine(8 * SECOND)
+        assert stays(stage, 7) and not slow_components(stage)
+
+    play(Stage("list"), script)
+
+
+def test_late_event_loop_is_load_and_no_slow_component():
+    def script(stage, primary):
+        term = stage.highest_term()
+        for _ in range(50):
+            primary.process.pause()
+            stage.go(190 * MS)
+            primary.process.resume()
+            stage.go(10)
+        assert stage.highest_term() == term and not slow_components(stage)
+
+    raft = RaftConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000, lease_ms=800)
+    play(Stage("list", raft=raft), script)
+
+
+def test_distance_within_the_configured_round_trip_is_not_slow():
+    def script(stage, primary):
+        stage.sim.faults.slow([primary], 75 * MS)
+        assert stays(stage) and not slow_components(stage)
+
+    play(Stage("list", raft=RaftConfig.for_round_trip(150)), script)
+
+
+def test_one_slow_link_of_the_primary_does_not_move_it():
+    def script(stage, primary):
+        stage.sim.network.links[primary.id, stage.others(primary)[0].id].slow_us = 100 * MS
+        assert stays(stage) and not slow_components(stage)
+
+    play(Stage("list"), script)
+
+
+def test_setting_turns_the_handover_off_but_not_the_report():
+    def script(stage, primary):
+        node = stage.node(primary).inner
+        node.cluster_settings.set({AUTO_HANDOVER: "false"})
+        stage.sim.faults.slow([primary], 50 * MS)
+        assert stays(stage)
+        assert gray_failure_problems(node.health)[0].startswith("its links are slow (a round trip")
+        assert gray_failure_counters(node.health)["slow_links"] == 1
+        node.cluster_settings.set({AUTO_HANDOVER: None})
+        stage.primary(but=primary)
+
+    play(Stage("list"), script)
+
+
+def test_primary_does_not_hand_over_to_a_replica_with_another_slow_component():
+    def script(stage, primary):
+        sick, healthy = stage.others(primary)
+        stage.sim.faults.slow_engine(sick, 5 * SECOND)
+        stage.sim.faults.disk_slow([primary], 120 * MS)
+        gray.write_for(stage, 10 * SECOND, lambda: stage.highest_term() > 1)
+        assert stage.raft(healthy).is_leader and stage.highest_term() == 2
+
+    play(Stage("list"), script)
+
+
+@pytest.mark.nightly
+def test_handovers_become_rarer_if_the_slowness_follows_the_primary():
+    def script(stage, primary):
+        times = []
+        while len(times) < 13:
+            repair = stage.sim.faults.slow([primary], 50 * MS)
+            primary = stage.primary(but=primary, within_us=300 * SECOND)
+            repair()
+            stage.go(SECOND)
+            times.append(stage.sim.world.now)
+        pauses = [later - earlier for earlier, later in pairwise(times)]
+        assert max(pauses[-3:]) > 3 * pauses[0]
+
+    play(Stage("list"), script)
+
+
+def test_handover_goes_to_the_only_replica_that_reports_its_health(monkeypatch):
+    monkeypatch.setattr(subject, "_runs_old_release", lambda process: process.id == "0001-002")
+
+    def script(stage, primary):
+        old, new = stage.others(primary)
+        assert stage.node(old).handshake == legacy.HANDSHAKE
+        stage.sim.faults.slow([primary], 50 * MS)
+        stage.go(8 * SECOND)
+        assert stage.primary() is primary, "the link between the replicas cannot be measured"
+        stage.sim.faults.slow_engine(primary, 5 * SECOND)
+        assert stage.primary(but=primary) is new
+
+    play(Stage("list"), script)
+
+
+def test_clock_skew_is_reported_and_refuses_a_planned_failover():
+    def script(stage, primary):
+        node, (ahead, right) = stage.node(primary).inner, stage.others(primary)
+        repair = stage.sim.faults.jump_wall([ahead], 600 * SECOND)
+        stage.go(3 * SECOND)
+        problems = [gray_failure_problems(stage.node(one).inner.health) for one in (primary, ahead, right)]
+        assert problems == [[], ["its clock is 600 s ahead of the other members': run NTP"], []]
+        with pytest.raises(ClockAhead, match=f"{ahead.id} is 600 s ahead"):
+            node.transfer_on_request(ahead.id)
+        assert node.transfer_on_request(None) == right.id
+        stage.primary(but=primary)
+        repair()
+        stage.go(3 * SECOND)
+        assert not stage.node(ahead).inner.health.clock_skew_ms
+        stage.node(right).inner.transfer_on_request(ahead.id)
+
+    play(Stage("session", snapshot_bytes=1 << 30), script)
+
+
+def test_long_round_trip_is_no_clock_skew():
+    def script(stage, primary):
+        replica = stage.others(primary)[0]
+        stage.sim.faults.slow([replica], 3 * SECOND)
+        stage.go(12 * SECOND)
+        assert slow_components(stage) == {replica.id: [Component.LINKS]}
+        assert not any(stage.node(one).inner.health.clock_skew_ms for one in stage.others())
+
+    play(Stage("session", snapshot_bytes=1 << 30), script)
