@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.forks import EngineForks
@@ -53,14 +53,6 @@ class Host(Protocol):
     def on_topology(self, topology: Topology) -> None:
         """Switch to a new topology: from now on, exchange messages only with its nodes."""
         ...
-
-
-class DiskTotals(NamedTuple):
-    """The synced writes of a node's log since its start."""
-
-    writes: int = 0
-    write_us: int = 0
-    written_bytes: int = 0
 
 
 class SnapshotShell(Protocol):

@@ -48,7 +48,7 @@ from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.health.handover import SlowPrimaryHandover
 from azimuth.cluster.node.health.monitor import HealthMonitor
-from azimuth.cluster.node.host import DiskTotals, Host, NodeSettings, SnapshotSetup, SnapshotShell
+from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration.manager import Migration
 from azimuth.cluster.node.modules import ClusterModules
@@ -96,6 +96,7 @@ from azimuth.cluster.shard.snapshot.job import Origin
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
 from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
+from azimuth.cluster.wal.writer import DiskTotals
 
 GOSSIP_INTERVAL_US = 500_000
 TIMER_SLACK_US = 2_000  # how early a timer may fire

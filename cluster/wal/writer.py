@@ -81,6 +81,14 @@ class Written:
             positions.reset(self.snapshot.index, self.snapshot.term)
 
 
+class DiskTotals(NamedTuple):
+    """The synced writes of a node's log since its start."""
+
+    writes: int = 0
+    write_us: int = 0
+    written_bytes: int = 0
+
+
 class Place(NamedTuple):
     """The file position and parameters that the C extension needs to take over writing the WAL."""
 

@@ -22,10 +22,10 @@ from azimuth.cluster.node.grace import BYTES_A_US
 from azimuth.cluster.node.health.probes import Probe, Report, decode_probe
 from azimuth.cluster.node.health.samplers import DiskSampler, EngineSampler
 from azimuth.cluster.node.health.slowness import ROUNDS, Component, Sample, SlownessDetector
-from azimuth.cluster.node.host import DiskTotals
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.types import NodeId, Term
+from azimuth.cluster.wal.writer import DiskTotals
 
 ROUND_US: Final = 1_000_000
 REPORT_AGE_US_MAX: Final = 3 * ROUND_US

@@ -7,8 +7,8 @@ from typing import Final
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.node.grace import BYTES_A_US
 from azimuth.cluster.node.health.slowness import Sample
-from azimuth.cluster.node.host import DiskTotals
 from azimuth.cluster.raft import RaftNode
+from azimuth.cluster.wal.writer import DiskTotals
 
 BUSY_SHARE: Final = 20  # an engine that gets a twentieth of a core is running a command, and not stalled
 

@@ -26,7 +26,6 @@ from queue import SimpleQueue
 from typing import Any
 
 from azimuth.cluster.errors import WalFailed
-from azimuth.cluster.node.host import DiskTotals
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
@@ -35,7 +34,7 @@ from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 from azimuth.cluster.wal.recovery import Recovered
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Place, Written
+from azimuth.cluster.wal.writer import DiskTotals, Place, Written
 
 GROUP_BYTES_MAX = 16 << 20  # bounds how long one sync takes, and so the latency of what queues behind it
 CACHE_BYTES_MAX = 8 << 20

@@ -9,14 +9,13 @@ from dataclasses import dataclass
 from functools import partial
 
 from azimuth.cluster.errors import WalFailed
-from azimuth.cluster.node.host import DiskTotals
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.types import Index
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.storage import DurableLog
-from azimuth.cluster.wal.writer import Place, Written
+from azimuth.cluster.wal.writer import DiskTotals, Place, Written
 
 Append = tuple[HardState | None, Sequence[Entry], Callable[[], None]]
 
