@@ -3,6 +3,9 @@
 Each node draws a random token when it starts. It sends the token to its peers in the hello of the peer
 connection, which TLS authenticates and encrypts, and presents it in AZIMUTH.CLIENT and AZIMUTH.MULTIPLEX.
 
+A router presents a random token of its own choice in AZIMUTH.CLIENT. That proves nothing, so a node does not
+take the client's address from it, and takes the client's id only from a range that is reserved for routers.
+
 Releases before 0.4.0 use a hash of the cluster id, which is public. That token is presented only to such a
 node, and accepted only while one of them is a member.
 """
@@ -10,8 +13,17 @@ node, and accepted only while one of them is a member.
 import hashlib
 import hmac
 from collections.abc import Callable, Collection
+from typing import Final
 
 from azimuth.cluster.types import NodeId
+
+ROUTER_TOKEN_PREFIX: Final = b"router-"
+ROUTER_CLIENT_IDS: Final = range(1 << 42, 1 << 43)  # no node uses these (node/clients/client_ids.py)
+
+
+def farewell_for(token: bytes) -> bytes:
+    """Return `NodeTokens.farewell` for a secret token."""
+    return b"-%b\r\n" % hashlib.sha256(token).hexdigest().encode()
 
 
 def legacy_token(cluster_id: str) -> bytes:
@@ -50,4 +62,4 @@ class NodeTokens:
     def farewell(self, token: bytes) -> bytes:
         """Return the special reply that means "disconnect this client", for a connection that has presented
         `token`. No client can forge it, and it does not reveal the token."""
-        return b"-%b\r\n" % (token if token == self.legacy else hashlib.sha256(token).hexdigest().encode())
+        return b"-%b\r\n" % token if token == self.legacy else farewell_for(token)

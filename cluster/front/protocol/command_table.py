@@ -67,6 +67,7 @@ def _names(text: str) -> frozenset[str]:
 
 LOCAL: Final = _names(
     "azimuth.client "  # sent by another node (front/engine/forwarding.py)
+    "azimuth.commands azimuth.routes "  # sent by a router (front/commands/routes.py)
     "acl|list acl|users acl|whoami asking auth echo hello monitor ping quit readonly readwrite reset role "
     "psync replconf select sentinel sync wait waitaof "
     "client|capa client|getname client|id client|info client|list client|no-evict client|setinfo "
@@ -482,6 +483,8 @@ def _own(name: bytes, arity: int, subcommands: Sequence[list[object]] = ()) -> l
 _FRONT_OWN: Final = (
     [b"azimuth.client", 7, [b"admin", b"no_auth"], 0, 0, 0, [], [], [], []],
     _own(b"asking", 1),
+    [b"azimuth.commands", 1, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
+    [b"azimuth.routes", 2, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     _own(b"quit", -1),
     _own(b"readonly", 1),
     _own(b"readwrite", 1),
@@ -506,7 +509,8 @@ class CommandTable:
     # A cache of the last `from_engine` call: the reply, the options, and the resulting table.
     _last: ClassVar[tuple[object, object, "CommandTable"] | None] = None
 
-    def __init__(self, specs: Iterable[CommandSpec]) -> None:
+    def __init__(self, specs: Iterable[CommandSpec], engine_reply: object = ()) -> None:
+        self.engine_reply = engine_reply  # to COMMAND
         self.specs: dict[str, CommandSpec] = {spec.name: spec for spec in sorted(specs, key=lambda s: s.name)}
         self._spellings: dict[bytes, CommandSpec] = {}
         for name, spec in self.specs.items():
@@ -532,7 +536,7 @@ class CommandTable:
         try:
             known = {entry[0] for entry in reply}
             own = (entry for entry in _FRONT_OWN if entry[0] not in known)
-            table = cls(_read_command(entry, together, allowed) for entry in (*reply, *own))
+            table = cls((_read_command(entry, together, allowed) for entry in (*reply, *own)), reply)
         except (IndexError, KeyError, TypeError, ValueError) as error:
             raise EngineError(
                 "the engine's reply to COMMAND is not that of Redis 7 or Valkey "

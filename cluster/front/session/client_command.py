@@ -330,9 +330,10 @@ def _lines_by_id(session: Session, args: list[bytes], view: ClientsView) -> dict
 def _merge_lines(local_lines: dict[int, bytes], local_ids: set[int], leader_text: bytes) -> bytes:
     """Merge this node's CLIENT LIST lines into the leader's. The leader's lines for `local_ids`, the clients
     of this node, are dropped. Addresses cannot identify them: clients of different nodes may share one."""
-    by_id = {int(line[3 : line.index(b" ")]): line for line in leader_text.splitlines(keepends=True)}
-    others = {number: line for number, line in by_id.items() if number not in local_ids}
-    return _join_lines(others | local_lines)
+    numbered = [(int(line[3 : line.index(b" ")]), line) for line in leader_text.splitlines(keepends=True)]
+    others = [(number, line) for number, line in numbered if number not in local_ids]
+    # At a router, `leader_text` covers several shards, whose clients may have the same ID.
+    return b"".join(line for _, line in sorted([*others, *local_lines.items()]))
 
 
 def _join_lines(lines: dict[int, bytes]) -> bytes:

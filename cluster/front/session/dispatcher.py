@@ -172,7 +172,7 @@ class Dispatcher:
                 raise NoAuth("Authentication required.")
         spec = host.table.lookup(command.args)
         self.last_command = spec.full_name
-        if host.holds_all and spec.full_name != "client|unpause":  # or no client could end the pause
+        if host.holds_all and spec.full_name not in command_sets.NEVER_PAUSED:
             self._pipeline.wait_for_primary(command)
             return
         counts_entries = spec.full_name in slow_log.LENGTHS and not host.is_forwarding

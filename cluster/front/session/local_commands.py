@@ -11,6 +11,7 @@ from typing import Final, Protocol
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
+from azimuth.cluster.front.commands.routes import NodeReport, encode_commands, encode_report
 from azimuth.cluster.front.commands.sentinel import answer as answer_sentinel
 from azimuth.cluster.front.commands.wait import replica_error
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
@@ -60,25 +61,13 @@ class PsyncService(Protocol):
         ...
 
 
-class NodeView(ClientsView, Protocol):
-    """The node's interface for the commands that it answers without the engine, such as AUTH, HELLO and
-    CLUSTER."""
+class ConnectionView(ClientsView, Protocol):
+    """The interface of a node or a router for the commands about a connection, such as AUTH and HELLO."""
 
-    node_id: NodeId
-
-    @property
-    def topology(self) -> Topology: ...
-
-    shard_map: ShardMap
     server_state: SharedServerState
-    table: CommandTable | None
 
     @property
     def users(self) -> Users: ...
-    @property
-    def replicas(self) -> ReplicaOffsets: ...
-    @property
-    def psync(self) -> PsyncService: ...
 
     @property
     def may_lack_users(self) -> bool:
@@ -91,15 +80,12 @@ class NodeView(ClientsView, Protocol):
         ...
 
     @property
-    def is_primary(self) -> bool: ...
-    def monitor(self, session: Session) -> None: ...
-
-    def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Handle AZIMUTH.CLIENT, the handshake of a node that forwards a client's commands to this node. The
-        session takes on that client's ID, address and name. Returns False if the arguments `words` are
-        invalid."""
+    def zone(self) -> str:
+        """The availability zone that HELLO reports, or "" for none."""
         ...
 
+    @property
+    def is_primary(self) -> bool: ...
     @property
     def engine_version(self) -> str: ...
     def note_refused(self, session: Session, name: str) -> None:
@@ -107,10 +93,35 @@ class NodeView(ClientsView, Protocol):
         ...
 
 
+class NodeView(ConnectionView, Protocol):
+    """The node's interface for the other commands that it answers without the engine, such as CLUSTER."""
+
+    node_id: NodeId
+
+    @property
+    def topology(self) -> Topology: ...
+
+    shard_map: ShardMap
+    table: CommandTable | None
+
+    @property
+    def replicas(self) -> ReplicaOffsets: ...
+    @property
+    def psync(self) -> PsyncService: ...
+    def monitor(self, session: Session) -> None: ...
+    def report_to_router(self, known_layout_id: bytes) -> NodeReport: ...
+
+    def introduce(self, session: Session, words: list[bytes]) -> bool:
+        """Handle AZIMUTH.CLIENT, the handshake of a node that forwards a client's commands to this node. The
+        session takes on that client's ID, address and name. Returns False if the arguments `words` are
+        invalid."""
+        ...
+
+
 Answer = Callable[[Session, list[bytes], NodeView], bytes]
 
 
-def ping(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def ping(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     if len(args) > 2:
         raise Err("wrong number of arguments for 'ping' command")
     if view.server_state.is_unavailable():
@@ -120,20 +131,20 @@ def ping(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return encode_bulk(args[1]) if len(args) == 2 else b"+PONG\r\n"
 
 
-def echo(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def echo(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     return encode_bulk(args[1])
 
 
-def ok(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def ok(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     return OK
 
 
-def quit_(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def quit_(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     session.close_relays()
     return OK
 
 
-def select(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def select(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     index = strict_integer(args[1])
     if index is None:
         raise Err("value is not an integer or out of range")
@@ -144,7 +155,7 @@ def select(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return OK
 
 
-def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def auth(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     """Answer AUTH [user] password."""
     if len(args) > 3:
         raise Err("syntax error")
@@ -158,14 +169,14 @@ def auth(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return OK
 
 
-def _raise_if_users_unknown(view: NodeView) -> None:
+def _raise_if_users_unknown(view: ConnectionView) -> None:
     """Raise the retryable error LOADING if the node has not loaded all ACL users yet. Otherwise a valid login
     could be rejected."""
     if view.may_lack_users:
         raise Loading("this node cannot check the login until it has caught up with its shard")
 
 
-def _log_in(session: Session, name: str, password: bytes, view: NodeView) -> None:
+def _log_in(session: Session, name: str, password: bytes, view: ConnectionView) -> None:
     if not view.users.log_in(name, password):
         view.note_refused(session, name)
         _raise_if_users_unknown(view)
@@ -180,7 +191,16 @@ def introduction(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return OK
 
 
-def hello(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def routes(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    return encode_report(view.report_to_router(args[1]))
+
+
+def commands(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    assert view.table is not None, "the command was looked up"
+    return encode_commands(view.table)
+
+
+def hello(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     protocol = session.protocol
     name: bytes | None = None
     credentials: tuple[str, bytes] | None = None
@@ -222,8 +242,8 @@ def hello(session: Session, args: list[bytes], view: NodeView) -> bytes:
         (b"role", encode_bulk(b"master" if view.is_primary or not view.cluster_enabled else b"replica")),
         (b"modules", encode_array([])),
     ]
-    if (node := view.topology.find(view.node_id)) is not None:
-        fields.append((b"availability_zone", encode_bulk(node.az.encode())))
+    if view.zone:
+        fields.append((b"availability_zone", encode_bulk(view.zone.encode())))
     return encode_map([(encode_bulk(key), value) for key, value in fields], protocol)
 
 
@@ -242,7 +262,7 @@ def sync(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return b""
 
 
-def reset(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def reset(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     session.reset()
     return b"+RESET\r\n"
 
@@ -270,12 +290,12 @@ def wait(session: Session, args: list[bytes], view: NodeView) -> bytes:
     return view.replicas.reply_now(args)
 
 
-def readonly(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def readonly(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     session.readonly = True
     return OK
 
 
-def readwrite(session: Session, args: list[bytes], view: NodeView) -> bytes:
+def readwrite(session: Session, args: list[bytes], view: ConnectionView) -> bytes:
     session.readonly = False
     return OK
 
@@ -322,27 +342,32 @@ def _rules(user: User) -> str:
     return " ".join(["user", user.name, *state, *passwords, user.access])
 
 
-ANSWERS: dict[str, Answer] = {
-    INTRODUCTION.decode().lower(): introduction,
-    "acl": acl,
+CONNECTION_ANSWERS: dict[str, Callable[[Session, list[bytes], ConnectionView], bytes]] = {
     "ping": ping,
     "echo": echo,
     "select": select,
     "auth": auth,
     "hello": hello,
+    "reset": reset,
+    "quit": quit_,
+    "readonly": readonly,
+    "readwrite": readwrite,
+    "asking": ok,
+    "client": client,
+}
+ANSWERS: dict[str, Answer] = {
+    **CONNECTION_ANSWERS,
+    INTRODUCTION.decode().lower(): introduction,
+    "acl": acl,
+    "azimuth.commands": commands,
+    "azimuth.routes": routes,
     "monitor": monitor,
     "psync": sync,
     "sync": sync,
     "replconf": replconf,
-    "reset": reset,
-    "quit": quit_,
     "role": role,
     "wait": wait,
     "waitaof": wait,
-    "readonly": readonly,
-    "readwrite": readwrite,
-    "asking": ok,
     "cluster": cluster,
     "sentinel": sentinel,
-    "client": client,
 }

@@ -63,8 +63,8 @@ class NodeCommands:
         Raises NoPermission if it is denied, or Busy if a script blocks the engine.
         """
         user = self._client.user
-        # The engine's ACL does not know SENTINEL. Every user may run it, because it only shows addresses.
-        allowed = "no_auth" in spec.flags or spec.name == "sentinel" or self._host.users.may(user, spec)
+        is_unrestricted = "no_auth" in spec.flags or spec.name in command_sets.NEED_NO_PERMISSION
+        allowed = is_unrestricted or self._host.users.may(user, spec)
         if allowed is None:
             self._pipeline.wait_for_primary(command)
         elif not allowed:

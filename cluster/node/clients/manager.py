@@ -13,6 +13,7 @@ from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.read_only import write_refused
+from azimuth.cluster.front.commands.routes import NodeReport
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.engine.barrier import Carries, Settling
 from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
@@ -22,7 +23,7 @@ from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
 from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
-from azimuth.cluster.front.engine.node_tokens import NodeTokens
+from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
@@ -49,6 +50,7 @@ from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.native_host import NativeHost
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
 from azimuth.cluster.node.clients.replica_offsets import Replicas
+from azimuth.cluster.node.clients.route_reports import RouteReports
 from azimuth.cluster.node.clients.sentinel import Sentinel
 from azimuth.cluster.node.clients.unblock import unblock
 from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
@@ -147,6 +149,7 @@ class Clients(Part):
         if users.engine is not None:
             loader = ScriptLoader(context.script_cache, scripts, users.engine, host.call_soon)
         self._availability = Availability(context, sessions)
+        self._route_reports = RouteReports(context)
         self._sentinel = None
         if is_plain and context.settings.sentinel_master_name:
             self._sentinel = Sentinel(context, sessions, self._availability.serving_leader)
@@ -307,15 +310,23 @@ class Clients(Part):
             self.monitors.follow(None)
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
-        """Handle the handshake of another node that forwards a client's commands to this node.
+        """Handle the handshake of another node or a router that forwards a client's commands to this node.
 
         `words` are the handshake's arguments: a token and the client's identity (id, address and names).
         `session` adopts that identity. Returns False if the token or another argument is wrong, if anything
-        but a login came first, or if Redis cluster mode is enabled.
+        but a login came first, or if a node sends it while Redis cluster mode is enabled.
         """
         token, client = words[0], parse_introduction(words[1:])
         is_first = session.input.parsed == 1 + (session.credentials is not None)
-        if self.passing is None or not self.tokens.accepts(token) or client is None or not is_first:
+        if client is None or not is_first:
+            return False
+        if token.startswith(ROUTER_TOKEN_PREFIX):  # any client can send this
+            other = self.sessions.get(client.id)
+            is_taken = other is not None and other.farewell != self.tokens.farewell(token)
+            if client.id not in ROUTER_CLIENT_IDS or is_taken:
+                return False
+            client = client._replace(address=session.address)
+        elif self.passing is None or not self.tokens.accepts(token):
             return False
         self._count_host(session.address, -1)
         if (first := self.sessions.get(client.id)) is not None:  # subscriptions use a second connection
@@ -360,6 +371,11 @@ class Clients(Part):
     @property
     def topology(self) -> Topology:
         return self._context.topology
+
+    @property
+    def zone(self) -> str:
+        node = self.topology.find(self.node_id)
+        return "" if node is None else node.az
 
     @property
     def access(self) -> Access:
@@ -807,8 +823,12 @@ class Clients(Part):
             self.info.answered.failed[spec.full_name] += 1
             raise
         finally:
-            if spec.name != "azimuth.client":
+            if not spec.name.startswith("azimuth."):
                 self.info.answered.add(spec.full_name, self.now_us() - began_us)
+
+    def report_to_router(self, known_layout_id: bytes) -> NodeReport:
+        assert self.table is not None, "the command was looked up"
+        return self._route_reports.report(self.table, known_layout_id)
 
     @property
     def may_lack_users(self) -> bool:

@@ -1,24 +1,31 @@
 """A client connection on asyncio, used when the native path has no thread."""
 
 import asyncio
-from typing import cast
+from typing import Protocol, cast
 
 from azimuth.cluster.errors import (
     ReplyError,
 )
+from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.runtime.net.listener import cork
 
 WRITE_HIGH_WATER = 1 << 20
+
+
+class SessionOwner(Protocol):
+    """A node's client manager, or a router."""
+
+    def open_session(self, transport: Transport, address: str) -> Session: ...
+    def close_session(self, session: Session) -> None: ...
 
 
 class ClientConnection(asyncio.Protocol, SocketTransport):
     """A client's TCP connection on asyncio. It passes input to the client's session and sends the session's
     replies."""
 
-    def __init__(self, clients: Clients) -> None:
+    def __init__(self, clients: SessionOwner) -> None:
         self._clients = clients
         self._transport: asyncio.Transport | None = None
         self._session: Session | None = None

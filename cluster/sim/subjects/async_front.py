@@ -13,6 +13,7 @@ from azimuth.cluster.az.topology import ShardSpec, Topology
 from azimuth.cluster.errors import ClusterDown, Err, Moved, ReadOnly
 from azimuth.cluster.front.commands.info import Replication
 from azimuth.cluster.front.commands.monitor import Monitors
+from azimuth.cluster.front.commands.routes import NodeReport
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.engine.native_path import NativePath
@@ -86,6 +87,7 @@ class AsyncFront:
         self.monitors = Monitors(lambda: self.now_us() // 1000)
         self.node_id = node.node_id
         self.topology = node.topology
+        self.zone = node.topology.node(node.node_id).az
         self.shard_map = node.shard_map
         self.access = Access()  # no users: every client is Redis' `default`
         self.now_us = process.now_us
@@ -126,6 +128,9 @@ class AsyncFront:
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         return False
+
+    def report_to_router(self, known_layout_id: bytes) -> NodeReport:
+        raise Err("this subject has no routers")
 
     def may(self, user: str, spec: CommandSpec) -> bool:
         return True

@@ -1,0 +1,102 @@
+"""The commands with which a router (cluster/router/) learns where to send its clients' commands.
+
+* `AZIMUTH.ROUTES layout-id` returns a `NodeReport` as JSON. A router sends it to every node several times a
+  second, so the report has the cluster's layout only if that differs from `layout-id`.
+* `AZIMUTH.COMMANDS` returns the engine's reply to COMMAND, from which the router builds its command table.
+
+Both need a login but no permission, like SENTINEL: they show only addresses and the names of commands.
+"""
+
+import hashlib
+import json
+from collections.abc import Mapping
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer
+from azimuth.cluster.shard.routing.shard_map import ShardMap
+from azimuth.cluster.types import NodeId, ShardId
+
+ROUTES: Final = b"AZIMUTH.ROUTES"
+COMMANDS: Final = b"AZIMUTH.COMMANDS"
+Address = tuple[str, int]
+
+
+class Layout(NamedTuple):
+    """A node's view of the slots' owners, and of the client addresses of the nodes that have an engine."""
+
+    id: str  # a digest of the other fields
+    epoch: int  # the sum of all slots' epochs, which grows with every move
+    slots: Mapping[ShardId, list[tuple[int, int]]]  # the first and last slot of each range
+    addresses: Mapping[NodeId, Address]
+
+
+class NodeReport(NamedTuple):
+    """The reply to AZIMUTH.ROUTES."""
+
+    cluster_id: str
+    is_plain: bool
+    needs_login: bool
+    engine_version: str
+    command_count: int  # changes when the engine loads a module
+    node: NodeId
+    shard: ShardId
+    term: int
+    is_primary: bool  # it serves in `term`, and no planned failover has begun
+    commit_index: int
+    layout: Layout | None  # None if the router already has it
+
+
+def layout_of(shard_map: ShardMap) -> Layout:
+    topology = shard_map.topology
+    epoch = sum(run.since.epoch * (run.last - run.first + 1) for run in shard_map.ownership.runs)
+    slots = {
+        shard.id: [(int(first), int(last)) for first, last in shard_map.slots_of(shard.id)]
+        for shard in topology.shards
+    }
+    addresses = {node.id: node.client_address for node in topology.nodes if not node.journal_only}
+    digest = hashlib.sha256(json.dumps([epoch, slots, addresses]).encode()).hexdigest()[:16]
+    return Layout(digest, epoch, slots, addresses)
+
+
+def encode_report(report: NodeReport) -> bytes:
+    layout = None if report.layout is None else report.layout._asdict()
+    return encode_bulk(json.dumps({**report._asdict(), "layout": layout}).encode())
+
+
+def decode_report(text: bytes) -> NodeReport:
+    """Decode the text of a reply to AZIMUTH.ROUTES, and ignore fields that a later release has added. Raises
+    ValueError if it is malformed."""
+    try:
+        fields = json.loads(text)
+        if (layout := fields["layout"]) is not None:
+            fields["layout"] = Layout(
+                layout["id"],
+                layout["epoch"],
+                {shard: [(low, high) for low, high in ranges] for shard, ranges in layout["slots"].items()},
+                {node: (host, port) for node, (host, port) in layout["addresses"].items()},
+            )
+        return NodeReport(*(fields[name] for name in NodeReport._fields))
+    except (AttributeError, KeyError, TypeError) as error:
+        raise ValueError(f"not a reply to {ROUTES.decode()}: {error!r}") from None
+
+
+@lru_cache(1)  # encoding takes several milliseconds
+def encode_commands(table: CommandTable) -> bytes:
+    """Return the reply to AZIMUTH.COMMANDS."""
+    return _encode(table.engine_reply)
+
+
+def _encode(value: object) -> bytes:
+    match value:
+        case int():
+            return encode_integer(value)
+        case bytes():
+            return encode_bulk(value)
+        case dict():
+            return encode_array([_encode(part) for pair in value.items() for part in pair])
+        case list() | tuple():
+            return encode_array([_encode(part) for part in value])
+        case _:
+            return encode_bulk(str(value).encode())

@@ -1,0 +1,35 @@
+"""A node's replies to the polls of routers (front/commands/routes.py)."""
+
+from azimuth.cluster.front.commands.routes import Layout, NodeReport, layout_of
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.node.context import NodeContext
+
+
+class RouteReports:
+    """The source of a node's reports, which computes the layout again only after a change."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._cached: tuple[object, object, Layout] | None = None  # with its topology and slot ownership
+
+    def report(self, table: CommandTable, known_layout_id: bytes) -> NodeReport:
+        context, layout = self._context, self._layout()
+        return NodeReport(
+            cluster_id=context.topology.cluster_id,
+            is_plain=not context.cluster_enabled,
+            needs_login=not context.users.first_user(),
+            engine_version=context.replica.engine_version,
+            command_count=len(table),
+            node=context.node_id,
+            shard=context.shard.id,
+            term=context.raft.term,
+            is_primary=context.served_term() is not None,
+            commit_index=context.raft.commit_index,
+            layout=None if layout.id.encode() == known_layout_id else layout,
+        )
+
+    def _layout(self) -> Layout:
+        shard_map, cached = self._context.shard_map, self._cached
+        if cached is None or cached[0] is not shard_map.topology or cached[1] is not shard_map.ownership:
+            cached = self._cached = shard_map.topology, shard_map.ownership, layout_of(shard_map)
+        return cached[2]
