@@ -26,6 +26,7 @@ nav:
       - use/connect.md
       - use/errors.md
       - use/plain.md
+      - use/router.md
       - use/commands.md
       - use/differences.md
       - use/determinism.md

@@ -40,6 +40,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "region": "cluster.regions:region_group",
     "replica": "cluster.operations:replica_group",
     "replication": "cluster.replication:replication_group",
+    "router": "router:router",
     "scenario": "testing.scenario_run:scenario_group",
     "serve": "serve:serve",
     "shard": "cluster.shard:shard_group",
@@ -59,6 +60,7 @@ SECTIONS: Final = {
         "status": "Show the health of the cluster, and each node's role, term, offsets, lag, engine and "
         "address.",
         "down": "Stop every node and keep the data.",
+        "router": "Serve a cluster on one port like a single Redis, and hide its failovers from clients.",
         "serve": "Serve a console for the browser, and the API of Amazon MemoryDB, until Ctrl-C.",
     },
     "Test with faults": {

@@ -133,6 +133,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "replication promote": Policy(WORKS),
     "replication start": Policy(WORKS),
     "replication status": Policy(WORKS, is_audited=False),
+    "router": Policy(OFFLINE, is_audited=False),  # a client of the nodes, not an administrator
     "scenario check": Policy(OFFLINE, is_audited=False),
     "scenario list": Policy(OFFLINE, is_audited=False),
     "scenario run": Policy(OFFLINE, is_audited=False),

@@ -23,6 +23,7 @@ PURE = (
     "cluster.shard",
     "cluster.front",
     "cluster.node",
+    "cluster.router",
 )
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks", "cluster.lua_files")
 
@@ -51,7 +52,13 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.engine.protocol",
         "cluster.rdb",
     ),
-    "cluster.node": PURE,
+    "cluster.node": tuple(package for package in PURE if package != "cluster.router"),
+    "cluster.router": (
+        "cluster.front",
+        "cluster.engine.protocol",
+        "cluster.shard.acl",
+        "cluster.node.clients",
+    ),
     "cluster.native": ("cluster.front.engine",),
     "cluster.sim": (*PURE, "cluster.native"),
     # The native path speaks gRPC's bytes.

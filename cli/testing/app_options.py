@@ -31,6 +31,7 @@ _OPTIONS: Final = (
         help="How long to wait for the program's first command, for its exit, and for --check.  [default: "
         "60, more on a slow machine]",
     ),
+    click.option("--router", is_flag=True, help="Connect --app through `azimuth router`."),
     click.option("--plain", is_flag=True, help="Use one shard that looks like a single Redis."),
     click.option("--tls", is_flag=True, help="Use TLS. AZIMUTH_CA_FILE has the authority's certificate."),
     click.option("--users", is_flag=True, help="Require a login. AZIMUTH_URL has the user and password."),
@@ -56,12 +57,13 @@ class AppSettings:
     tls: bool = False
     users: bool = False
     modules: tuple[str, ...] = ()
+    router: bool = False
 
     def arguments(self) -> list[str]:
         """Return the command line arguments that select these settings."""
         values = [("--app", self.app), ("--check", self.check), *(("--module", it) for it in self.modules)]
         values.append(("--app-timeout", None if self.timeout_s is None else f"{self.timeout_s:g}"))
-        flags = {"--plain": self.plain, "--tls": self.tls, "--users": self.users}
+        flags = {"--plain": self.plain, "--tls": self.tls, "--users": self.users, "--router": self.router}
         words = [word for option, value in values if value is not None for word in (option, value)]
         return words + [flag for flag, is_set in flags.items() if is_set]
 
@@ -72,6 +74,8 @@ class AppSettings:
                 raise click.UsageError(f"{option} is empty; give a shell command")
         if self.app is None and (self.check is not None or self.timeout_s is not None):
             raise click.UsageError("--check and --app-timeout need --app")
+        if self.app is None and self.router:
+            raise click.UsageError("--router needs --app")
         if on == "sim" and (self.app or self.tls or self.modules):
             raise click.UsageError("--app, --tls and --module need real processes; leave --on sim out")
         if compare is not None and self != AppSettings():

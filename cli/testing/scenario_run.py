@@ -355,9 +355,12 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
     aside = Path(tempfile.gettempdir()) / f"azimuth-{name}-{secrets.token_hex(4)}"
     keep = aside if how.report is None else how.report / name
     app = how.app
+    application = (
+        None if app.app is None else UserApplication(app.app, app.check, app.timeout_s, router=app.router)
+    )
     live = LiveRun(
         scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or BASE_PORTS,
-        application=None if app.app is None else UserApplication(app.app, app.check, app.timeout_s),
+        application=application,
     )  # fmt: skip
     title = scenario.name if durability == "journal" else f"{scenario.name} ({durability})"
     try:

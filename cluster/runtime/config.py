@@ -422,10 +422,10 @@ def beyond_loopback(topology: Topology) -> list[str]:
     """Return the nodes' addresses that are not loopback, and so may be reachable from other machines. Bind
     and announce addresses count too."""
     hosts = {host for node in topology.nodes for host in (node.host, node.bind_host, node.announce_host)}
-    return sorted(host for host in hosts if host and not _is_loopback(host))
+    return sorted(host for host in hosts if host and not is_loopback(host))
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

@@ -493,7 +493,8 @@ class NodeProcess:
         clients = self.node.clients
         adopt = self._adopt if isinstance(clients.native_path, ThreadedNativePath) else None
         make = lambda: ClientConnection(clients)  # noqa: E731
-        return Listener(bound, make, clients.crowded, context, self.log, adopt, self.settings.network.admits)
+        check = clients.connection_limit.check
+        return Listener(bound, make, check, context, self.log, adopt, self.settings.network.admits)
 
     def _adopt(self, connection: socket.socket, address: str, tls: Tls | None) -> None:
         clients = self.node.clients

@@ -96,8 +96,8 @@ class Users(Protocol):
 class LanePool(Protocol):
     """The node's connections to the engine or the leader (node/clients/lanes.py)."""
 
-    slow_clients: SlowClients
-
+    @property
+    def slow_clients(self) -> SlowClients: ...
     def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
@@ -165,9 +165,10 @@ class SessionHost(Protocol):
 
     table: CommandTable | None
     turns: Turns
-    monitors: Monitors
     server_state: "SharedServerState"
 
+    @property
+    def monitors(self) -> Monitors: ...
     @property
     def native_path(self) -> NativePath | None:
         """The C path, if it handles simple commands."""

@@ -181,7 +181,7 @@ def _log_in(session: Session, name: str, password: bytes, view: ConnectionView) 
         view.note_refused(session, name)
         _raise_if_users_unknown(view)
         raise WrongPass("invalid username-password pair or user is disabled.")
-    session.log_in(name, None if view.cluster_enabled else (name.encode(), password))
+    session.log_in(name, (name.encode(), password))
     session.login_ends_us = view.now_us() + LOGIN_US if view.users.by_token(name) else 0
 
 

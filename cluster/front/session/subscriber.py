@@ -120,6 +120,12 @@ class Subscriber:
             self.subscriptions.lose()
             self._schedule_renewal()
 
+    def on_server_replaced(self) -> None:
+        """Move the subscriptions, because their connection leads to a node that is no longer the primary."""
+        if self.subscriptions is not None and not self.subscriptions.lost:
+            self.subscriptions.lose()
+            self._on_connection_lost()
+
     def on_lanes_lost(self) -> None:
         self._for_exec = None
         self.reconnect()

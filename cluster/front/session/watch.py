@@ -37,6 +37,11 @@ class Watch:
         return len(self._keys)
 
     @property
+    def slot(self) -> Slot | None:
+        """The slot of one of the watched keys, or None if there is none."""
+        return next(map(key_slot, self._keys), None)
+
+    @property
     def fails_exec(self) -> bool:
         """Whether EXEC must return null, because a key is not watched although the client asked for it."""
         return self.is_lost or bool(self._refused_keys)

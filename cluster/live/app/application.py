@@ -2,7 +2,8 @@
 
 The program reaches every node through a proxy that counts its commands. The nodes announce the proxies'
 ports, so redirects lead there too. The scenario's own clients bypass the proxies. `AZIMUTH_URL` is one more
-proxy, which picks a node that is alive, so that address survives the loss of a zone.
+proxy, which picks a node that is alive, so that address survives the loss of a zone. With a router, that is
+the only proxy, and it leads to the router.
 """
 
 import ssl
@@ -30,6 +31,7 @@ from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.result import STEP_MS, Record
 from azimuth.cluster.live.load_balancer import Address, LoadBalancer, Tls
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.sim.result.verdict import Check, Verdict
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
@@ -41,9 +43,13 @@ POLL_S: Final = 0.02
 class UserApplication:
     """The user's program and its check, in one live run. It implements the runner's `Application`."""
 
-    def __init__(self, command: str, check: str | None = None, timeout_s: float | None = None) -> None:
+    def __init__(
+        self, command: str, check: str | None = None, timeout_s: float | None = None, *, router: bool = False
+    ) -> None:
         """Prepare to run the shell commands `command` and `check`. `timeout_s` limits each of three waits:
-        for the program's first command, for its exit, and for the check."""
+        for the program's first command, for its exit, and for the check. With `router`, both connect through
+        `azimuth router`."""
+        self._has_router = router
         self._command = command
         self._check = check
         self._timeout_s = timeout_s or TIMEOUT_S * slowness()
@@ -59,7 +65,8 @@ class UserApplication:
         def port_of(node: NodeSpec) -> int:
             return self._listen(lambda: [(node.host, node.port)])[1]
 
-        cluster.announce_ports(port_of)
+        if not self._has_router:  # otherwise each command would be counted twice
+            cluster.announce_ports(port_of)
 
     def _listen(self, backends: Callable[[], Sequence[Address]]) -> Address:
         proxy = LoadBalancer(backends, self._meter.observe, self._tls)
@@ -69,8 +76,13 @@ class UserApplication:
     def start(self, cluster: LiveCluster, on_phase: Progress) -> None:
         """Start the program, and wait until one of its data commands is answered, or until it exits. After
         the timeout it is ended."""
-        self._variables = variables_of(cluster, self._listen(cluster.addresses))
-        Path(self._variables[MARKER]).parent.mkdir()
+        if self._has_router:
+            router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher))
+            address = self._listen(lambda: [router.address])
+            self._variables = variables_of(cluster, address) | {"AZIMUTH_NODES": "{}:{}".format(*address)}
+        else:
+            self._variables = variables_of(cluster, self._listen(cluster.addresses))
+        Path(self._variables[MARKER]).parent.mkdir(exist_ok=True)
         self._program = program = self._launch(self._command)
         on_phase("waiting for the program's first command")
         for _ in Waiter(self._timeout_s, poll_s=POLL_S).polls():

@@ -123,6 +123,15 @@ class Program:
     def is_running(self) -> bool:
         return self._waiter.is_alive()
 
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def output(self) -> str:
+        """The output so far."""
+        return self._output.text()
+
     def _read(self, pipe: IO[bytes]) -> None:
         with pipe:
             while data := pipe.read(READ_BYTES):
@@ -167,15 +176,16 @@ class Program:
 def kill_leftovers(temporary: Path) -> None:
     """Kill the processes of the programs that a run with the temporary directory `temporary` has started."""
     if (temporary / APP_DIRECTORY).is_dir():
-        kill_families(marked_processes(temporary / APP_DIRECTORY))
+        kill_families(marked_processes(temporary / APP_DIRECTORY, at_any_depth=True))
 
 
-def marked_processes(directory: Path) -> list[ProcessRef]:
+def marked_processes(directory: Path, *, at_any_depth: bool = False) -> list[ProcessRef]:
     """Return the processes whose variable MARKER names a file in `directory`."""
     found = []
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):
             ref = identify(process.pid)
-            if ref is not None and Path(process.environ().get(MARKER, "")).parent == directory:
+            parents = Path(process.environ().get(MARKER, "")).parents
+            if ref is not None and directory in (parents if at_any_depth else parents[:1]):
                 found.append(ref)
     return found

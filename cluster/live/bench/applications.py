@@ -1,6 +1,7 @@
 """Benchmarks of what applications send: scripts, transactions, queues, streams, pub/sub, replica reads,
-followers of a plain cluster, the connection handling of client libraries, and job libraries."""
+followers of a plain cluster, routers, the connection handling of client libraries, and job libraries."""
 
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 from azimuth.cluster.control.local.up import counted
@@ -10,6 +11,7 @@ from azimuth.cluster.live.bench.load import Load
 from azimuth.cluster.live.bench.results import Result
 from azimuth.cluster.live.bench.run import Run
 from azimuth.cluster.live.bench.throughput import NOT_AWAITED, ops_per_s
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.valkey.binary import find_engine
 
 
@@ -22,6 +24,7 @@ class Application:
     target: float | None  # the least ratio of Azimuth's throughput to Valkey's
     connections: int = 50
     at_follower: bool = False  # clients connect to a follower of a plain cluster
+    through_router: bool = False  # clients connect to a router in front of a plain cluster
     unit: str = "ops/s"
     value_bytes: int = 100
     peer_awaits_replica: bool = True  # WAITAOF stalls with few connections, which would favour Azimuth
@@ -40,6 +43,8 @@ APPLICATIONS = {
     "replica-get": Application("replica-get", "GET on a replica", 0.85),
     "follower-set": Application("set", "SET at a follower of a plain cluster", 1.3, at_follower=True),
     "follower-get": Application("get", "GET at a follower of a plain cluster", 0.45, at_follower=True),
+    "router-set": Application("set", "SET through a router", 1.3, through_router=True),
+    "router-get": Application("get", "GET through a router", 0.45, through_router=True),
     "mixed-sizes": Application(
         "mixed-sizes",
         "SET 1 kB, then INCR, then EXPIRE",
@@ -61,8 +66,12 @@ def measure_application(name: str, run: Run) -> list[Result]:
     chosen = APPLICATIONS[name]
     load = Load(port=0, work=chosen.work, connections=chosen.connections, value_bytes=chosen.value_bytes)
     description = f"{chosen.description}, {counted(chosen.connections, 'connection')}"
-    with our_cluster(1, plain=chosen.at_follower) as ours, durable_valkey(find_engine(None)) as valkey:
-        paused = PausedCluster(replace(ours, at_follower=chosen.at_follower))
+    with (
+        our_cluster(1, plain=chosen.at_follower or chosen.through_router) as ours,
+        TemporaryRouter(ours.launcher) if chosen.through_router else nullcontext() as router,
+        durable_valkey(find_engine(None)) as valkey,
+    ):
+        paused = PausedCluster(replace(ours, at_follower=chosen.at_follower, router=router))
         peer = valkey if chosen.peer_awaits_replica else replace(valkey, name=NOT_AWAITED, confirm="")
         found = run.compare(name, description, load, [paused, peer])
     return [found.result(ops_per_s, chosen.unit, chosen.target, at_least=True)]

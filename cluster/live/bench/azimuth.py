@@ -19,6 +19,7 @@ from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Figures, Load
 from azimuth.cluster.live.bench.targets import Side, wait_until
 from azimuth.cluster.live.harness.temporary import TemporaryClusters, make_anywhere
+from azimuth.cluster.live.router import TemporaryRouter
 
 NAME = "Azimuth"
 PYTHON = "Azimuth, plain Python"  # the native path is not built, or is disabled
@@ -32,6 +33,7 @@ class OurCluster:
     admin: AdminClient
     up_result: UpResult
     at_follower: bool = False  # the load goes to a follower instead of the primary
+    router: TemporaryRouter | None = None  # the load goes through it
 
     @property
     def name(self) -> str:
@@ -76,7 +78,10 @@ class OurCluster:
         target = next(node for node in members if node.id != primary.id) if self.at_follower else primary
         tls = str(config.tls_in(self.launcher.directory) / "ca.crt") if config.tls else ""
         processes = {"nodes": nodes, "engines": engines}
-        return Side(self.name, target.port, processes, tls=tls, node_ports=[node.port for node in members])
+        port = target.port
+        if self.router is not None:
+            port, processes["nodes"] = self.router.address[1], [*nodes, self.router.program.pid]
+        return Side(self.name, port, processes, tls=tls, node_ports=[node.port for node in members])
 
     def run(self, load: Load) -> Figures:
         """Run the load generator once against the cluster, and return the measurements.

@@ -1,6 +1,5 @@
 """A node's clients: their sessions, the routing of their commands, and commands that wait."""
 
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
@@ -43,6 +42,7 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.clients.client_ids import ClientIds
+from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
 from azimuth.cluster.node.clients.fallback_reasons import fallback_reason
 from azimuth.cluster.node.clients.info_fields import Facts
 from azimuth.cluster.node.clients.lanes import UNDONE, Lanes
@@ -119,7 +119,6 @@ class Clients(Part):
         self.replicas = Replicas(context, applied, partial(psync.info, of_all_members=is_plain))
         # The inputs from which the native path's slots were last computed
         self._native_slot_inputs: tuple[object, ...] = ()
-        self._hosts: Counter[str] = Counter()  # sessions per client host
         self._refused_logins = RefusedLogins()
         self.monitors = Monitors(context.wall_ms)
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
@@ -130,6 +129,9 @@ class Clients(Part):
             context.settings.client_memory_bytes_max, host.call_soon, context.log
         )
         self.pending_logins = PendingLogins(host.now_us, context.log)
+        self.connection_limit = ConnectionLimit(
+            lambda: context.settings.sessions_max, sessions, self.pending_logins
+        )
         self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
         self._waiting = HeldClients(self._conditions)
         self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
@@ -180,7 +182,7 @@ class Clients(Part):
         contained error, and ClusterDown if this node was removed."""
         if self._context.roster.was_removed:
             raise ClusterDown("This node was removed from the cluster")
-        if crowded := self.crowded(address.rpartition(":")[0]):
+        if crowded := self.connection_limit.check(address.rpartition(":")[0]):
             self.info.totals.sessions_refused += 1
             raise Err(crowded)
         session_id, limit = self._ids.take(), self._context.settings.command_bytes_max
@@ -189,7 +191,7 @@ class Clients(Part):
         except Exception as error:
             self.server_state.client_errors.record(error, session_id, address)
             raise Err("the connection could not be set up; see the node's log") from None
-        self._count_host(address, 1)
+        self.connection_limit.count(address, 1)
         self.info.totals.sessions_opened += 1
         self.sessions[session.id] = session
         self.pending_logins.on_opened(session)
@@ -204,22 +206,6 @@ class Clients(Part):
         self.update_native_path()  # first, so that C reports every commit after this refresh
         self._context.refresh()
 
-    def crowded(self, host: str, arriving: int = 0, arriving_from_there: int = 0) -> str:
-        """Check the connection limits for a new client from `host`. Returns an error message, or "" if the
-        client may connect.
-
-        Connections that are still being set up count towards the limits. `arriving` is their total number,
-        and `arriving_from_there` is the number from `host`. On a full node, this closes a connection that has
-        not logged in, if that makes room.
-        """
-        sessions_max = self._context.settings.sessions_max
-        from_there = self._hosts.get(host, 0) + arriving_from_there
-        has_its_share = from_there * 2 >= sessions_max and not is_loopback(host)
-        is_full = len(self.sessions) + arriving >= sessions_max
-        if is_full and (has_its_share or not self.pending_logins.maybe_evict_oldest()):
-            return "max number of clients reached"
-        return "max number of clients from one address reached" if has_its_share else ""
-
     def close_session(self, session: Session) -> None:
         self.turns.spend(COMMAND_WORK)
         self.info.totals.add_closed(session)
@@ -232,7 +218,7 @@ class Clients(Part):
         self.psync.on_session_closed(session)
         if self.sessions.get(session.id) is session:
             del self.sessions[session.id]
-            self._count_host(session.address, -1)
+            self.connection_limit.count(session.address, -1)
         session.release_memory()
 
     def sweep(self) -> None:
@@ -328,7 +314,7 @@ class Clients(Part):
             client = client._replace(address=session.address)
         elif self.passing is None or not self.tokens.accepts(token):
             return False
-        self._count_host(session.address, -1)
+        self.connection_limit.count(session.address, -1)
         if (first := self.sessions.get(client.id)) is not None:  # subscriptions use a second connection
             first.other_connections = [*(one for one in first.other_connections if not one.closed), session]
         else:
@@ -336,7 +322,7 @@ class Clients(Part):
             session.id = client.id
             self.sessions[session.id] = session
         session.client_id, session.address = client.id, client.address
-        self._count_host(session.address, 1)
+        self.connection_limit.count(session.address, 1)
         session.farewell, session.accepts_returns = self.tokens.farewell(token), client.accepts_returns
         session.name, session.library = client.name, client.library
         return True
@@ -347,12 +333,6 @@ class Clients(Part):
             farewell = self.tokens.farewell(self.tokens.legacy)
             for session in [one for one in self.sessions.values() if one.farewell == farewell]:
                 session.disconnect()
-
-    def _count_host(self, address: str, change: int) -> None:
-        host = address.rpartition(":")[0]
-        self._hosts[host] += change
-        if not self._hosts[host]:
-            del self._hosts[host]
 
     def take_parameters(self, parameters: Mapping[str, str]) -> None:
         """Apply the complete `[engine.parameters]` table from the configuration."""
@@ -848,10 +828,6 @@ class Clients(Part):
     def address(self) -> str:
         """The host:port at which clients reach this node."""
         return "{}:{}".format(*self._context.spec.client_address)
-
-
-def is_loopback(host: str) -> bool:
-    return host.startswith("127.") or host in ("::1", "localhost", "")
 
 
 def _moved(slot: Slot, node: NodeSpec | None) -> Moved | ClusterDown:

@@ -1,0 +1,137 @@
+"""`azimuth router`."""
+
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import click
+from click.core import ParameterSource
+
+from azimuth.cli.options import GivenPath, dir_option, json_option
+from azimuth.cli.output import print_json
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.router_process import RouterTls, run_router
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.router.host import PRIMARY_WAIT_US, RouterSettings, format_address
+from azimuth.cluster.runtime.config import ClusterConfig, Limits, is_loopback
+from azimuth.cluster.runtime.security.tls import AUTHORITY
+
+DEFAULT_PORT = 6379
+PEM_FILE = GivenPath(exists=True, dir_okay=False, readable=True)
+
+
+def _parse_addresses(context: click.Context, param: click.Parameter, texts: tuple[str, ...]) -> list[Address]:
+    addresses = []
+    for text in " ".join(texts).replace(",", " ").split():
+        try:
+            parts = urlsplit(f"//{text}")
+            host, port = parts.hostname, parts.port
+        except ValueError:
+            host = port = None
+        if not host or not port or "@" in text or "/" in text:
+            shown = text.rpartition("@")[2]  # without a password
+            raise click.BadParameter(f"{shown!r} is not a node's HOST:PORT, for example 10.0.0.1:7001")
+        addresses.append((host, port))
+    return addresses
+
+
+@click.command()
+@click.argument("nodes", metavar="[HOST:PORT]...", nargs=-1, callback=_parse_addresses)
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65_535),
+    default=DEFAULT_PORT,
+    show_default=True,
+    help="The port to listen on; 0 picks a free one.",
+)
+@click.option("--host", default="127.0.0.1", show_default=True, help="The address to listen on.")
+@click.option("--ca", type=PEM_FILE, help="Use TLS to the nodes, and trust this CA.  [default: as in --dir]")
+@click.option("--certificate", type=PEM_FILE, help="Require TLS from clients, with this certificate (PEM).")
+@click.option("--key", type=PEM_FILE, help="Its private key.")
+@click.option(
+    "--primary-wait-ms",
+    type=click.IntRange(1),
+    default=PRIMARY_WAIT_US // 1000,
+    show_default=True,
+    help="How long a command waits for a failover. Keep it below the clients' timeout.",
+)
+@click.option(
+    "--sessions-max",
+    type=click.IntRange(1),
+    help="The limit on client connections.  [default: as for a node]",
+)
+@click.option(
+    "--client-memory-bytes-max",
+    type=click.IntRange(1 << 20),
+    help="The limit on all clients' unread replies and incomplete commands.  [default: as for a node]",
+)
+@dir_option
+@json_option
+@click.pass_context
+def router(
+    context: click.Context,
+    nodes: list[Address],
+    port: int,
+    host: str,
+    ca: Path | None,
+    certificate: Path | None,
+    key: Path | None,
+    primary_wait_ms: int,
+    sessions_max: int | None,
+    client_memory_bytes_max: int | None,
+    directory: Path,
+    as_json: bool,
+) -> None:
+    """Serve a cluster on one port like a single Redis, and hide its failovers from clients.
+
+    Run it beside your application, until Ctrl-C or SIGTERM. It stores nothing, and needs no key or password:
+    each client logs in as it would at a node. Give it the cluster's directory, or the client addresses of
+    some nodes; it learns the others from them. It prints its address when a node has answered.
+
+    Only this machine reaches it. With another --host it needs --certificate and --key, and a cluster with
+    users.
+
+    \b
+    Examples:
+        azimuth router --port 6379 --dir ~/shop/.azimuth
+        azimuth router 10.0.1.5:7001 10.0.2.5:7001 10.0.3.5:7001 --ca ca.crt
+    """
+    if nodes and context.get_parameter_source("directory") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("give either --dir or the nodes' addresses")
+    if (certificate is None) != (key is None):
+        raise click.UsageError("--certificate and --key need each other")
+    if not is_loopback(host) and certificate is None:
+        raise ConfigError(f"--host {host}: other machines could reach it; give --certificate and --key")
+    limits = Limits()
+    if not nodes:
+        config = _routable_config(directory)
+        nodes = [node.client_address for node in config.topology.nodes if not node.journal_only]
+        limits = config.limits
+        if config.tls and ca is None:
+            ca = config.tls_in(directory) / f"{AUTHORITY}.crt"
+    settings = RouterSettings(
+        seeds=tuple(nodes),
+        address=(host, port),
+        primary_wait_us=primary_wait_ms * 1000,
+        sessions_max=sessions_max or limits.sessions_max,
+        command_bytes_max=limits.command_bytes_max,
+        client_memory_bytes_max=client_memory_bytes_max or limits.client_memory_bytes_max,
+        needs_users=not is_loopback(host),
+        contains_client_errors=True,
+    )
+
+    def on_listening(address: Address) -> None:
+        if as_json:
+            print_json({"host": address[0], "port": address[1], "tls": certificate is not None})
+        else:
+            click.echo(f"{'rediss' if certificate else 'redis'}://{format_address(address)}")
+
+    run_router(settings, RouterTls(ca, certificate, key), on_listening)
+
+
+def _routable_config(directory: Path) -> ClusterConfig:
+    """Read the cluster's configuration. Raises ConfigError if there is none, or a router cannot serve it."""
+    config = Launcher(directory).config
+    if config.durability == "async":
+        raise ConfigError(f'the cluster in {directory} has durability = "async", which has no router')
+    return config

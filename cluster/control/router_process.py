@@ -1,0 +1,196 @@
+"""The process of `azimuth router`: the sockets, TLS, timers and signals around a `Router`."""
+
+import asyncio
+import gc
+import random
+import signal
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import uvloop
+
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.router.host import RouterSettings, format_address
+from azimuth.cluster.router.router import Router
+from azimuth.cluster.runtime.net.client_connection import ClientConnection
+from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
+from azimuth.cluster.runtime.net.resolver import Resolver
+from azimuth.cluster.runtime.security.tls import Identity, Reloaded, read_tls_file
+from azimuth.cluster.runtime.system.process_setup import JsonLog, leave_no_core, now_us, raise_descriptors
+from azimuth.cluster.runtime.valkey.connections import LaneLink
+from azimuth.cluster.types import Log
+
+DRAIN_S: Final = 5.0  # after SIGTERM, for the commands in flight
+POLL_S: Final = 0.01
+HANDSHAKE_S: Final = 5.0
+OWN_DESCRIPTORS: Final = 256  # for polling, and for the interpreter
+SHARDS_EXPECTED: Final = 8  # a client has a connection to each shard that it uses
+
+
+@dataclass(frozen=True, slots=True)
+class RouterTls:
+    """The files for TLS. Replaced files are used for new connections."""
+
+    authority: Path | None = None  # verifies the nodes; None: they have no TLS
+    certificate: Path | None = None  # shown to clients; None: they connect without TLS
+    key: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _GivenFiles(Identity):
+    """A certificate and a key with any file names."""
+
+    certificate_path: Path
+    key_path: Path
+
+    @property
+    def certificate(self) -> Path:
+        return self.certificate_path
+
+    @property
+    def key(self) -> Path:
+        return self.key_path
+
+    @property
+    def authority(self) -> Path:
+        return self.certificate_path
+
+
+def _server_context(certificate: Path, key: Path, log: Log) -> Reloaded:
+    files = _GivenFiles(certificate.parent, "", "", certificate, key)
+    return Reloaded(files, files.client_port, log)
+
+
+def _client_context(authority: Path, log: Log) -> Reloaded:
+    """Return the context that verifies a node's certificate and host name. It has no certificate itself."""
+
+    def make() -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        read_tls_file(authority)  # OpenSSL's errors name neither the file nor the cause
+        try:
+            context.load_verify_locations(authority)
+        except ssl.SSLError:
+            raise ConfigError(f"tls: {authority} is not a certificate in PEM form") from None
+        return context
+
+    return Reloaded(_GivenFiles(authority.parent, "", "", authority, authority), make, log)
+
+
+class LoopHost:
+    """The `RouterHost` on an asyncio event loop."""
+
+    def __init__(self, authority: Path | None, log: Log) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._log = log
+        self._context = None if authority is None else _client_context(authority, log)
+        self._resolver = Resolver(log)
+        self._dials: set[asyncio.Task[None]] = set()
+        self._tls_errors: dict[Address, str] = {}  # the last one that was logged
+
+    def now_us(self) -> int:
+        return now_us()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon(callback)
+
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
+        self._loop.call_later(delay_us / 1e6, callback)
+
+    def connect(
+        self, address: Address, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
+    ) -> Lane:
+        link = LaneLink(on_data, on_closed, {})
+        dial = self._loop.create_task(self._dial(link, address))
+        self._dials.add(dial)
+        dial.add_done_callback(self._dials.discard)
+        return link
+
+    async def _dial(self, link: LaneLink, address: Address) -> None:
+        tls: dict[str, Any] = {}
+        if self._context is not None:
+            tls = {
+                "ssl": self._context(),
+                "server_hostname": address[0],
+                "ssl_handshake_timeout": HANDSHAKE_S,
+            }
+        try:
+            connection = await self._resolver.connect(*address)
+            prepare(connection)
+            await self._loop.create_connection(lambda: link, sock=connection, **tls)
+        except OSError as error:
+            if isinstance(error, ssl.SSLError) and self._tls_errors.get(address) != str(error):
+                self._tls_errors[address] = str(error)
+                self._log.error("tls_handshake_failed", address=format_address(address), reason=str(error))
+            link.end()
+
+
+async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callable[[Address], None]) -> None:
+    loop, log = asyncio.get_running_loop(), JsonLog()
+    context = (
+        None if tls.certificate is None else _server_context(tls.certificate, tls.key or tls.certificate, log)
+    )
+    host = LoopHost(tls.authority, log)
+    stopped: asyncio.Future[None] = loop.create_future()
+    loop.set_exception_handler(partial(_stop_on_bug, stopped))
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, _stop, stopped)
+    with bind(*settings.address) as bound:
+        address = settings.address[0], bound.getsockname()[1]
+        settings = replace(
+            settings, address=address, sessions_max=_fit_open_files(settings.sessions_max, log)
+        )
+        router = Router(host, settings, random.SystemRandom(), log)
+        while not router.has_contact:  # so that an open port means a usable router
+            if (await asyncio.wait([stopped], timeout=POLL_S))[0]:
+                stopped.result()
+                return
+        listen(bound)
+        make_connection = partial(ClientConnection, router)
+        listener = Listener(bound, make_connection, router.connection_limit.check, context, log)
+        gc.freeze()
+        gc.set_threshold(50_000, 20, 50)
+        on_listening(address)
+        await stopped
+        await listener.close_gently()
+    deadline_s = loop.time() + DRAIN_S
+    while router.sessions and loop.time() < deadline_s:
+        router.dismiss_all()
+        await asyncio.sleep(POLL_S)
+
+
+def _fit_open_files(sessions_max: int, log: Log) -> int:
+    """Raise the limit on open files, and return how many of `sessions_max` clients it allows."""
+    fitting = raise_descriptors(SHARDS_EXPECTED * sessions_max, OWN_DESCRIPTORS)
+    if fitting < sessions_max:
+        log.warning("clients_limited_by_open_files", sessions_max=fitting)
+    return min(fitting, sessions_max)
+
+
+def _stop(stopped: "asyncio.Future[None]") -> None:
+    if not stopped.done():
+        stopped.set_result(None)
+
+
+def _stop_on_bug(
+    stopped: "asyncio.Future[None]", loop: asyncio.AbstractEventLoop, event: dict[str, Any]
+) -> None:
+    """End the router after an exception that no client's session has contained."""
+    error = event.get("exception")
+    if isinstance(error, Exception) and not isinstance(error, OSError) and not stopped.done():
+        stopped.set_exception(error)
+
+
+def run_router(settings: RouterSettings, tls: RouterTls, on_listening: Callable[[Address], None]) -> None:
+    """Run a router until SIGTERM or SIGINT. `on_listening` is called with its address once a node has
+    answered and the port is open. Raises ConfigError if the port or the TLS files cannot be used."""
+    leave_no_core()  # a dump would hold clients' passwords
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_serve(settings, tls, on_listening))

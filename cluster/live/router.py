@@ -1,0 +1,58 @@
+"""An `azimuth router` process in front of a temporary cluster, for scenarios, benchmarks and tests."""
+
+import json
+import re
+import shlex
+import sys
+from typing import Final
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program
+
+START_TIMEOUT_S: Final = 30.0
+_LISTENING: Final = re.compile(r'^\{"host": .*\}$', re.MULTILINE)
+
+
+class TemporaryRouter:
+    """A router on a free port. Always call `close`; the cluster's reaper ends it if this process dies."""
+
+    def __init__(self, launcher: Launcher, *arguments: str) -> None:
+        """Start the router, and wait until it listens. Raises AzimuthError if it does not.
+
+        `launcher` must belong to `TemporaryClusters`. `arguments` are added to the command line. If the
+        cluster has TLS, the router requires it too, with a node's certificate.
+        """
+        words = [sys.executable, "-P", "-m", "azimuth", "router", "--port", "0", "--json", *arguments]
+        if launcher.config.tls:
+            stem = launcher.config.tls_in(launcher.directory) / launcher.topology.nodes[0].id
+            words += ["--certificate", f"{stem}.crt", "--key", f"{stem}.key"]
+        marker = launcher.directory.parent / APP_DIRECTORY / "router" / f"{id(self)}" / "done"
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        variables = {MARKER: str(marker), "AZIMUTH_DIR": str(launcher.directory)}
+        self.program = Program(f"exec {shlex.join(words)}", variables)
+        try:
+            self.address = self._wait_for_address()
+        except BaseException:
+            self.close()
+            raise
+
+    def _wait_for_address(self) -> tuple[str, int]:
+        for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02).polls():
+            if found := _LISTENING.search(self.program.output):
+                fields = json.loads(found[0])
+                return fields["host"], fields["port"]
+            if not self.program.is_running:
+                break
+        raise AzimuthError(f"the router has not started: {self.program.output.strip()[-500:]}")
+
+    def close(self) -> None:
+        self.program.kill()
+
+    def __enter__(self) -> "TemporaryRouter":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,19 @@
+"""`azimuth router` without I/O: a forwarder beside the application that makes a cluster look like one Redis.
+
+A router serves each client with the `Session` of a node (front/session/), as a follower of a plain cluster
+does. It has no engine and no users, and stores nothing.
+
+| module | owns |
+|---|---|
+| `router.py` | the sessions, and the services that they need |
+| `command_filter.py` | one client's logins, and the commands that a router refuses |
+| `primary_connections.py` | the connections that carry clients' commands to the primaries |
+| `routing_lane.py`, `requests.py` | in a sharded cluster: each command's shard, and the order of commands |
+| `keyless.py`, `merged_replies.py` | how a command without a key covers all shards |
+| `known_scripts.py` | the scripts that clients have sent, for shards that lack them |
+| `monitor.py` | the connections of a client that runs MONITOR |
+| `logins.py` | the check of a login at a node |
+| `poller.py`, `routing_table.py` | the nodes' reports; the primaries and slots that follow from them |
+| `without_engine.py` | the services of a node that a router lacks |
+| `host.py` | the interface to the shell, and the settings |
+"""

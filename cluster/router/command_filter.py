@@ -1,0 +1,147 @@
+"""The first handler of a router's client's commands, ahead of the session's own dispatcher.
+
+It has each login checked at a node before the session accepts it, and refuses the commands that would not
+work through a router.
+"""
+
+from typing import Final, Protocol
+
+from azimuth.cluster.errors import CrossSlot, Err, NoAuth, ReplyError
+from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.users import DEFAULT, OnReply
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
+from azimuth.cluster.front.protocol.resp import OK, Command
+from azimuth.cluster.front.session.pipeline import Stall
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.state_commands import is_transient
+from azimuth.cluster.router.keyless import check_covers_all_shards
+from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
+from azimuth.cluster.router.routing_table import RoutingTable
+
+_NO_FOLLOWERS: Final = "a router has no replication stream, so connect to a node"
+_REFUSED: Final = {
+    "psync": _NO_FOLLOWERS,
+    "replconf": _NO_FOLLOWERS,
+    "sentinel": "a router follows failovers itself, so connect to it as to a single Redis",
+    "sync": _NO_FOLLOWERS,
+}
+
+
+class FilterHost(Protocol):
+    """The router, as a `CommandFilter` sees it."""
+
+    table: CommandTable | None
+    routes: RoutingTable
+    logins: AcceptedLogins
+    login_checker: LoginChecker
+
+    @property
+    def has_all_primaries(self) -> bool: ...
+    def start_monitor(self, session: Session, on_done: OnReply) -> None: ...
+
+
+class CommandFilter:
+    """The `CommandHandler` of a client's pipeline."""
+
+    def __init__(self, session: Session, router: FilterHost) -> None:
+        """Wrap the session's current handler."""
+        self._session = session
+        self._router = router
+        self._pipeline = session.pipeline
+        self._dispatcher = dispatcher = session.pipeline.handler
+        self._login_reply: bytes | None = None  # a node's reply to the login in the held command
+        self.on_parsed = dispatcher.on_parsed
+        self.reject = dispatcher.reject
+        self.on_wait_timeout = dispatcher.on_wait_timeout
+        self.should_close = dispatcher.should_close
+
+    def dispatch(self, command: Command) -> None:
+        table, login = self._router.table, _login_arguments(command.args)
+        if login and not self._is_login_accepted(command, login):
+            return
+        if table is None:
+            if not (self._session.user or login):  # the table needs a login too
+                raise NoAuth("Authentication required.")
+        elif self._session.user and self._maybe_handle(command, table.lookup(command.args)):
+            return
+        elif command.args[0].lower().startswith(b"azimuth."):
+            raise unknown_command(command.args[:1])
+        self._dispatcher.dispatch(command)
+
+    def _is_login_accepted(self, command: Command, arguments: list[bytes]) -> bool:
+        """Return True if a node has just accepted the login. Otherwise hold or answer `command`."""
+        reply, self._login_reply = self._login_reply, None
+        if reply == OK:
+            self._router.logins.add((arguments[0] if arguments[1:] else DEFAULT.encode(), arguments[-1]))
+            if self._router.table is not None:
+                return True
+            self._pipeline.wait_for_primary(command)
+            self._login_reply = OK
+        elif reply is not None:
+            self.reject(_as_error(reply), command)
+            if is_transient(reply):  # the commands behind it must not run as the previous user
+                self._pipeline.close_when_drained()
+        elif not self._pipeline.maybe_hold_until_drained(command):
+            self._pipeline.hold(command, Stall.DRAIN)
+            self._router.login_checker.check(
+                arguments, lambda got: call_for(self._session, self._on_login, got)
+            )
+        return False
+
+    def _on_login(self, reply: bytes) -> None:
+        if self._pipeline.stall is Stall.DRAIN and not self._session.closed:
+            self._login_reply = reply
+            self._pipeline.on_drained()
+
+    def _maybe_handle(self, command: Command, spec: CommandSpec) -> bool:
+        """Answer or hold a command that needs the router, and return whether it did. Raises ReplyError if the
+        command is refused."""
+        session, name = self._session, spec.name
+        if name in _REFUSED:
+            raise Err(f"'{name}' is refused: {_REFUSED[name]}")
+        if name in ("asking", "cluster") and spec.full_name != "cluster|keyslot":
+            raise Err("This instance has cluster support disabled")
+        if not spec.together:
+            self._check_for_shards(command, spec)
+        if session.transactions.current is not None or session.subscriber.is_restricted:
+            return False
+        if name == "monitor":
+            if self._router.has_all_primaries:
+                self._pipeline.request(command, lambda on_done: self._router.start_monitor(session, on_done))
+            else:
+                self._pipeline.wait_for_primary(command)
+            return True
+        return False
+
+    def _check_for_shards(self, command: Command, spec: CommandSpec) -> None:
+        """Raise ReplyError if a command of a sharded cluster needs more than one slot or shard."""
+        watch, transaction = self._session.watch, self._session.transactions.current
+        if len(self._router.routes.shards) > 1:
+            check_covers_all_shards(spec, command.args, in_transaction=transaction is not None)
+        if spec.name == "watch" and watch.is_active and spec.slot(command.args) != watch.slot:
+            watch.is_lost = True
+            raise CrossSlot("Watched keys don't hash to the same slot")
+        if spec.name == "exec" and watch.is_active and transaction is not None:
+            transaction.crossed |= transaction.slot not in (None, watch.slot)
+
+
+def _login_arguments(args: list[bytes]) -> list[bytes]:
+    """Return the arguments for AUTH if the command is a valid AUTH, or a HELLO with a login. Otherwise []."""
+    name = args[0].lower()
+    if name == b"auth":
+        return args[1:] if len(args) <= 3 else []
+    login: list[bytes] = []
+    position = 2
+    while name == b"hello" and position < len(args):
+        if args[position].upper() == b"AUTH" and position + 2 < len(args):
+            login = args[position + 1 : position + 3]
+            position += 1
+        position += 2
+    return login
+
+
+def _as_error(reply: bytes) -> ReplyError:
+    code, _, text = reply[1:-2].decode("utf-8", "surrogateescape").partition(" ")
+    error = ReplyError(text)
+    error.code = code
+    return error

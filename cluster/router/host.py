@@ -1,0 +1,67 @@
+"""A router's interface to its shell, and its settings."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, NamedTuple, Protocol
+
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.front.engine.lane import ClientLane
+from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
+from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
+
+# Below the 5 s after which redis-py gives up on a reply and sends its command again.
+PRIMARY_WAIT_US: Final = 4_000_000
+
+
+class RouterHost(Protocol):
+    """The time, timers and connections that the runtime or a test gives a router. No method blocks."""
+
+    def now_us(self) -> int: ...
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
+    def connect(
+        self, address: Address, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
+    ) -> Lane:
+        """Open a connection to a node's client port. `on_closed` is also called if that fails, but never
+        before this method returns."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class RouterSettings:
+    seeds: tuple[Address, ...]  # client ports of nodes, from which the router learns the others
+    address: Address = ("127.0.0.1", 6379)  # where the router listens
+    primary_wait_us: int = PRIMARY_WAIT_US  # how long a command waits for its shard to get a primary
+    sessions_max: int = 10_000
+    command_bytes_max: int = COMMAND_BYTES_MAX
+    client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX
+    needs_users: bool = False  # reachable from other machines, so a cluster without users is not served
+    contains_client_errors: bool = False  # see front/engine/client_errors.py
+
+
+class _NodePort(NamedTuple):
+    """A node's client port, with the interface of an engine."""
+
+    host: RouterHost
+    address: Address
+
+    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        return self.host.connect(self.address, on_data, on_closed)
+
+
+def open_control_lane(host: RouterHost, address: Address, on_lost: Callable[[], None]) -> ClientLane:
+    """Open a connection for the router's own commands to the node at `address`."""
+    return ClientLane(
+        engine=_NodePort(host, address),
+        protocol=2,
+        gate=None,
+        on_boundary=lambda offset: None,
+        on_lost=on_lost,
+        call_soon=host.call_soon,
+    )
+
+
+def format_address(address: Address) -> str:
+    host, port = address
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -1,0 +1,124 @@
+"""How a router handles the commands without a key, in a cluster of several shards.
+
+Such a command runs on one shard only if any shard's answer holds for the whole cluster. Otherwise it runs on
+all shards, or is refused. A command that no table here lists is refused, so a new one never answers for one
+shard silently.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.commands.tracking_redirect import redirect_at
+from azimuth.cluster.front.protocol import command_sets
+from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
+from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
+from azimuth.cluster.router import merged_replies
+from azimuth.cluster.router.routing_table import RoutingTable
+from azimuth.cluster.types import ShardId
+
+# The nodes themselves apply these to all shards, or keep their data the same in all.
+_ON_ANY_SHARD: Final = frozenset({
+    "acl|cat", "acl|dryrun", "acl|genpass", "acl|getuser", "acl|list", "acl|users", "acl|whoami",
+    "client|getredir", "client|trackinginfo", "config|get", "config|set", "function|delete", "function|dump",
+    "function|flush", "function|list", "function|load", "function|restore", "lolwut", "module|list",
+    "publish", "time",
+})  # fmt: skip
+ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
+    "client|list": merged_replies.joined_texts,
+    "client|no-touch": merged_replies.first,
+    "client|pause": merged_replies.first,
+    "client|tracking": merged_replies.first,
+    "client|unpause": merged_replies.first,
+    "config|resetstat": merged_replies.first,
+    "dbsize": merged_replies.total,
+    "flushall": merged_replies.first,
+    "flushdb": merged_replies.first,
+    "function|kill": merged_replies.first,
+    "info": merged_replies.info,
+    "keys": merged_replies.union,
+    "memory|purge": merged_replies.first,
+    "pubsub|channels": merged_replies.union,
+    "pubsub|numsub": merged_replies.total,
+    "pubsub|shardchannels": merged_replies.union,
+    "pubsub|shardnumsub": merged_replies.total,
+    "randomkey": merged_replies.any_key,
+    "role": merged_replies.role,
+    "script|exists": merged_replies.minimum,
+    "script|flush": merged_replies.first,
+    "script|kill": merged_replies.first,
+    "script|load": merged_replies.first,
+    "slowlog|len": merged_replies.total,
+    "slowlog|reset": merged_replies.first,
+    "wait": merged_replies.minimum,
+    "waitaof": merged_replies.minimum,
+}
+_NOTIFICATION_PREFIXES: Final = (b"__keyspace@", b"__keyevent@", b"__key*", b"__keyspace*", b"__keyevent*")
+_NODE_CURSORS: Final = 10**14  # see front/engine/cursors.py
+_EXACT_PREFIXES: Final = 89  # a cursor with a greater prefix exceeds 2^53
+_LAYOUTS_MIN: Final = 4  # the number of successive layouts that a cursor tells apart
+
+
+def check_covers_all_shards(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> None:
+    """Raise Err unless the router can make the command hold for all shards. Its arity must be valid."""
+    if reason := _refusal(spec, args, in_transaction=in_transaction):
+        raise Err(f"'{spec.full_name}' is refused by a router with several shards: {reason}")
+
+
+def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> str:
+    name = spec.full_name
+    if name == "ssubscribe":
+        return "use SUBSCRIBE and PUBLISH"
+    if name in ("subscribe", "psubscribe") and any(arg.startswith(_NOTIFICATION_PREFIXES) for arg in args):
+        return "each shard notifies only about its own keys, so subscribe at every primary"
+    if name == "client|caching" or (name == "client|tracking" and redirect_at(args)):
+        return "use CLIENT TRACKING in RESP3, without REDIRECT, OPTIN and OPTOUT"
+    if name.startswith(("eval", "fcall")) and strict_integer(args[2]) == 0:
+        return "it declares no key, so it would see only one shard"
+    if not spec.is_keyless or _runs_on_any_shard(spec):
+        return ""
+    if name == "scan" or name in ON_ALL_SHARDS:
+        return "a transaction runs on one shard, so send it outside MULTI" if in_transaction else ""
+    return "it would describe only one of them, so send it to a node"
+
+
+def _runs_on_any_shard(spec: CommandSpec) -> bool:
+    name = spec.full_name
+    return (
+        name in _ON_ANY_SHARD
+        or name in command_sets.NEVER_FORWARDED
+        or spec.disposition in (Disposition.TRANSACTION, Disposition.PUBSUB, Disposition.REFUSED)
+        or spec.is_about_index
+        or spec.name == "command"
+        or name.endswith("|help")
+    )
+
+
+class ScanStep:
+    """One call of SCAN, which reads the shards one after another.
+
+    The client's cursor is a node's cursor with a prefix, which names the shard and the layout. After slots
+    have moved, the scan starts again: a key may have moved to a shard that it has passed.
+    """
+
+    def __init__(self, args: list[bytes], routes: RoutingTable) -> None:
+        """Translate the client's command `args`. Raises Err if its cursor is not a number."""
+        cursor, count = strict_integer(args[1]), len(routes.shards)
+        if cursor is None or cursor < 0:
+            raise Err("invalid cursor")
+        self._first_prefix = 1 + count * (routes.layouts_seen % max(_LAYOUTS_MIN, _EXACT_PREFIXES // count))
+        self._last_prefix = self._first_prefix + count - 1
+        self._prefix, at_node = divmod(cursor, _NODE_CURSORS)
+        if not self._first_prefix <= self._prefix <= self._last_prefix:
+            self._prefix, at_node = self._first_prefix, 0
+        self.shard: ShardId = routes.shards[self._prefix - self._first_prefix]
+        self.raw = encode_command([args[0], b"%d" % at_node, *args[2:]])
+
+    def for_client(self, reply: bytes) -> bytes:
+        """Replace the cursor in the shard's reply."""
+        if not reply.startswith(b"*2\r\n"):
+            return reply
+        _, _, at_node, keys = reply.split(b"\r\n", 3)
+        prefix = self._prefix + (at_node == b"0")
+        cursor = 0 if prefix > self._last_prefix else prefix * _NODE_CURSORS + int(at_node)
+        return b"*2\r\n" + encode_bulk(b"%d" % cursor) + keys

@@ -1,0 +1,154 @@
+"""Merges the replies of all shards to one command, in RESP2 or RESP3, into the reply of a single server."""
+
+import re
+import zlib
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.errors import InDoubt
+from azimuth.cluster.front.engine.reply_rewriting import change_text
+from azimuth.cluster.front.protocol.resp import encode_array, encode_integer, reply_end
+
+_NOTHING_TO_KILL: Final = b"-NOTBUSY "
+# The fields of INFO that are added up. The others are shown only if all shards agree.
+_ADDITIVE: Final = re.compile(
+    rb"used_memory(_rss|_peak|_dataset|_overhead|_lua|_scripts)?|maxmemory|total_(?!system).*"
+    rb"|(connected|blocked|tracking|pubsub|watching)_clients|instantaneous_ops_per_sec|rejected_connections"
+    rb"|(expired|evicted)_(keys|fields|clients)|keyspace_(hits|misses)|db\d+|errorstat_.*|cmdstat_.*"
+)
+_SMALLEST: Final = frozenset({b"uptime_in_seconds", b"uptime_in_days", b"connected_slaves"})
+# Clients expect these even if the shards differ. The session replaces the port with the router's.
+_OF_FIRST_SHARD: Final = frozenset({b"redis_version", b"valkey_version", b"tcp_port"})
+_REPLACED: Final = {b"cluster_enabled": b"0", b"redis_mode": b"standalone", b"server_mode": b"standalone"}
+_AVERAGES: Final = frozenset({b"avg_ttl", b"usec_per_call"})
+
+
+def merge(
+    replies: Sequence[bytes], merge_successes: Callable[[Sequence[bytes]], bytes], *, has_effects: bool
+) -> bytes:
+    """Return the reply for the client. Any shard's error fails the command, and is reported as in doubt if
+    the command `has_effects` and has succeeded on another shard."""
+    replies = [reply for reply in replies if not reply.startswith(_NOTHING_TO_KILL)] or replies
+    errors = [reply for reply in replies if reply[:1] == b"-"]
+    if not errors:
+        return merge_successes(replies)
+    if has_effects and len(errors) < len(replies):
+        reason = errors[0][1:-2].decode(errors="replace")
+        return InDoubt(f"The command ran on only some shards; another replied: {reason}").resp()
+    return errors[0]
+
+
+def first(replies: Sequence[bytes]) -> bytes:
+    return replies[0]
+
+
+def total(replies: Sequence[bytes]) -> bytes:
+    return _combine_integers(replies, sum)
+
+
+def minimum(replies: Sequence[bytes]) -> bytes:
+    return _combine_integers(replies, min)
+
+
+def _combine_integers(replies: Sequence[bytes], combine: Callable[[Iterable[int]], int]) -> bytes:
+    """Combine replies of the same shape, integer by integer. Other elements come from the first reply."""
+    head = replies[0]
+    if head[:1] == b":":
+        return encode_integer(combine(int(reply[1:-2]) for reply in replies))
+    if head[:1] not in b"*%":
+        return head
+    columns = zip(*map(_elements, replies), strict=True)
+    return head[: head.index(b"\r\n") + 2] + b"".join(_combine_integers(one, combine) for one in columns)
+
+
+def union(replies: Sequence[bytes]) -> bytes:
+    return encode_array(list(dict.fromkeys(element for reply in replies for element in _elements(reply))))
+
+
+def _elements(reply: bytes) -> list[bytes]:
+    elements, position = [], reply.index(b"\r\n") + 2
+    while position < len(reply):
+        end = reply_end(reply, position)
+        elements.append(reply[position:end])
+        position = end
+    return elements
+
+
+def any_key(replies: Sequence[bytes]) -> bytes:
+    """Choose among the shards' random keys. The choice depends on all of them, so it is random too."""
+    keys = [reply for reply in replies if reply[:1] == b"$" and reply[1:2] != b"-"] or replies
+    return keys[zlib.crc32(b"".join(keys)) % len(keys)]
+
+
+def role(replies: Sequence[bytes]) -> bytes:
+    """Return the ROLE of a primary without replicas, because a shard's replicas have only its own keys."""
+    return b"*3\r\n$6\r\nmaster\r\n:0\r\n*0\r\n"
+
+
+def joined_texts(replies: Sequence[bytes]) -> bytes:
+    return change_text(replies[0], lambda text: b"".join(map(_text, replies)))
+
+
+def _text(reply: bytes) -> bytes:
+    return reply.partition(b"\r\n")[2][len(b"txt:") if reply[:1] == b"=" else 0 : -2]
+
+
+def info(replies: Sequence[bytes]) -> bytes:
+    return change_text(replies[0], lambda text: _merged_info([_text(reply) for reply in replies]))
+
+
+def as_standalone(reply: bytes) -> bytes:
+    """Make the INFO of a cluster's only shard describe a server without cluster mode."""
+    pattern = re.compile(rb"^(%b):[^\r]*" % b"|".join(_REPLACED), re.MULTILINE)
+    return change_text(reply, partial(pattern.sub, lambda found: found[1] + b":" + _REPLACED[found[1]]))
+
+
+def _merged_info(texts: Sequence[bytes]) -> bytes:
+    sections: dict[bytes, dict[bytes, list[bytes]]] = {}
+    for text in texts:
+        fields: dict[bytes, list[bytes]] = {}
+        for line in filter(None, text.split(b"\r\n")):
+            if line[:1] == b"#":
+                fields = sections.setdefault(line, {})
+            else:
+                name, _, value = line.partition(b":")
+                fields.setdefault(name, []).append(value)
+    parts = []
+    for title, fields in sections.items():
+        merged = {name: _merged_field(name, fields, len(texts)) for name in fields}
+        lines = [title, *(name + b":" + value for name, value in merged.items() if value is not None)]
+        parts.append(b"".join(line + b"\r\n" for line in lines))
+    return b"\r\n".join(parts)
+
+
+def _merged_field(name: bytes, fields: dict[bytes, list[bytes]], shard_count: int) -> bytes | None:
+    """Return the value of an INFO field for the whole cluster, or None if it has none."""
+    values, in_bytes = fields[name], name.removesuffix(b"_human")
+    if name in _REPLACED:
+        return _REPLACED[name]
+    if name != in_bytes and in_bytes in fields and _ADDITIVE.fullmatch(in_bytes):
+        return _human_size(sum(map(int, fields[in_bytes])))
+    if all(value.isdigit() for value in values) and (name in _SMALLEST or _ADDITIVE.fullmatch(name)):
+        return b"%d" % (min if name in _SMALLEST else sum)(map(int, values))
+    if _ADDITIVE.fullmatch(name) and all(b"=" in value for value in values):
+        return _merged_counters(values)
+    return values[0] if name in _OF_FIRST_SHARD or values.count(values[0]) == shard_count else None
+
+
+def _merged_counters(values: Sequence[bytes]) -> bytes:
+    """Merge values such as `keys=3,expires=1,avg_ttl=5`."""
+    counters: dict[bytes, list[float]] = {}
+    for value in values:
+        for name, number in re.findall(rb"(\w+)=(\d+(?:\.\d+)?)", value):
+            counters.setdefault(name, []).append(float(number))
+    return b",".join(
+        b"%b=%d" % (name, sum(numbers) / (len(numbers) if name in _AVERAGES else 1))
+        for name, numbers in counters.items()
+    )
+
+
+def _human_size(size: int) -> bytes:
+    """Format a number of bytes as INFO does."""
+    power = min(max(size.bit_length() - 1, 0) // 10, 5)
+    return b"%.2f%c" % (size / 1024**power, b"BKMGTP"[power]) if power else b"%dB" % size

@@ -1,0 +1,326 @@
+"""A router's clients: their sessions, the limits on them, and the commands that wait for a primary."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from random import Random
+from typing import Final, cast
+
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.lane import Blocking, ClientLane
+from azimuth.cluster.front.engine.lane_queue import LaneQueue
+from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
+from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.engine.users import DEFAULT, OnReply
+from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.protocol import command_table
+from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.session.client_command import ask_leader_too
+from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
+from azimuth.cluster.front.session.local_commands import CONNECTION_ANSWERS
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
+from azimuth.cluster.node.clients.memory_budget import MemoryBudget
+from azimuth.cluster.node.clients.pending_logins import PendingLogins
+from azimuth.cluster.node.clients.wait_queue import HeldClients
+from azimuth.cluster.router.command_filter import CommandFilter
+from azimuth.cluster.router.host import RouterHost, RouterSettings, format_address
+from azimuth.cluster.router.known_scripts import KnownScripts
+from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
+from azimuth.cluster.router.monitor import RelayedMonitors
+from azimuth.cluster.router.poller import POLL_US, URGENT_POLL_US, Poller
+from azimuth.cluster.router.primary_connections import PrimaryConnections
+from azimuth.cluster.router.requests import RequestPlanner
+from azimuth.cluster.router.routing_lane import RoutingLane, RoutingServices
+from azimuth.cluster.router.routing_table import Primary, RoutingTable
+from azimuth.cluster.router.without_engine import (
+    ErrorCounts,
+    ForwardedSearch,
+    ForwardedUsers,
+    HostWithoutEngine,
+)
+from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.types import Log, NodeId, ShardId, Slot
+
+TICK_US: Final = URGENT_POLL_US
+SWEEP_US: Final = 1_000_000
+SWEPT_PER_TURN_MAX: Final = 512
+_NO_USERS: Final = (
+    "other machines can reach this router, and the cluster needs no login: create a user "
+    "(`azimuth user create`), or let the router listen on loopback"
+)
+
+
+class Router(HostWithoutEngine):
+    """The host of a router's sessions (`SessionHost`), and their view of it (`ConnectionView`)."""
+
+    def __init__(self, host: RouterHost, settings: RouterSettings, rng: Random, log: Log) -> None:
+        """Begin to poll the nodes. `rng` must be unpredictable, because it yields the router's secret."""
+        self._host = host
+        self._settings = settings
+        self._log = log
+        self.now_us = host.now_us
+        self.address = format_address(settings.address)
+        self.table: CommandTable | None = None  # None until a node has sent it
+        self.native_path: NativePath | None = None
+        self.sessions: dict[int, Session] = {}
+        self.turns = Turns(host.call_soon, expect=lambda size: None)
+        self.routes = routes = RoutingTable()
+        self.logins = AcceptedLogins()
+        self.users = ForwardedUsers(self.logins.__contains__, self._first_user)
+        self.access = _users_named([DEFAULT])
+        self.info = ErrorCounts()
+        self.monitors = RelayedMonitors()
+        self.lanes = self
+        self.memory_budget = MemoryBudget(settings.client_memory_bytes_max, host.call_soon, log)
+        self._pending_logins = PendingLogins(host.now_us, log)
+        self.connection_limit = ConnectionLimit(
+            lambda: settings.sessions_max, self.sessions, self._pending_logins
+        )
+        self._poller = Poller(host, settings.seeds, routes, self.logins, log, self._on_report)
+        self.login_checker = LoginChecker(host, settings.primary_wait_us, self._poller.login_addresses)
+        self.connections = PrimaryConnections(host, routes, self.turns, rng.randbytes(16).hex().encode())
+        self._routing = RoutingServices(
+            host,
+            routes,
+            self.connections,
+            RequestPlanner(routes, lambda: cast(CommandTable, self.table)),
+            KnownScripts(host.now_us),
+            settings.primary_wait_us,
+            self._poll_urgently,
+        )
+        self.server_state = SharedServerState(
+            logs_all=lambda: False,
+            memory_check=lambda: None,
+            lane_queue=LaneQueue(host.now_us, host.call_later),
+            is_unblocking=lambda: False,
+            count_fallback=lambda client, command: None,
+            review_functions=lambda: None,
+            is_unavailable=self._is_unavailable,
+            search=ForwardedSearch(),
+            client_errors=ClientErrors(log, contains=settings.contains_client_errors),
+            is_leader=lambda: False,
+        )
+        # Random, so that the clients of different routers have different ids at the nodes
+        self._last_id = rng.choice(ROUTER_CLIENT_IDS[: len(ROUTER_CLIENT_IDS) // 2])
+        self._waiting = HeldClients(self._conditions)
+        self._unsubscribed: dict[int, Client] = {}  # their subscriptions or BCAST tracking must be renewed
+        self._subscribed_at: dict[int, NodeId] = {}  # by session id
+        self._known_primaries: dict[ShardId, Primary] = {}
+        self._needs_login: bool | None = None
+        self._urgent_until_us = 0
+        self._served_us = self._swept_us = host.now_us()  # the first: when a shard last had a primary
+        host.call_soon(self._on_tick)
+
+    @property
+    def has_contact(self) -> bool:
+        """Whether a node has answered, so that the router knows whether clients must log in."""
+        return self._needs_login is not None
+
+    @property
+    def has_all_primaries(self) -> bool:
+        return bool(self.routes.shards) and all(map(self.connections.reachable_primary, self.routes.shards))
+
+    # -- sessions --------------------------------------------------------------------------------------------
+
+    def open_session(self, transport: Transport, address: str) -> Session:
+        """Create a session for a new connection. Raises Err if the router cannot take the client."""
+        if self._settings.needs_users and not self._needs_login:
+            raise Err(_NO_USERS)
+        if refusal := self.connection_limit.check(address.rpartition(":")[0]):
+            raise Err(refusal)
+        self._last_id += 1
+        session = Session(self._last_id, self, transport, address, self._settings.command_bytes_max)
+        session.pipeline.handler = CommandFilter(session, self)
+        self.sessions[session.id] = session
+        self.connection_limit.count(address, 1)
+        self._pending_logins.on_opened(session)
+        return session
+
+    def close_session(self, session: Session) -> None:
+        self.turns.spend(COMMAND_WORK)
+        session.connection_lost()
+        self.memory_budget.on_closed(session)
+        self._pending_logins.on_closed(session)
+        self.monitors.remove(session)
+        self._subscribed_at.pop(session.id, None)
+        del self.sessions[session.id]
+        self.connection_limit.count(session.address, -1)
+        session.release_memory()
+
+    def dismiss_all(self) -> None:
+        """Close each connection as soon as it has no command in flight, because the router is stopping."""
+        for session in list(self.sessions.values()):
+            session.pipeline.dismiss()
+            if not (session.replies or session.may_block or session.transactions.is_in_progress):
+                session.disconnect_if_silent()
+
+    def _sweep_sessions(self, sessions: list[Session]) -> None:
+        for session in sessions[:SWEPT_PER_TURN_MAX]:
+            if not session.closed:
+                session.sweep()
+                call_for(session, self._connect_for_broadcasts, session)
+        if len(sessions) > SWEPT_PER_TURN_MAX:
+            self._host.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
+
+    def _first_user(self) -> str:
+        return DEFAULT if self._needs_login is False else ""
+
+    # -- following the cluster -------------------------------------------------------------------------------
+
+    def _on_tick(self) -> None:
+        self._host.call_later(TICK_US, self._on_tick)
+        now_us = self.now_us()
+        is_awaited = bool(self.sessions) and not self.has_all_primaries
+        self._poller.poll(is_urgent=is_awaited or now_us < self._urgent_until_us)
+        self.login_checker.on_tick(now_us)
+        if self.routes.primaries or self.table is None:
+            self._served_us = now_us
+        if self._waiting:
+            self._waiting.retry_due(now_us, may_time_out=True)
+        if self._unsubscribed:
+            self._renew_subscriptions()
+        if now_us - self._swept_us >= SWEEP_US:
+            self._swept_us = now_us
+            self.memory_budget.sweep()
+            self.connections.leave_former_primaries()
+            self._sweep_sessions(list(self.sessions.values()))
+
+    def _poll_urgently(self) -> None:
+        self._urgent_until_us = self.now_us() + POLL_US
+
+    def _on_report(self) -> None:
+        if self.routes.shards:
+            self.table = self._poller.table
+        if self._poller.needs_login != self._needs_login:
+            self._needs_login = self._poller.needs_login
+            for session in list(self.sessions.values()):  # as a node does when logins are turned on or off
+                session.disconnect()
+        if self.routes.primaries != self._known_primaries:
+            self._on_primaries_changed()
+        if self._waiting:
+            self._waiting.retry_due(self.now_us(), may_time_out=False)
+
+    def _on_primaries_changed(self) -> None:
+        primaries = self.routes.primaries
+        for shard, primary in sorted(primaries.items()):
+            if primary != self._known_primaries.get(shard):
+                self._log.info("primary_found", shard=shard, node=primary.node, term=primary.term)
+        for shard in sorted(self._known_primaries.keys() - primaries.keys()):
+            self._log.warning("primary_lost", shard=shard)
+        self._known_primaries = dict(primaries)
+        self.connections.leave_former_primaries()
+        for session in list(self.sessions.values()):
+            call_for(session, self._follow_primaries, session)
+
+    def _follow_primaries(self, session: Session) -> None:
+        """Move a client's subscriptions to their shard's current primary, and resume its waiting commands."""
+        if session.closed or not self.routes.shards:
+            return
+        primary = self.routes.primaries.get(self.routes.owner(None))
+        if primary is not None and self._subscribed_at.get(session.id, primary.node) != primary.node:
+            del self._subscribed_at[session.id]
+            session.subscriber.on_server_replaced()
+        self._connect_for_broadcasts(session)
+        if isinstance(session.lanes.dedicated, RoutingLane):
+            session.lanes.dedicated.retry()
+
+    def _connect_for_broadcasts(self, session: Session) -> None:
+        if session.tracking.gets_broadcasts and isinstance(session.lanes.dedicated, RoutingLane):
+            session.lanes.dedicated.connect_to_all_shards()
+
+    def _is_unavailable(self) -> bool:
+        return self.now_us() - self._served_us >= self._settings.primary_wait_us and not self.routes.primaries
+
+    # -- routing and waiting ---------------------------------------------------------------------------------
+
+    def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
+        return (
+            Route.WAIT
+            if self.connections.reachable_primary(self.routes.owner(slot)) is None
+            else Route.LEADER
+        )
+
+    def _conditions(self) -> object:
+        """Return a comparable value of all state that can make a command wait."""
+        primaries = [self.connections.reachable_primary(shard) for shard in self.routes.shards]
+        return self.table is None, self.routes.layouts_seen, primaries
+
+    def wait_deadline_us(self, so_far_us: int | None) -> int:
+        return self.now_us() + self._settings.primary_wait_us if so_far_us is None else so_far_us
+
+    def add_waiting(self, session: Client) -> None:
+        self._waiting.add(session)
+
+    # -- connections to the primaries ------------------------------------------------------------------------
+
+    @property
+    def _is_plain(self) -> bool:
+        return self._poller.latest is not None and self._poller.latest.is_plain
+
+    def open_own(
+        self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
+    ) -> ClientLane:
+        if self._is_plain:
+            link = self.connections.open_link(session, self.routes.owner(None), session, on_lost, pushes_to)
+            session.leader = link.front
+            return link.lane
+        session.leader = self.connections.front(session, NodeId(""), session)  # it opens no connection
+        session.leader.reached = True  # the lane waits for each shard's connection itself
+        return RoutingLane(self.sessions[session.id], self._routing, on_lost)
+
+    def engine_for_link(self, session: Client) -> tuple[OpensLanes, None]:
+        """Return the first shard's primary, for the client's subscriptions. Messages reach all shards."""
+        node = self._subscribed_at[session.id] = self.routes.primaries[self.routes.owner(None)].node
+        return ContainedLanes(self.connections.front(session, node, session), session), None
+
+    def renew_subscriptions(self, session: Client) -> None:
+        self._unsubscribed[session.id] = session
+
+    def _renew_subscriptions(self) -> None:
+        if self.route(None, write=False, readonly=True) is Route.WAIT:
+            return
+        sessions, self._unsubscribed = self._unsubscribed, {}
+        for session in sessions.values():
+            if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
+                call_for(
+                    session, session.subscriptions.renew, *self.engine_for_link(session), session.protocol
+                )
+            session.renew_tracking()
+
+    def start_monitor(self, session: Session, on_done: OnReply) -> None:
+        nodes = [self.routes.primaries[shard].node for shard in self.routes.shards]
+        self.monitors.start(
+            session, [self.connections.front(session, node, session) for node in nodes], on_done
+        )
+
+    # -- commands that the router answers --------------------------------------------------------------------
+
+    @property
+    def databases(self) -> int:
+        return command_table.PLAIN_DATABASES if self._is_plain else 1
+
+    @property
+    def engine_version(self) -> str:
+        return "" if self._poller.latest is None else self._poller.latest.engine_version
+
+    def facts(self) -> Mapping[str, object]:
+        return {"tcp_port": self._settings.address[1]}
+
+    def answer(self, session: Session, spec: CommandSpec, args: list[bytes]) -> bytes:
+        return CONNECTION_ANSWERS[spec.name](session, args, self)
+
+    def ask_leader_too(self, session: Client, args: list[bytes]) -> tuple[bytes, Rewrite]:
+        # Only the primary knows the users, so any argument counts as one here.
+        self.access = _users_named([DEFAULT, *(arg.decode(errors="replace") for arg in args)])
+        try:
+            return ask_leader_too(self.sessions[session.id], args, self)
+        finally:
+            self.access = _users_named([DEFAULT])
+
+
+def _users_named(names: list[str]) -> Access:
+    return Access(users={name: User(name, "") for name in names})

@@ -1,0 +1,340 @@
+"""The lane of a router's client in a sharded cluster, which passes each command to its shard's own lane.
+
+1. Commands run in the client's order. So only consecutive commands for one shard are in flight together.
+2. A command that a node refuses because of a failover or a slot move is sent again. If a later command for
+   the same slot has run meanwhile, it fails with LOADING instead.
+3. A transaction under WATCH runs only on the connection that watches its keys. Otherwise it returns null.
+
+Commands whose connection is lost are the concern of the shard's lane. If that leaves one in doubt, this lane
+is lost too.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.errors import Loading
+from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver
+from azimuth.cluster.front.protocol.resp import OK, encode_command
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.router.host import RouterHost
+from azimuth.cluster.router.known_scripts import KnownScripts
+from azimuth.cluster.router.poller import POLL_US
+from azimuth.cluster.router.primary_connections import Link, PrimaryConnections
+from azimuth.cluster.router.requests import Request, RequestPlanner
+from azimuth.cluster.router.routing_table import RoutingTable
+from azimuth.cluster.types import ShardId, Slot
+
+RETRY_FIRST_US: Final = 2_000  # doubled up to POLL_US
+_UNWATCH: Final = encode_command([b"UNWATCH"])
+_NO_PRIMARY: Final = Loading("The shard has no serving primary").resp()
+_OVERTAKEN: Final = Loading("Not executed, because a later command for its slot ran during a failover").resp()
+
+
+@dataclass(frozen=True, slots=True)
+class RoutingServices:
+    """The parts of a router that all routing lanes share."""
+
+    host: RouterHost
+    routes: RoutingTable
+    connections: PrimaryConnections
+    planner: RequestPlanner
+    scripts: KnownScripts
+    primary_wait_us: int
+    on_waiting: Callable[[], None]  # makes the router poll the nodes more often for a moment
+
+
+class _NoConnection:
+    """An engine and a connection that do nothing, for a lane that has no connection of its own."""
+
+    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        return self
+
+    def write(self, data: bytes) -> None: ...
+    def close(self) -> None: ...
+
+
+class _Attempt:
+    """The receiver of a node's reply to one attempt to run a request."""
+
+    __slots__ = ("_on_reply", "queued", "receiver", "request")
+
+    def __init__(self, request: Request, on_reply: Callable[["_Attempt", bytes], None]) -> None:
+        self.request = request
+        self.receiver = request.receiver  # lets the lane charge a large reply to the client
+        self.queued = None if request.queued is None else Queued()
+        self._on_reply = on_reply
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self._on_reply(self, data)
+
+
+class RoutingLane(ClientLane):
+    """One client's lanes to the shards, with the interface of a single lane."""
+
+    def __init__(self, session: Session, services: RoutingServices, on_lost: Callable[[], None]) -> None:
+        super().__init__(
+            engine=_NoConnection(),
+            protocol=2,
+            gate=None,
+            on_boundary=lambda offset: None,
+            on_lost=on_lost,
+            call_soon=services.host.call_soon,
+        )
+        self._session = session
+        self._services = services
+        self._links: dict[ShardId, Link] = {}
+        self._requests: deque[Request] = deque()  # all whose replies are not delivered, in the client's order
+        self._unsent: deque[Request] = deque()
+        self._active: Link | None = None  # has all requests in flight
+        self._in_flight = 0
+        self._runs_alone = False  # nothing may follow the request in flight
+        self._refused: list[Request] = []  # to be sent again when nothing is in flight
+        self._refused_by_slot: dict[Slot | None, list[Request]] = {}
+        self._watching: Link | None = None  # has the client's watched keys
+        self._is_watch_lost = False
+        self._last_sent_us = 0
+        self._waiting_since_us: int | None = None  # since when no request has run
+        self._retry_us = RETRY_FIRST_US
+        self._has_retry_timer = self._is_backing_off = False
+
+    # -- ClientLane ------------------------------------------------------------------------------------------
+
+    @property
+    def busy(self) -> bool:
+        return bool(self._requests)
+
+    def submit(self, receiver: Receiver, raw: bytes) -> None:
+        self.submit_block(receiver, raw, 0)
+
+    def submit_block(
+        self, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None = None
+    ) -> None:
+        for request in self._services.planner.plan(self._session, receiver, raw, skipped, queued):
+            self._add(request)
+
+    def submit_and_discard(self, raw: bytes) -> None:
+        """Queue a command about the connection, such as CLIENT SETNAME, for all open connections."""
+        self._add(Request(None, raw, name="unwatch" if raw == _UNWATCH else ""))
+
+    def submit_local(self, receiver: Receiver, data: bytes) -> None:
+        self._add(Request(receiver, b"", reply=data))
+
+    def log_in(self, user: bytes, password: bytes) -> None:
+        """Close the connections, so that new ones log in with the session's new credentials."""
+        for link in list(self._links.values()):
+            self._close_link(link)
+
+    def close(self) -> None:
+        super().close()
+        for link in self._links.values():
+            link.lane.close()
+        for requests in (self._links, self._requests, self._unsent, self._refused, self._refused_by_slot):
+            requests.clear()
+
+    # -- Guest -----------------------------------------------------------------------------------------------
+
+    def retry(self) -> None:
+        """Send the requests that can be sent now, and deliver the replies that are next in order."""
+        self._send_unsent()
+        while self._requests and (request := self._requests[0]).reply is not None:
+            self._requests.popleft()
+            if request.receiver is not None:
+                request.receiver.deliver(request.reply, 1)
+        if not self._requests:
+            self._waiting_since_us, self._retry_us = None, RETRY_FIRST_US
+
+    def kill(self) -> None:
+        self._session.kill()
+
+    def connect_to_all_shards(self) -> None:
+        """Open the missing connections, for a client that expects invalidations of all keys."""
+        for shard in self._services.routes.shards:
+            self._link_to(shard)
+
+    # -- sending ---------------------------------------------------------------------------------------------
+
+    def _add(self, request: Request) -> None:
+        self._requests.append(request)
+        if request.reply is None:
+            self._unsent.append(request)
+            self._send_unsent()
+        if self._requests[0].reply is not None:  # the session does not expect a reply during this call
+            self._call_soon(partial(call_for, self._session, self.retry))
+
+    def _send_unsent(self) -> None:
+        while self._unsent and not (self._refused or self._runs_alone or self._is_backing_off):
+            if not self._maybe_send(self._unsent[0]):
+                return
+            self._unsent.popleft()
+
+    def _maybe_send(self, request: Request) -> bool:
+        """Send `request`, or answer it if it cannot run. Returns False if it must wait."""
+        if request.receiver is None or request.name == "unwatch":
+            return self._maybe_send_to_all_links(request)
+        shard = request.shard or self._services.routes.owner(request.slot)
+        if self._in_flight and (self._active is None or shard != self._active.shard):
+            return False
+        link = self._link_to(shard)
+        if request.is_watched and (self._is_watch_lost or link is None or link is not self._watching):
+            self._unwatch()
+            request.reply = self._null
+            return True
+        if link is None or not link.front.reached or link.front.is_former_leader:
+            return not self._in_flight and self._maybe_time_out(request)
+        for digest in request.digests:
+            self._services.scripts.maybe_load(digest, link.primary, link.lane)
+        attempt = _Attempt(request, self._on_reply)
+        link.lane.submit_block(attempt, request.raw, request.skipped, attempt.queued)
+        self._active, self._last_sent_us = link, self._services.host.now_us()
+        self._in_flight += 1
+        self._runs_alone = request.name == "watch" or request.is_watched
+        return True
+
+    def _maybe_send_to_all_links(self, request: Request) -> bool:
+        if self._in_flight:
+            return False
+        if request.name == "unwatch":
+            self._unwatch()
+        else:
+            for link in list(self._links.values()):
+                self._send_and_discard(link, request.raw)
+        request.reply = OK
+        return True
+
+    def _send_and_discard(self, link: Link, raw: bytes) -> None:
+        if link.front.is_former_leader:  # it takes no more commands
+            self._close_link(link)
+        else:
+            link.lane.submit_and_discard(raw)
+
+    def _maybe_time_out(self, request: Request) -> bool:
+        """Fail `request` if it has waited too long for a primary, and return True. Otherwise schedule a
+        retry."""
+        if not self._has_timed_out():
+            self._schedule_retry()
+            return False
+        self._fail(request, _NO_PRIMARY)
+        return True
+
+    def _has_timed_out(self) -> bool:
+        now_us = self._services.host.now_us()
+        if self._waiting_since_us is None:
+            self._waiting_since_us = now_us
+        return now_us - self._waiting_since_us >= self._services.primary_wait_us
+
+    def _schedule_retry(self) -> None:
+        if not self._has_retry_timer:
+            self._has_retry_timer = True
+            self._services.host.call_later(self._retry_us, partial(call_for, self._session, self._on_timer))
+            self._retry_us = min(2 * self._retry_us, POLL_US)
+
+    def _on_timer(self) -> None:
+        self._has_retry_timer = self._is_backing_off = False
+        self.retry()
+
+    def _fail(self, request: Request, error: bytes) -> None:
+        request.reply = error
+        self._is_watch_lost |= request.name == "watch"
+
+    # -- replies ---------------------------------------------------------------------------------------------
+
+    def _on_reply(self, attempt: _Attempt, reply: bytes) -> None:
+        if self.closed:
+            return
+        request, refusal = attempt.request, b"" if attempt.queued is None else attempt.queued.refusal
+        self._in_flight -= 1
+        self._runs_alone = False
+        if reply[:1] == b"-" and request.may_be_resent_after(refusal or reply):
+            self._on_refused(request, refusal or reply)
+        else:
+            self._on_executed(request, reply, refusal)
+        if self._refused and not self._in_flight:
+            self._resend_refused()
+        self.retry()
+
+    def _on_executed(self, request: Request, reply: bytes, refusal: bytes) -> None:
+        request.reply = reply
+        if request.queued is not None:
+            request.queued.refusal = refusal
+        self._waiting_since_us, self._retry_us = None, RETRY_FIRST_US
+        for earlier in self._refused_by_slot.pop(request.slot, ()):
+            self._fail(earlier, _OVERTAKEN)
+        if request.name == "watch":
+            self._is_watch_lost |= reply != OK or self._watching not in (None, self._active)
+            if self._watching is not None and self._watching is not self._active:
+                self._send_and_discard(self._watching, _UNWATCH)
+            self._watching = self._active
+        elif request.is_watched:
+            self._watching = None
+        if request.scripts and not (refusal or reply).startswith(b"-NOPERM"):
+            self._services.scripts.record(request.scripts)
+
+    def _on_refused(self, request: Request, error: bytes) -> None:
+        self._refused.append(request)
+        self._refused_by_slot.setdefault(request.slot, []).append(request)
+        if error.startswith(b"-MOVED") and self._services.host.now_us() - self._last_sent_us > POLL_US:
+            self._waiting_since_us = None  # the node had accepted a blocking command, so this is a new wait
+
+    def _resend_refused(self) -> None:
+        """Queue the refused requests again, for a new connection: a node remembers a refused WATCH."""
+        refused = [request for request in self._refused if request.reply is None]
+        self._refused, self._refused_by_slot = [], {}
+        if self._active is not None:
+            self._close_link(self._active)
+        if self._has_timed_out():
+            for request in refused:
+                self._fail(request, _NO_PRIMARY)
+            return
+        self._unsent.extendleft(reversed(refused))
+        self._is_backing_off = True
+        self._services.on_waiting()
+        self._schedule_retry()
+
+    # -- WATCH -----------------------------------------------------------------------------------------------
+
+    @property
+    def _null(self) -> bytes:
+        return b"_\r\n" if self._session.protocol == 3 else b"*-1\r\n"
+
+    def _unwatch(self) -> None:
+        if self._watching is not None:
+            self._send_and_discard(self._watching, _UNWATCH)
+        self._watching, self._is_watch_lost = None, False
+
+    # -- connections -----------------------------------------------------------------------------------------
+
+    def _link_to(self, shard: ShardId) -> Link | None:
+        """Return the client's link to `shard`, and open it if necessary. Returns None if the shard has no
+        primary."""
+        link, connections, session = self._links.get(shard), self._services.connections, self._session
+        if link is None and connections.reachable_primary(shard) is not None:
+            on_lost = partial(call_for, session, self._on_link_lost, shard)
+            link = self._links[shard] = connections.open_link(session, shard, self, on_lost, session)
+            for raw in filter(None, [*session.tracking.commands, session.lanes.no_touch]):
+                link.lane.submit_and_discard(raw)
+        return link
+
+    def _on_link_lost(self, shard: ShardId) -> None:
+        if (link := self._links.get(shard)) is None:
+            return
+        if link is self._active and self._in_flight:
+            self._on_lost()
+        else:
+            self._close_link(link)
+            self.retry()
+
+    def _close_link(self, link: Link) -> None:
+        """Close a link without requests in flight. The node then forgets the watched and tracked keys."""
+        link.lane.close()
+        if self._links.get(link.shard) is link:
+            del self._links[link.shard]
+        if link is self._watching:
+            self._watching, self._is_watch_lost = None, True
+        if link is self._active:
+            self._active = None
+        self._session.tracking.invalidate_all()

@@ -1,0 +1,82 @@
+"""A router's knowledge of the cluster, derived from the latest report of each node that it reaches.
+
+1. A shard's primary is the node that reports to serve in the highest term that any member reports. So a
+   primary that is paused or isolated is replaced as soon as another member has begun a newer term.
+2. The slots come from the layout with the highest epoch, and never go back to an older one.
+
+Outdated knowledge delays a command but never gives a wrong answer, because only the primary of the owning
+shard executes it.
+"""
+
+from typing import NamedTuple
+
+from azimuth.cluster.front.commands.routes import Address, Layout, NodeReport
+from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
+
+
+class Primary(NamedTuple):
+    node: NodeId
+    term: int
+
+
+class RoutingTable:
+    """The primaries, the slots' owners and the nodes' addresses."""
+
+    def __init__(self) -> None:
+        self.reports: dict[Address, NodeReport] = {}  # each with its layout
+        self.primaries: dict[ShardId, Primary] = {}
+        self.shards: list[ShardId] = []  # those that own slots, sorted; empty until a node has reported
+        self.layouts_seen = 0  # grows when slots move
+        self.announced: dict[NodeId, Address] = {}  # the last known members
+        self._reached_at: dict[NodeId, Address] = {}
+        self._epoch = -1  # of the slots
+        self._owners: list[ShardId] = []
+
+    def owner(self, slot: Slot | None) -> ShardId:
+        """Return the shard of `slot`, or the first shard for None. A node must have reported."""
+        return self.shards[0] if slot is None else self._owners[slot]
+
+    def address_of(self, node: NodeId) -> Address:
+        """Return the address at which `node` has last reported. Raises KeyError if it never has."""
+        return self._reached_at[node]
+
+    def add_report(self, address: Address, report: NodeReport) -> None:
+        """Record the report of the node at `address`. Without a layout, its previous layout still holds."""
+        if report.layout is None:
+            self.reports[address] = report._replace(layout=self.reports[address].layout)
+        else:
+            self.reports[address] = report
+            self._update_members()
+            self._update_slots(report.layout)
+        self._reached_at[report.node] = address
+        self._update_primary(report.shard)
+
+    def remove_report(self, address: Address) -> None:
+        """Forget the report of a node that no longer answers at `address`."""
+        if (report := self.reports.pop(address, None)) is not None:
+            self._update_primary(report.shard)
+
+    def _update_primary(self, shard: ShardId) -> None:
+        members = [report for report in self.reports.values() if report.shard == shard]
+        newest = max(members, key=lambda report: (report.term, report.is_primary), default=None)
+        if newest is not None and newest.is_primary:
+            self.primaries[shard] = Primary(newest.node, newest.term)
+        else:
+            self.primaries.pop(shard, None)
+
+    def _update_members(self) -> None:
+        """Collect the nodes that any report lists. A node knows its own address best."""
+        layouts = [(report.node, report.layout) for report in self.reports.values() if report.layout]
+        self.announced = {node: at for _, layout in layouts for node, at in layout.addresses.items()}
+        self.announced |= {node: one.addresses[node] for node, one in layouts if node in one.addresses}
+
+    def _update_slots(self, layout: Layout) -> None:
+        ranges = sorted(
+            (first, last, shard) for shard, owned in layout.slots.items() for first, last in owned
+        )
+        if layout.epoch <= self._epoch or sum(last - first + 1 for first, last, _ in ranges) != SLOT_COUNT:
+            return  # a node may hear of moved slots before it hears of their new shard
+        self._epoch = layout.epoch
+        self.layouts_seen += 1
+        self.shards = sorted({shard for *_, shard in ranges})
+        self._owners = [shard for first, last, shard in ranges for _ in range(first, last + 1)]

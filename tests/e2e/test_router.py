@@ -1,0 +1,105 @@
+"""Tests of `azimuth router` on real nodes, with clients that do not support Redis Cluster."""
+
+import hashlib
+import signal
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import psutil
+import pytest
+import redis
+
+from azimuth.cluster.control.operations.move_slots import move_slots
+from azimuth.cluster.control.operations.users import change_access
+from azimuth.cluster.live.router import TemporaryRouter
+from azimuth.cluster.shard.routing.slots import key_slot
+from tests.e2e.plain_clients import plain_client
+from tests.support.programs import run_azimuth
+from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.e2e
+PATIENT = ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
+
+
+@pytest.mark.feature("use/router")
+@pytest.mark.parametrize("plain", [True, False], ids=["plain", "sharded-tls"])
+def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
+    make_cluster: Callable[..., RunningCluster], plain: bool
+) -> None:
+    cluster = make_cluster(plain=True) if plain else make_cluster(shards=2, tls=True)
+    user = {"name": "app", "rules": "~* &* +@all", "passwords": [hashlib.sha256(b"secret").hexdigest()]}
+    change_access(cluster.launcher, "user create", user)
+    options: dict[str, object] = {"username": "app", "password": "secret", "socket_timeout": DEADLINE_S}
+    if not plain:
+        options |= {"ssl": True, "ssl_ca_certs": str(cluster.launcher.directory / "tls" / "ca.crt")}
+    with TemporaryRouter(cluster.launcher, *PATIENT) as router:
+        with pytest.raises(redis.AuthenticationError):
+            plain_client(cluster, router.address, **options | {"password": "wrong"}).ping()
+        client = plain_client(cluster, router.address, **options)
+        assert client.info()["cluster_enabled"] == 0 and client.info()["tcp_port"] == router.address[1]
+        messages = client.pubsub()
+        messages.subscribe("news")
+        assert messages.get_message(timeout=DEADLINE_S) is not None
+        counts = dict.fromkeys("abcd", 0)  # in both shards
+
+        def write() -> None:
+            for key in counts:
+                counts[key] += 1
+                assert client.incr(key) == counts[key]
+
+        write()
+        cluster.kill_az(cluster.az_of(cluster.primary()))
+        wait_until(lambda: "primary_lost" in router.program.output, "the router notices")
+        write()
+        if not plain:
+            move_slots(cluster.launcher, cluster.admin, [key_slot(b"b")], "0002", 1000, lambda *_: None)
+            write()
+        assert (client.dbsize(), set(client.scan_iter(count=1))) == (4, {b"a", b"b", b"c", b"d"})
+        assert client.info("keyspace")["db0"]["keys"] == 4
+        wait_until(lambda: client.publish("news", "x") == 1, "the subscriber is there again")
+        assert (messages.get_message(timeout=DEADLINE_S) or {}).get("data") == b"x"
+
+
+def test_commands_of_a_real_engine_work_across_shards(cluster: RunningCluster) -> None:
+    nodes = [f"{host}:{port}" for host, port in cluster.addresses[:2]]
+    with TemporaryRouter(cluster.launcher, *nodes) as router, ThreadPoolExecutor() as pool:
+        client = plain_client(cluster, router.address)
+        script = client.register_script("return redis.call('INCR', KEYS[1])")
+        assert [script(keys=[key]) for key in "abab"] == [1, 1, 2, 2]
+        assert sorted(client.keys()) == [b"a", b"b"] and client.randomkey() in (b"a", b"b")
+        assert client.wait(1, 0) >= 1
+        for command in ("EVAL return 0", "SLOWLOG GET", "MEMORY STATS", "LASTSAVE"):
+            with pytest.raises(redis.ResponseError, match="refused by a router with several shards"):
+                client.execute_command(*command.split())
+
+        tracking = redis.Connection(host=router.address[0], port=router.address[1], protocol=3)
+        tracking.send_command("CLIENT", "TRACKING", "ON", "BCAST")
+        assert tracking.read_response() == b"OK"
+        invalidated: list[object] = []
+        tracking._parser.set_invalidation_push_handler(invalidated.append)
+        for key in (b"a", b"b"):
+            client.delete(key)
+            tracking.read_response(push_request=True)
+            assert invalidated.pop() == [b"invalidate", [key]]
+
+        popped = pool.submit(client.brpop, ["queue"], 3)
+        wait_until(lambda: client.info("clients")["blocked_clients"] == 1, "the client is blocked")
+        psutil.Process(router.program.pid).send_signal(signal.SIGTERM)
+        cluster.raw_client().call("queue", "LPUSH", "queue", "job")
+        assert popped.result() == (b"queue", b"job")
+        assert router.program.finish(DEADLINE_S).code == 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("", "no cluster in"),
+        ("127.0.0.1:1", "either --dir or"),
+        ("--host 0.0.0.0", "give --certificate and --key"),
+        ("redis://app:secret@localhost:7001", "'localhost:7001' is not a node's HOST:PORT"),
+    ],
+)
+def test_wrong_arguments_are_explained(tmp_path, arguments: str, message: str) -> None:
+    done = run_azimuth(tmp_path, "router", *arguments.split())
+    assert done.returncode and message in done.stderr and "secret" not in done.stderr

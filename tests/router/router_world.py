@@ -1,0 +1,55 @@
+"""A router in front of the nodes of a `World`, on virtual time."""
+
+import random
+from types import SimpleNamespace
+
+import hiredis
+
+from azimuth.cluster.router.host import RouterSettings
+from azimuth.cluster.router.router import Router
+from azimuth.cluster.types import NullLog
+from tests.support.node_world import Client, FrontLane, World
+
+SECOND = 1_000_000
+
+
+class WorldRouter:
+    """A router, and its `RouterHost`. It is told only one node's address."""
+
+    def __init__(self, world: World, **settings) -> None:
+        self.world = world
+        self._members = {node.client_address: world.members[node.id] for node in world.topology.nodes}
+        seeds = (next(iter(self._members)),)
+        self.router = Router(self, RouterSettings(seeds, **settings), random.Random(1), NullLog())
+        world.run_until(lambda: self.router.has_contact)
+        world.run(SECOND // 2)
+
+    def now_us(self) -> int:
+        return self.world.now
+
+    def call_later(self, delay_us, callback) -> None:
+        self.world.at(self.world.now + delay_us, callback)
+
+    after = call_later
+
+    def call_soon(self, callback) -> None:
+        self.call_later(0, callback)
+
+    def connect(self, address, on_data, on_closed) -> FrontLane:
+        return FrontLane(SimpleNamespace(host=self), self._members[address], on_data, on_closed)
+
+    def client(self) -> "RouterClient":
+        return RouterClient(self.world, SimpleNamespace(node=SimpleNamespace(clients=self.router)))
+
+
+class RouterClient(Client):
+    def send_all(self, *commands: tuple) -> None:
+        """Send several commands in one piece."""
+        self.session.receive(b"".join(map(hiredis.pack_command, commands)))
+
+    def pipeline(self, *commands: tuple) -> list[object]:
+        """Send several commands in one piece, and return their replies."""
+        had = len(self.replies)
+        self.send_all(*commands)
+        self.world.run_until(lambda: len(self.replies) >= had + len(commands), 30 * SECOND)
+        return self.replies[had:]

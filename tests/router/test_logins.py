@@ -1,0 +1,61 @@
+"""A router passes on each client's login, and has none of its own."""
+
+import hashlib
+
+import pytest
+
+from azimuth.cluster.shard.acl import Access, User
+from tests.node.plain_world import PlainWorld
+from tests.node.sharded_world import with_shards
+from tests.router.router_world import SECOND, WorldRouter
+from tests.support.node_world import text_code
+
+
+def set_passwords(world, **passwords):
+    node, rules = world.primary().node, {"app": "~* &* +@all", "reader": "~* +get"}
+    users = {
+        name: User(name, rules[name], (hashlib.sha256(password.encode()).hexdigest(),))
+        for name, password in passwords.items()
+    }
+    node.propose_access(Access(node.users.access.version + 1, users))
+    world.run(SECOND)
+
+
+@pytest.fixture(params=["plain", "sharded"])
+def world(request):
+    world = PlainWorld(seed=2) if request.param == "plain" else with_shards(2)
+    set_passwords(world, app="secret", reader="other")
+    return world
+
+
+def codes(replies):
+    return [text_code(reply) or reply for reply in replies]
+
+
+def test_each_client_has_the_permissions_of_its_own_login(world):
+    router = WorldRouter(world)
+    app, reader = router.client(), router.client()
+    assert codes(app.pipeline(("GET", "a"), ("AUTH", "app", "wrong"), ("GET", "a"))) == [
+        "NOAUTH", "WRONGPASS", "NOAUTH",
+    ]  # fmt: skip
+    assert app.pipeline(("AUTH", "app", "secret"), ("SET", "a", 1), ("SET", "b", 2)) == [b"OK"] * 3
+    assert codes(reader.pipeline(("GET", "a"), ("AUTH", "app", "wrong"))) == ["NOAUTH", "WRONGPASS"]
+    replies = reader.pipeline(("HELLO", 3, "AUTH", "reader", "other"), ("GET", "b"), ("SET", "a", 2))
+    assert (replies[0][b"mode"], codes(replies[1:])) == (b"standalone", [b"2", "NOPERM"])
+    assert codes(app.pipeline(("AUTH", "reader", "other"), ("SET", "a", 2))) == [b"OK", "NOPERM"]
+
+
+def test_password_that_was_accepted_before_is_checked_again(world):
+    router = WorldRouter(world)
+    assert router.client().call("AUTH", "app", "secret") == b"OK"
+    set_passwords(world, app="new")
+    client = router.client()
+    assert codes(client.pipeline(("AUTH", "app", "secret"), ("AUTH", "app", "new"))) == ["WRONGPASS", b"OK"]
+
+
+def test_login_is_repeated_at_the_next_primary(world):
+    client = WorldRouter(world).client()
+    client.pipeline(("AUTH", "app", "secret"), ("SET", "b", 1))
+    world.crash(world.primary().id)
+    world.run(SECOND // 10)
+    assert client.call("INCR", "b") == 2
