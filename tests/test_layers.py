@@ -48,6 +48,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.shard.routing.health",
         "cluster.shard.routing.shard_map",
         "cluster.shard.acl",
+        "cluster.shard.ledger",
         "cluster.az.topology",
         "cluster.engine.protocol",
         "cluster.rdb",
@@ -59,7 +60,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.shard.acl",
         "cluster.node.clients",
     ),
-    "cluster.native": ("cluster.front.engine",),
+    "cluster.native": ("cluster.front.engine", "cluster.shard.ledger"),
     "cluster.sim": (*PURE, "cluster.native"),
     # The native path speaks gRPC's bytes.
     "cluster.sim.native.frames": (*PURE, "cluster.runtime.net.codec"),

@@ -48,6 +48,7 @@ from azimuth.cluster.native.calls import (
     take,
 )
 from azimuth.cluster.native.lane_binding import LaneCalls, as_lost
+from azimuth.cluster.native.ledger_binding import LedgerBinding
 from azimuth.cluster.native.log_binding import HandoffLog
 from azimuth.cluster.native.table_binding import TableCalls
 from azimuth.cluster.native.upstream_binding import UpstreamBinding
@@ -100,6 +101,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._free_places: list[int] = []
         self._opened = 0
         self.upstreams = UpstreamBinding(self)
+        self.ledger = LedgerBinding(self)
 
     def __del__(self) -> None:
         if self._thread.runs:
@@ -110,6 +112,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         for number in list(self._clients):
             self.close(number)
         self.upstreams.release()
+        self.ledger.release()
         self._end_handoff()
         begin_encryption(self._disk.encryptor, b"")
         free(self._thread.noted, self._front.with_events, self._uncommitted.unread, self._disk.batch)
@@ -189,6 +192,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             has_lane_events=lib.front_wants_lane(front) or size_of(front.failed) > 0,
             has_slow=size_of(front.slow) > 0,
             has_strays=size_of(front.strays.keys) > 0,
+            has_ledger_events=lib.ledger_needs_python(ffi.addressof(front, "ledger")),
         )
 
     @locked
@@ -399,6 +403,10 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def _take_commands(self, commands: Pointer) -> list[list[bytes]]:
         return parse_all(take(commands))
 
+    def has_lost_write(self, number: int) -> bool:
+        """Return whether the reply to one of the client's possible writes was lost."""
+        return bool(self._clients[number].has_lost_write)
+
     @locked
     def take_handoff_reason(self, number: int) -> str:
         """Return why the client was last handed off to Python, or "" if that was returned before."""
@@ -451,6 +459,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         client.readonly, client.accepts_indoubt = profile.readonly, profile.accepts_indoubt
         client.is_restricted, client.forwards = profile.is_restricted, profile.forwards
         client.may_not_transact = profile.may_not_transact
+        client.is_bound, client.id_of_command.key = bool(profile.session_key), profile.session_key
         if take(client.greeting) != profile.greeting:
             client.shared_lane = 0
             if client.dedicated:

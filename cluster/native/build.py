@@ -7,8 +7,8 @@ from cffi import FFI
 
 # Each header comes after those that it includes.
 HEADERS = ("bytes", "multiplex", "commands", "scripts", "uncommitted", "openssl", "tls", "encrypt",
-           "messages", "client", "lane", "upstream", "reply_cache", "front", "forward", "proxy", "log",
-           "disk", "thread", "faults")  # fmt: skip
+           "ledger", "messages", "client", "lane", "upstream", "reply_cache", "front", "forward", "proxy",
+           "log", "disk", "thread", "faults")  # fmt: skip
 # Called under the data thread's lock. Python's own wrappers would release the GIL and then wait for it again.
 SYSTEM = """
 int close(int);

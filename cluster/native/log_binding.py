@@ -208,7 +208,7 @@ class HandoffLog(Guarded):
     def note_boundary(self, boundary: int) -> None:
         """Record that a complete command ends at offset `boundary` of the replication stream, so that a log
         entry may end there. The C extension wakes Python when that offset is committed."""
-        lib.log_boundary(self._log, boundary)
+        lib.ledger_on_boundary(ffi.addressof(self._front, "ledger"), boundary)
         self._thread.wanted = boundary
         lib.thread_wake(self._thread)
 

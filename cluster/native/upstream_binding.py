@@ -4,6 +4,7 @@ It implements `ProxyCore` of cluster/front/engine/upstreams.py. Upstreams and cl
 ids, and connections by their index.
 """
 
+from azimuth.cluster.front.engine.forwarded import Request, RequestKind
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.engine.upstreams import UpstreamEvent, UpstreamKind
 from azimuth.cluster.native._native import ffi, lib
@@ -15,6 +16,7 @@ from azimuth.cluster.native.calls import (
     as_wire,
     clear,
     close_wire,
+    contents,
     free,
     locked,
     size_of,
@@ -22,6 +24,11 @@ from azimuth.cluster.native.calls import (
 )
 
 EVENTS_MAX = 64  # per `take_events` call, so the event loop is not starved
+
+
+def _in_flight(upstream: Pointer) -> list[Pointer]:
+    lane = ffi.addressof(upstream, "lane")
+    return [lib.reply_at(lane, number) for number in range(lane.replies.left, lane.replies.queued)]
 
 
 class UpstreamBinding(Guarded):
@@ -128,6 +135,59 @@ class UpstreamBinding(Guarded):
         found = lib.client_find(self._front, client)
         return bool(found and found.upstreams[UpstreamKind.COMMANDS] and found.inflight)
 
+    # -- settlement (cluster/front/settlement/forwarding_lane.py) ------------------------------------------
+
+    def set_commit_index(self, index: int) -> None:
+        """Set a log index that is known to be committed. This frequent call takes no lock."""
+        self._state.commit_index = index
+
+    @locked
+    def bind(self, number: int) -> None:
+        if upstream := lib.upstream_find(self._front, number):
+            upstream.next_number = 2
+
+    @locked
+    def needs_settlement(self, number: int) -> bool:
+        """Return whether the upstream is bound, and has commands in flight that C cannot simply retry."""
+        upstream = lib.upstream_find(self._front, number)
+        is_awaited = upstream and upstream.next_number and not upstream.client.must_close
+        replies = _in_flight(upstream) if is_awaited else []
+        return bool(replies) and not (any(one.is_done for one in replies) or lib.forward_may_repeat(upstream))
+
+    @locked
+    def has_unsettled(self, number: int) -> bool:
+        upstream = lib.upstream_find(self._front, number)
+        return bool(upstream) and any(one.request == lib.REQUEST_UNSETTLED for one in _in_flight(upstream))
+
+    @locked
+    def has_client_ended(self, number: int) -> bool:
+        upstream = lib.upstream_find(self._front, number)
+        return bool(not upstream or upstream.client.ended or upstream.client.lost)
+
+    @locked
+    def suspend(self, number: int) -> list[Request]:
+        """Close the upstream's connection and return its requests in flight, if it `needs_settlement`."""
+        if not self.needs_settlement(number):
+            return []
+        upstream = lib.upstream_find(self._front, number)
+        lib.proxy_detach(self._proxy, upstream)
+        lib.forward_suspend(upstream)
+        commands, at, requests = contents(upstream.lane.gathered.commands), 0, []
+        for reply in _in_flight(upstream):
+            raw, at = commands[at : at + reply.command_size], at + reply.command_size
+            blocks, since = reply.kind == lib.REPLY_BLOCKING, None if upstream.is_returned else reply.since
+            requests.append(
+                Request(raw, reply.replies, RequestKind(reply.request), blocks, reply.id.number, since)
+            )
+        return requests
+
+    @locked
+    def supply_replies(self, number: int, replies: bytes) -> None:
+        if upstream := lib.upstream_find(self._front, number):
+            append(upstream.lane.received, replies)
+            lib.forward_on_replies(self._front, upstream)
+            lib.thread_wake(self._thread)
+
     # -- upstreams whose I/O is done by Python -------------------------------------------------------------
 
     @locked
@@ -146,7 +206,7 @@ class UpstreamBinding(Guarded):
     @locked
     def end(self, number: int) -> None:
         """Record that the upstream's connection is lost."""
-        if upstream := lib.upstream_find(self._front, number):
+        if (upstream := lib.upstream_find(self._front, number)) and not upstream.has_ended:
             lib.upstream_end(self._front, upstream)
             lib.thread_wake(self._thread)
 

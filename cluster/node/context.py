@@ -13,6 +13,7 @@ from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.shard.functions import ClusterFunctions
+from azimuth.cluster.shard.ledger import Ledger, PythonLedger
 from azimuth.cluster.shard.log_reader import CommittedLog
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
@@ -64,6 +65,7 @@ class NodeContext(ABC):
         self.gossip_received_us: dict[NodeId, int] = {}  # when each peer last sent gossip
         self.script_cache = ScriptCache(lambda: self.wall_ms() * 1000)
         self.committed_log = CommittedLog(self)
+        self.ledger: Ledger = PythonLedger()  # replaced by that of the native path
         self.installing = False  # a snapshot is replacing the log and data, and all input is ignored
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # counts installed snapshots, to cancel timers set before one

@@ -59,6 +59,8 @@ from azimuth.cluster.node.psync.server import PsyncServer
 from azimuth.cluster.node.records import LogRecords
 from azimuth.cluster.node.search.service import Search
 from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.node.settlement.recorder import Recorder
+from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.node.shard_host import FunctionsPart, ShardHost, SlotMovesPart
 from azimuth.cluster.node.snapshot_copies import SnapshotCopies
 from azimuth.cluster.node.users import Admission
@@ -158,7 +160,8 @@ class Node(NodeContext):
         self.parts = self._make_parts(connect, process_facts, disk_totals)
         self._build(engine, [] if snapshot_setup is None else snapshot_setup.found.snapshots)
         if make_native_path is not None and engine is not None and settings.use_lease:
-            self.clients.attach_native_path(make_native_path)
+            native_path = self.clients.attach_native_path(make_native_path)
+            self.ledger = self.replica.ledger = native_path.core.ledger
         self._drive_scheduled = False
         self._led_term: Term | None = None
         self._noticed: tuple[Role, Term, NodeId | None] | None = None  # as of the last `_notice_role`
@@ -209,7 +212,10 @@ class Node(NodeContext):
         )
         passing = None if connect is None else Passing(self, sessions, connect, tokens)
         slow_clients = SlowClients(lambda: self.parameters.values)
-        lanes = Lanes(self, sessions, turns, self.lose_lanes, slow_clients, passing)
+        self._recorder = Recorder(self, self._wake_native_path)
+        lanes = Lanes(self, sessions, turns, self.lose_lanes, slow_clients, passing, self._recorder.commands)
+        settlement = SettlementService(self, lanes, self._recorder.commands)
+        self.records.add_handler(Feature.COMPLETIONS, lambda body: None)  # they are looked up in the log
         self._flushes = FlushLog(self, lambda: lanes.native_path, lambda: self.migration.record.is_active)
         cross_shard = CrossShardEffects(
             self, lanes, sessions, lambda effect: self.clients.keys_of(effect), self._flushes.on_executed
@@ -232,6 +238,7 @@ class Node(NodeContext):
             authority=self._authority,
             search=self.search,
             psync=self.psync,
+            settlement=settlement,
             applied=self._applied,
             process_facts=process_facts,
         )
@@ -260,6 +267,8 @@ class Node(NodeContext):
             settings,
             self.modules,
             self.clients,
+            self._recorder,
+            settlement,
             self._applied,
             self.health,
             SlowPrimaryHandover(self, self.health, lambda: settings.values),
@@ -272,6 +281,10 @@ class Node(NodeContext):
             cross_shard,
             self.archiver,
         )
+
+    def _wake_native_path(self) -> None:
+        if self.clients.native_path is not None:
+            self.clients.native_path.wake()
 
     def _sender_for(self, feature: Feature) -> Callable[[NodeId, bytes], None]:
         """Return a function that sends a peer gossip with a side message of `feature`."""
@@ -321,6 +334,8 @@ class Node(NodeContext):
             journals=frozenset(node.id for node in self.shard.nodes if node.journal_only),
             start=start,
             has_databases=not self.cluster_enabled,
+            ledger=self.ledger,
+            on_cut_wanted=self._recorder.advance_soon,
         )
         self.snapshots = None
         if self._snapshot_setup is not None:

@@ -5,15 +5,15 @@ These are the connections on which a follower of a plain cluster forwards comman
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarding import ACCEPTS_RETURNS, INTRODUCTION, Guest, LeaderFront
+from azimuth.cluster.front.engine.forwarding import Guest, LeaderFront, greeting_commands, login_commands
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane
 from azimuth.cluster.front.engine.node_tokens import ROUTER_TOKEN_PREFIX, farewell_for
 from azimuth.cluster.front.engine.work_budget import Turns
-from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.router.host import RouterHost
 from azimuth.cluster.router.routing_table import Primary, RoutingTable
 from azimuth.cluster.types import NodeId, ShardId
@@ -57,7 +57,8 @@ class PrimaryConnections:
         def pause() -> None:
             self._paused_until_us[node] = self._host.now_us() + UNREACHABLE_PAUSE_US
 
-        return LeaderFront(node, self._connect, guest, lambda: self._greeting(client), pause, self._farewell)
+        greeting, login = partial(greeting_commands, client, self._token), partial(login_commands, client)
+        return LeaderFront(node, self._connect, guest, greeting, pause, self._farewell, login)
 
     def open_link(
         self,
@@ -96,11 +97,3 @@ class PrimaryConnections:
 
     def _connect(self, node: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         return self._host.connect(self._routes.address_of(node), on_data, on_closed)
-
-    def _greeting(self, client: Client) -> list[bytes]:
-        library = [client.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
-        number = ACCEPTS_RETURNS + b"%d" % client.id
-        words = [INTRODUCTION, self._token, number, client.address.encode(), client.name, *library]
-        login = [encode_command([b"AUTH", *client.credentials])] if client.credentials else []
-        selects = [encode_command([b"SELECT", b"%d" % client.database])] if client.database else []
-        return [*login, encode_command(words), *selects]

@@ -148,6 +148,10 @@ class RoutingLane(ClientLane):
         if not self._requests:
             self._waiting_since_us, self._retry_us = None, RETRY_FIRST_US
 
+    @property
+    def has_ended(self) -> bool:
+        return self._session.has_ended
+
     def kill(self) -> None:
         self._session.kill()
 

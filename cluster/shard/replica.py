@@ -33,7 +33,6 @@ from functools import partial
 from typing import assert_never
 
 from azimuth.cluster.engine.protocol import Engine
-from azimuth.cluster.errors import NotLeader
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX, EffectBatcher, StreamEnd
@@ -45,8 +44,10 @@ from azimuth.cluster.shard.engine_version import (
     selecting,
     with_modules,
 )
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.gate import ReplyGate
 from azimuth.cluster.shard.leader_transfer import RETRY_US, LeaderTransfer
+from azimuth.cluster.shard.ledger import TAG, Ledger, PythonLedger
 from azimuth.cluster.shard.pipelining import Pipelining
 from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
@@ -85,6 +86,8 @@ class ShardReplica:
         journals: frozenset[NodeId] = frozenset(),
         start: Snapshot | None = None,
         has_databases: bool = False,
+        ledger: Ledger | None = None,
+        on_cut_wanted: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the replica, which connects a Raft member to its engine.
 
@@ -92,7 +95,11 @@ class ShardReplica:
         `keys_of` returns the keys that a replicated command may change. `start` is the snapshot to start
         from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
         other than 0. `may_feed` and `may_promote` return False while modules are being loaded.
+        `on_cut_wanted` is called when the `ledger` keeps an entry from ending; `on_cut` must then follow.
         """
+        self.ledger = ledger or PythonLedger()
+        self._on_cut_wanted = on_cut_wanted
+        self._wanted_end: Offset | None = None  # where an entry must end, once the ledger allows it
         self.raft = raft
         self.engine = engine
         self.stream = CommittedStream(None if start is None else start.point)
@@ -350,6 +357,8 @@ class ShardReplica:
         self._own_tail.clear()
         self.batcher.reset(offset, self.stream.crc)
         self.gate.reset(offset)
+        self.ledger.reset(offset)
+        self._wanted_end = None
         self._enter(Serving.PRIMARY)
 
     def _maybe_hand_over(self) -> None:
@@ -608,10 +617,8 @@ class ShardReplica:
         """Propose the effects up to `offset`, where a command ends, and none after it until `end_pause`. No
         entry ends at `offset` if later effects were proposed already."""
         self.pause_entries()
-        paused = self._paused_boundaries
-        if paused is not None and self._leader_term is not None:
-            for boundary in [*(earlier for earlier in paused if earlier < offset), offset]:
-                self.batcher.on_boundary(boundary, self._leader_term)
+        self._wanted_end = offset
+        self.on_boundary(offset, is_awaited=False)
 
     def end_pause(self) -> None:
         """Resume feeding the engine or proposing its effects. Idempotent."""
@@ -620,7 +627,9 @@ class ShardReplica:
             self._host.call_later(0, self.on_feed_drained)  # the caller may be in a change of state
         paused, self._paused_boundaries = self._paused_boundaries, None
         for boundary in paused or ():
-            self.on_boundary(boundary, is_awaited=True)
+            self._allow_entry_end(boundary)
+        if paused:
+            self.on_boundary(paused[-1], is_awaited=True)
 
     # -- the engine's offset ---------------------------------------------------------------------------
 
@@ -707,12 +716,15 @@ class ShardReplica:
         uncommitted changes."""
         raft = self.raft
         uncommitted = raft.entries(Index(self.stream.index + 1), raft.last_index, 1 << 62)
+        uncommitted = [entry for entry in uncommitted if entry.kind is EntryKind.EFFECTS]
         ends = [(entry.index, entry.term, decode_header(entry.payload)[2]) for entry in uncommitted]
         self.batcher.resume(end, ends)
         self.gate.forget_effects()
         for entry in uncommitted:
             self.gate.on_effects(entry.payload[HEADER_BYTES:])
         self.gate.on_effects(end.effects)
+        if self.ledger.cut < self.batcher.tapped:
+            self._on_cut_wanted()
 
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
@@ -722,14 +734,33 @@ class ShardReplica:
         manages the Raft log, it finds the ends of commands itself. It is then notified only of awaited
         offsets, so that it wakes Python when they commit.
         """
-        if self.serving is Serving.PRIMARY and self._leader_term is not None:
-            if self.batcher.is_handed_off:
-                if is_awaited and offset > self.gate.committed:
-                    self._host.on_native_boundary(offset)
-                return
-            if self._paused_boundaries is not None:
-                self._paused_boundaries.append(offset)
-                return
+        if self.serving is not Serving.PRIMARY or self._leader_term is None:
+            return
+        cut = self.ledger.on_boundary(offset)
+        if cut < offset:
+            self._on_cut_wanted()
+        self._use_cut(cut)
+        if self.batcher.is_handed_off and is_awaited and offset > self.gate.committed:
+            self._host.on_native_boundary(offset)
+
+    def on_cut(self) -> None:
+        """Let an entry end at the ledger's newest cut."""
+        self._use_cut(self.ledger.cut)
+
+    def _use_cut(self, cut: Offset) -> None:
+        wanted = self._wanted_end
+        if wanted is not None and cut >= wanted:
+            self._wanted_end = None
+            for end in [*(earlier for earlier in self._paused_boundaries or () if earlier < wanted), wanted]:
+                self._allow_entry_end(end)
+        if self._paused_boundaries is None:
+            self._allow_entry_end(cut)
+        else:
+            self._paused_boundaries.append(cut)
+
+    def _allow_entry_end(self, offset: Offset) -> None:
+        is_leading = self.serving is Serving.PRIMARY and not self.batcher.is_handed_off
+        if is_leading and self._leader_term is not None:
             self.batcher.on_boundary(offset, self._leader_term)
 
     def _scan_effects(self) -> None:
@@ -757,14 +788,29 @@ class ShardReplica:
     def _propose(self, payload: bytes) -> Index | None:
         """Propose a Raft entry with replicated commands and return its index. Returns None if this node no
         longer leads in the same term or is transferring leadership."""
-        if not self.raft.is_leader or self.raft.term != self._leader_term:
+        if not self._may_propose:
             return None
-        try:
-            index = self.raft.propose(EntryKind.EFFECTS, payload)
-        except NotLeader:
-            return None
+        self._propose_records(decode_header(payload)[2])
+        index = self.raft.propose(EntryKind.EFFECTS, payload)
         self._host.touch()
         return index
+
+    @property
+    def _may_propose(self) -> bool:
+        raft = self.raft
+        return raft.is_leader and raft.term == self._leader_term and raft.transferring_to is None
+
+    def _propose_records(self, end: Offset) -> None:
+        """Propose the completion records that must precede an entry that ends at the offset `end`."""
+        if self.ledger.unlogged_bytes and (records := self.ledger.take_records(end)):
+            self.raft.propose(EntryKind.RECORD, Envelope(TAG, records).encode())
+
+    def propose_idle_records(self) -> None:
+        """Propose the completion records of commands without effects, which no entry has followed."""
+        self.raft.reclaim_log()
+        if self.serving is Serving.PRIMARY and self._may_propose:
+            self._propose_records(self.batcher.proposed)
+            self._host.touch()
 
     def on_tap_lost(self) -> None:
         """Restart the engine because the connection that carries its replication stream was lost. The engine

@@ -109,43 +109,48 @@ def test_read_only_transaction_is_retried_whole(world, leader, client) -> None:
 
 
 @pytest.mark.parametrize(
-    "commands", [["INCR n"], ["GET n", "INCR n"], ["MULTI", "INCR n", "EXEC"], ["BLPOP q 0"]]
+    ("commands", "last_reply"),
+    [
+        (["INCR n"], 1),
+        (["GET n", "INCR n"], 1),
+        (["MULTI", "INCR n", "EXEC"], [1]),
+        (["BLPOP q 0"], [b"q", b"x"]),
+    ],
 )
-def test_write_whose_reply_is_lost_is_not_sent_again(world, leader, client, commands) -> None:
+def test_write_whose_reply_is_lost_gets_the_recorded_one(world, leader, client, commands, last_reply) -> None:
     direct = world.client(leader)
     direct.call("RPUSH", "q", "x", "y")
     index = leader.node.raft.last_index
     pipeline(client, *commands)
     world.run_until(lambda: leader.node.raft.last_index > index)
     lose_connection(world, leader)
-    world.run(SECOND)
-    assert client.closed
+    assert replies(client, len(commands))[-1] == last_reply
     assert int(direct.call("GET", "n") or 0) + 2 - direct.call("LLEN", "q") == 1
 
 
 def test_read_is_not_retried_into_a_transaction_that_was_opened_behind_it(world, leader, client) -> None:
     world.crash(leader.id)
     pipeline(client, "GET a", "MULTI", "INCR n")
-    world.run(3 * SECOND)
-    assert client.closed and client.replies == []
+    assert replies(client, 3) == [None, b"OK", b"QUEUED"]
+    assert client.call("EXEC") == [1]
 
 
 def test_transaction_with_a_watch_is_not_retried_without_it(world, leader, client) -> None:
     client.call("WATCH", "k")
     world.crash(leader.id)
     pipeline(client, "MULTI", "GET k", "EXEC")
-    world.run(3 * SECOND)
-    assert client.closed
+    assert replies(client, 3) == [b"OK", b"QUEUED", None]
 
 
 def test_client_that_accepts_indoubt_gets_errors_and_stays_connected(world, leader, follower) -> None:
     client = connect(world, follower, "CLIENT CAPA indoubt")
     before = fallbacks(follower)
-    world.crash(leader.id)
-    pipeline(client, "GET n", "INCR n")
-    assert list(map(text_code, replies(client, 2))) == ["TRYAGAIN", "INDOUBT"]
-    assert fallbacks(follower) == before
-    assert client.call("INCR", "n") == 1
+    for member in world.members.values():
+        if member is not follower:
+            world.crash(member.id)
+    pipeline(client, "INCR n", "GET n")
+    assert list(map(text_code, replies(client, 2))) == ["INDOUBT", "TRYAGAIN"]
+    assert fallbacks(follower) == before and not client.closed
 
 
 @pytest.mark.parametrize("becomes_leader", [False, True])

@@ -4,8 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cluster.front.engine.forwarding import parse_introduction
 from azimuth.cluster.front.engine.lane_queue import CONNECTING_MAX
 from azimuth.cluster.node.clients.unblock_queue import BATCH_CLIENTS_MAX
+from azimuth.cluster.node.settlement.service import SettlementService
 from tests.support.node_world import Client, FrontLane, Member, World, text_code
 
 SECOND = 1_000_000
@@ -71,7 +73,11 @@ def test_blocked_clients_of_a_plain_cluster_follow_the_leader_at_the_connection_
 def test_clients_of_an_older_follower_are_forwarded_by_the_former_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("azimuth.cluster.node.clients.forwarding.ACCEPTS_RETURNS", b"")
+    monkeypatch.setattr(
+        "azimuth.cluster.node.clients.manager.parse_introduction",
+        lambda words: parse_introduction(words)._replace(accepts_returns=False),
+    )
+    monkeypatch.setattr(SettlementService, "can_bind", False)
     world = PlainWorld()
     primary = world.primary()
     world.converge()

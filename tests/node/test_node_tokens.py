@@ -125,7 +125,9 @@ def test_farewell_is_recognized_however_it_is_split(seed: int) -> None:
         callbacks.append(on_data)
         return guest
 
-    LeaderFront(NEW, connect, guest, lambda: [b"hello"], list, farewell).open_lane(received.append, list)
+    LeaderFront(NEW, connect, guest, lambda: [b"hello"], list, farewell, list).open_lane(
+        received.append, list
+    )
     stream, rng = b"+OK\r\n:1\r\n" + farewell + b"-INDOUBT\r\n", random.Random(seed)
     while stream and not guest.is_killed:
         size = rng.randint(1, 30)

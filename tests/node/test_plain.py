@@ -84,7 +84,6 @@ def test_messages_reach_subscribers_at_every_node(
 def test_idle_client_stays_connected_when_the_leader_crashes(
     world: PlainWorld, client: Client, primary: Member, others: list[Member]
 ) -> None:
-    """A waiting client is disconnected: standalone clients understand no other sign of an unknown outcome."""
     subscriber, waiting = world.client(others[1]), world.client(others[1])
     client.call("SET", "k", 1)
     subscriber.call("SUBSCRIBE", "ch")
@@ -93,8 +92,9 @@ def test_idle_client_stays_connected_when_the_leader_crashes(
     world.crash(primary.id)
     world.run(10_000)
     assert client.call("INCR", "k") == 2
-    assert waiting.closed and waiting.replies == []
+    client.call("RPUSH", "list", "x")
     world.run(SECOND)
+    assert waiting.replies == [[b"list", b"x"]]
     assert client.call("PUBLISH", "ch", "m") == 1
     world.run(SECOND)
     assert subscriber.replies[-1] == [b"message", b"ch", b"m"]
@@ -220,12 +220,12 @@ def test_client_with_indoubt_capability_gets_the_error_and_stays_connected(
 ) -> None:
     assert client.call("CLIENT", "CAPA", "indoubt") == b"OK"
     client.call("SET", "k", 1)
-    client.send("GET", "k")
-    client.send("INCR", "k")
+    client.send("FLUSHALL")  # which is not settled
+    world.run(20)
     world.crash(primary.id)
     world.run(SECOND)
     assert not client.closed and text_code(client.replies[-1]) == "INDOUBT"
-    assert client.call("GET", "k") in (b"1", b"2")
+    assert client.call("GET", "k") in (b"1", None)
 
 
 def test_exec_aborts_if_a_script_keeps_the_leader_busy(client: Client, primary: Member) -> None:

@@ -28,6 +28,7 @@ CLIENT_MODULES: Final = (
     "front.engine.client_errors",
     "front.engine.cursors",
     "front.engine.fallbacks",
+    "front.engine.forwarded",
     "front.engine.forwarding",
     "front.engine.node_tokens",
     "front.engine.pubsub",
@@ -35,6 +36,8 @@ CLIENT_MODULES: Final = (
     "front.protocol",
     "front.search",
     "front.session",
+    "front.settlement.binding",
+    "front.settlement.protocol",
     "node.clients.availability",
     "node.clients.fallback_reasons",
     "node.clients.forwarding",
@@ -47,6 +50,7 @@ CLIENT_MODULES: Final = (
     "node.clients.unblock",
     "node.psync",
     "node.search.service",
+    "node.settlement.service",
     "node.users",
     "rdb",
     "router.command_filter",
@@ -67,7 +71,12 @@ CLIENT_MODULES: Final = (
 )
 _PREFIXES: Final = tuple(f"{_PACKAGE}{name}." for name in CLIENT_MODULES)
 # The lane's wrappers around a client's receiver hold no state of the lane.
-_REPLY_WRAPPER: Final = (f"{_PACKAGE}front.engine.lane", "deliver")
+_REPLY_WRAPPERS: Final = {
+    (f"{_PACKAGE}front.engine.lane", "deliver"),
+    (f"{_PACKAGE}front.engine.lane_completions", "deliver"),
+    (f"{_PACKAGE}front.engine.lane_completions", "_set_outcome"),
+    (f"{_PACKAGE}front.settlement.forwarding_lane", "deliver"),
+}
 
 
 @runtime_checkable
@@ -130,7 +139,7 @@ def is_fatal(error: Exception) -> bool:
     return any(
         module.startswith(_PACKAGE) and not f"{module}.".startswith(_PREFIXES)
         for module, name in functions
-        if (module, name) != _REPLY_WRAPPER
+        if (module, name) not in _REPLY_WRAPPERS
     )
 
 

@@ -28,6 +28,11 @@ class Client(Protocol):
     def subscriptions(self) -> Subscriptions | None: ...
 
     @property
+    def has_ended(self) -> bool:
+        """Whether the client has closed its connection, or its sending side."""
+        ...
+
+    @property
     def only_blocks(self) -> bool:
         """Whether the only command in flight is one that may block indefinitely."""
         ...

@@ -7,12 +7,13 @@ next (WATCH, subscriptions, tracking, its user) is also carried from one leader 
 Each connection begins with an introduction of the client, which needs a node's token (node_tokens.py).
 Nothing else is sent until that is answered, so a command is in doubt only if the leader may have seen it.
 
-Reads are sent again if their connection is lost. To prevent that, the leader sends a special reply, the
-farewell, before it closes the connection: after CLIENT KILL, a bug, or a failure of its engine.
+Reads are sent again if their connection is lost, and writes are settled (front/settlement/). To prevent that,
+the leader sends a special reply, the farewell, before it closes the connection: after CLIENT KILL, a bug, or
+a failure of its engine that has cost only reads.
 
-A node that no longer leads forwards commands to its successor, except blocking ones: these would keep a chain
-of connections open, and count twice against the connection limit. It returns them to the client's own node,
-which sends them to the new leader.
+Until all members can settle writes, a node that no longer leads forwards commands to its successor, except
+blocking ones: these would keep a chain of connections open, and count twice against the connection limit. It
+returns them to the client's own node, which sends them to the new leader.
 """
 
 import re
@@ -20,6 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.types import NodeId
 
 INTRODUCTION = b"AZIMUTH.CLIENT"  # arguments: token, id, address, name, library, library version
@@ -28,11 +30,12 @@ INTRODUCTION = b"AZIMUTH.CLIENT"  # arguments: token, id, address, name, library
 ACCEPTS_RETURNS = b"+"
 _ID = re.compile(rb"\+?[1-9][0-9]{0,17}")
 _VISIBLE = re.compile(rb"[!-~]*")  # what CLIENT LIST can show
-_TOKEN_REFUSED = b"-ERR unknown command"
+_UNKNOWN = b"-ERR unknown command"
 
 
 def returned_reply(farewell: bytes) -> bytes:
-    """Build the special reply that means "blocking command not executed, send it to the new leader".
+    """Build the special reply that means "not executed, send it to the new leader". On a bound connection it
+    covers all unanswered commands, and otherwise one blocking command.
 
     A former leader sends it to the node that forwarded the command. It is built from the disconnect reply
     `farewell`, so no client can forge it either.
@@ -62,8 +65,46 @@ def parse_introduction(words: Sequence[bytes]) -> Introduction | None:
     return Introduction(int(number), number.startswith(ACCEPTS_RETURNS), address.decode(), name, libraries)
 
 
+class ForwardedClient(Protocol):
+    """The state of a client that its session at the leader must have too."""
+
+    id: int
+    address: str
+    credentials: tuple[bytes, bytes] | None
+    name: bytes
+    library: dict[bytes, bytes]
+    database: int
+
+
+def login_commands(client: ForwardedClient, introduction: Sequence[bytes] = ()) -> list[bytes]:
+    """Encode the commands that give a connection the client's user and database, around `introduction`."""
+    login = [encode_command([b"AUTH", *client.credentials])] if client.credentials else []
+    selects = [encode_command([b"SELECT", b"%d" % client.database])] if client.database else []
+    return [*login, *introduction, *selects]
+
+
+def greeting_commands(client: ForwardedClient, token: bytes) -> list[bytes]:
+    """Encode the commands that give a connection the client's user, identity and database."""
+    library = [client.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
+    identity = [ACCEPTS_RETURNS + b"%d" % client.id, client.address.encode(), client.name, *library]
+    return login_commands(client, [encode_command([INTRODUCTION, token, *identity])])
+
+
+class LastGreeting(NamedTuple):
+    """A command at the end of the handshake that an older node may not know. `on_reply` gets the line of its
+    reply. After any other error, the node counts as unreached."""
+
+    command: bytes
+    on_reply: Callable[[bytes], None]
+
+
 class Guest(Protocol):
     """A session whose commands are forwarded to another node."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the client has closed its connection, or its sending side."""
+        ...
 
     def retry(self) -> None:
         """Retry the waiting command, now that the leader has accepted the connection."""
@@ -86,6 +127,7 @@ class LeaderFront:
         greeting: Callable[[], Sequence[bytes]],
         on_unreached: Callable[[], None],
         farewell: bytes,
+        login: Callable[[], Sequence[bytes]],
     ) -> None:
         """Set up the forwarding of a client's commands to the leader `node`.
 
@@ -93,26 +135,33 @@ class LeaderFront:
         * `greeting` returns the handshake commands for each new connection. Each must have a one-line reply.
         * `on_unreached` is called if a connection closes during the handshake, or the token is refused.
         * `farewell` is the special reply with which the leader asks this node to disconnect the client.
+        * `login` is like `greeting`, for the temporary connections on which commands are settled.
         """
         self.node = node
+        self.guest = guest
+        self.login = login
         self.reached = False
         self.is_former_leader = False  # that node is no longer the leader
         self.returned_reply = returned_reply(farewell)
         self._connect = connect
-        self._guest = guest
         self._greeting = greeting
         self._on_unreached = on_unreached
         self._farewell = farewell
 
-    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
-        greeting = self._greeting()
+    def open_lane(
+        self,
+        on_data: Callable[[bytes], None],
+        on_closed: Callable[[], None],
+        last: LastGreeting | None = None,
+    ) -> Lane:
+        greeting = [*self._greeting(), *([] if last is None else [last.command])]
         due, early = len(greeting), b""
         tail, size = b"", len(self._farewell)  # the farewell may arrive in pieces
 
         def on_leader_data(data: bytes) -> None:
             nonlocal due, early, tail
             if self._farewell in data or self._farewell in tail + data[:size]:
-                self._guest.kill()
+                self.guest.kill()
                 return
             tail = (tail + data[-size:])[-size:]
             if not due:
@@ -121,20 +170,25 @@ class LeaderFront:
             early += data
             while due and b"\r\n" in early:
                 line, _, early = early.partition(b"\r\n")
-                if line.startswith(_TOKEN_REFUSED):  # that node has restarted, and lacks this node's hello
+                is_last = last is not None and due == 1
+                if last is not None and is_last and (line[:1] != b"-" or line.startswith(_UNKNOWN)):
+                    due = 0
+                    last.on_reply(line)
+                    break
+                if is_last or line.startswith(_UNKNOWN):  # it does not lead, or lacks this node's hello
                     lane.close()
                     end()
                     return
                 due -= 1
                 if line[:1] == b"-":  # its password was changed, or there are too many clients
                     lane.close()
-                    self._guest.kill()
+                    self.guest.kill()
                     return
             if not due:
                 self.reached = True
                 if early:
                     on_data(early)
-                self._guest.retry()
+                self.guest.retry()
 
         def end() -> None:
             if due:

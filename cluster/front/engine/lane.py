@@ -22,6 +22,7 @@ from typing import Final, Protocol
 
 from azimuth.cluster.engine.protocol import DetachableLane, OpensLanes, PausableLane
 from azimuth.cluster.front.engine.client_errors import ErrorOwner
+from azimuth.cluster.front.engine.lane_completions import LaneCompletions
 from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN, LargeReplies
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.work_budget import Turns
@@ -210,6 +211,7 @@ class ClientLane:
     * `turns` limits the work done for all clients in one iteration of the event loop.
     * `on_slow` receives the commands of a batch that took `slow_us` or longer.
     * `frames` delimits the replies that the engine may send as invalid RESP.
+    * `completions` follows the numbered commands. Only a gated lane has it.
     """
 
     def __init__(
@@ -230,7 +232,9 @@ class ClientLane:
         now_us: Callable[[], int] = lambda: 0,
         slow_us: Callable[[], int] = lambda: SLOW_US,
         frames: ReplyFrames | None = None,
+        completions: LaneCompletions | None = None,
     ) -> None:
+        self.completions = completions
         self._frames = frames
         self._frames_gathered = 0  # how many of them are not sent yet
         self._turns = turns or Turns(call_soon, expect=lambda size: None)
@@ -398,6 +402,8 @@ class ClientLane:
             self._select()
         if self._roles_pending:
             return  # `_scheduled` stays set, so the reply to ROLE triggers the flush
+        if self.completions and not self.completions.maybe_start(self.flush):
+            return
         self._scheduled = False
         out = self._out
         self._add_role()
@@ -406,12 +412,15 @@ class ClientLane:
         if out and not self._sent:  # without a gate, several batches can be in flight
             self._sent_us = self._now_us()
         self._sent, self._submitted = self._sent[-BATCH_COMMANDS_MAX:] + self._submitted, []
+        self._out = []
+        self._write(out)
+        if self._pending and isinstance(self._pending[0], _Local):
+            self.on_data(b"")  # no engine reply precedes it
+
+    def _write(self, out: list[bytes]) -> None:
         if out:
             self._turns.expect(sum(map(len, out)))
             self._lane.write(b"".join(out))
-            self._out = []
-        if self._pending and isinstance(self._pending[0], _Local):
-            self.on_data(b"")  # no engine reply precedes it
 
     def _add_role(self) -> None:
         self._has_script = self._has_transaction = self._ends_apart = False
@@ -425,8 +434,11 @@ class ClientLane:
     def refuse_gathered(self, refusal: bytes) -> None:
         """Reject all queued commands that have not been sent to the engine, with the error `refusal`. This
         keeps them from waiting while a long-running script blocks the engine."""
-        if self._gate is None or not (self._roles_pending or self._unselected) or self.closed:
+        is_held = self.completions is not None and self.completions.is_held
+        if self._gate is None or not (self._roles_pending or self._unselected or is_held) or self.closed:
             return
+        if self.completions:
+            self.completions.drop_unsent()
         gathered = [self._pending.pop() for _ in range(min(self._gathered, len(self._pending)))]
         self._out.clear()
         self._submitted.clear()
@@ -457,6 +469,8 @@ class ClientLane:
         self._early = None
         self._out.clear()
         self._lane.close()
+        if self.completions:
+            self.completions.close()
 
     @property
     def can_detach(self) -> bool:
@@ -486,6 +500,8 @@ class ClientLane:
         if not self._unread and len(data) <= STEP_BYTES:
             self._read_step(data)
             return
+        if self.completions:
+            self.completions.on_reply_begun(None)  # no reply before that of a blocking command is so large
         if not self._unread:
             self._turns.wait(self)
         self._unread.append(data)
@@ -526,6 +542,11 @@ class ClientLane:
             self._take_reply(large.on_complete(self._next_client, reply) if is_large else reply)
         if self._splitter.buffered >= GROWTH_BYTES_MIN:
             large.on_incomplete(self._next_client)
+        if self.completions and self._splitter.buffered and self._pending:
+            self.completions.on_reply_begun(self._pending[0])
+        self._deliver_ungated()
+
+    def _deliver_ungated(self) -> None:
         if self._gate is None and self._replies:
             self._note_slow()
             replies, self._replies = self._replies, []
@@ -535,6 +556,11 @@ class ClientLane:
     def _next_client(self) -> object:
         """The client that gets the engine's next reply, or None if no reply is expected."""
         return client_of(self._pending[0]) if self._pending else None
+
+    @property
+    def _awaits_login(self) -> bool:
+        """Whether the next reply is the one to AUTH."""
+        return bool(self._pending) and self._pending[0] is _AUTH
 
     def _take_reply(self, reply: bytes) -> None:
         """Match one complete reply from the engine to the oldest unanswered command."""
@@ -549,6 +575,8 @@ class ClientLane:
                 self._on_own_reply(item, reply)
         else:
             self._replies.append((item, reply, 1))
+            if self.completions:
+                self.completions.on_reply(item, reply)
         self._take_local()
 
     def _take_local(self) -> None:
@@ -632,6 +660,8 @@ class ClientLane:
             self._release_refusals(self._gate)
             self._on_role_refused(self)
             return
+        if self.completions:
+            self.completions.on_offset(offset)
         self._on_boundary(offset)
         begin, self._last_offset = self._last_offset, offset
         self._take_early()

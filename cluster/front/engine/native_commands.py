@@ -6,14 +6,13 @@ from typing import Final
 from azimuth.cluster.front.commands import determinism, rule_table
 from azimuth.cluster.front.commands.rule import CommandRule, EntryPoint
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
+from azimuth.cluster.front.engine.forwarded import is_data_command
 from azimuth.cluster.front.engine.native_core import FIRST_ARGUMENT, Flag, Kind, NativeCommand, Rule
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.protocol.key_spec import KeySpec
 
 KEY_SPECS_MAX: Final = 2  # as in commands.h
-# The data commands that have no key. All other commands without keys concern the server or the connection.
-KEYLESS: Final = frozenset({"dbsize", "keys", "publish", "randomkey", "scan", "time"})
 _TRANSACTION: Final = {"multi": Kind.MULTI, "exec": Kind.EXEC, "watch": Kind.WATCH, "unwatch": Kind.UNWATCH}
 _RULES: Final = rule_table.by_command(CommandRule, EntryPoint.NATIVE)
 _TRANSLATED: Final = {
@@ -65,9 +64,7 @@ def _describe(spec: CommandSpec, table: CommandTable) -> NativeCommand:
 def _kind(spec: CommandSpec) -> Kind:
     if spec.disposition is Disposition.TRANSACTION:
         return _TRANSACTION.get(spec.name, Kind.PYTHON)
-    is_data = not spec.is_keyless or spec.full_name in KEYLESS
-    is_executed = spec.disposition in (Disposition.PLAIN, Disposition.BLOCKING)
-    return Kind.DATA if is_data and is_executed else Kind.PYTHON
+    return Kind.DATA if is_data_command(spec) else Kind.PYTHON
 
 
 def _key_specs(spec: CommandSpec) -> tuple[KeySpec, ...] | None:

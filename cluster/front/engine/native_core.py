@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol
 from azimuth.cluster.front.engine.native_log import LogCore
 from azimuth.cluster.front.engine.upstreams import ProxyCore, UpstreamCore
 from azimuth.cluster.front.protocol.key_spec import KeySpec
+from azimuth.cluster.shard.ledger import Ledger
 from azimuth.cluster.types import Slot
 
 # The members of these enums have the same names in cluster/native/include/.
@@ -97,6 +98,7 @@ class ClientProfile(NamedTuple):
     is_restricted: bool = False  # a subscriber in RESP2, which may run no data command
     forwards: bool = False  # the client's upstream to the leader is logged in and idle
     may_not_transact: bool = False  # its user lacks MULTI, EXEC or UNWATCH
+    session_key: bytes = b""  # of a bound connection (front/settlement/binding.py)
 
 
 class ClientUsage(NamedTuple):
@@ -149,6 +151,7 @@ class LostReplies(NamedTuple):
     undone: bytes = b""  # if set: for a write that started at or after the offset `undone_from`
     undone_from: int = 0
     disconnects: bool = False  # a client that does not accept INDOUBT is disconnected instead
+    is_refusal: bool = False  # the commands were not sent, so that a bound client gets the error too
 
 
 class NativeState(NamedTuple):
@@ -164,6 +167,7 @@ class NativeState(NamedTuple):
     has_lane_events: bool  # for `take_wanted_lanes` or `take_failed_lanes`
     has_slow: bool  # for `take_slow`
     has_strays: bool  # for `take_strays`
+    has_ledger_events: bool = False  # the ledger needs a probe, or has the cut that Python waits for
 
 
 class WantedLane(NamedTuple):
@@ -205,6 +209,8 @@ class Core(LogCore, Protocol):
 
     @property
     def upstreams(self) -> UpstreamCore: ...
+    @property
+    def ledger(self) -> Ledger: ...
 
     # The node's state:
     def learn(self, command: NativeCommand, /) -> bool: ...
@@ -255,6 +261,7 @@ class Core(LogCore, Protocol):
     def take_grown(self) -> list[tuple[int, int]]: ...
     def take_state(self, client: int, /) -> ClientState | None: ...
     def take_name_commands(self, client: int, /) -> list[list[bytes]]: ...
+    def has_lost_write(self, client: int, /) -> bool: ...
     def take_handoff_reason(self, client: int, /) -> str: ...
     def watched_keys(self) -> dict[int, frozenset[bytes]]: ...
     def lose_watch(self, client: int, /) -> None: ...

@@ -57,6 +57,10 @@ class NativePathHost(Protocol):
         end there. With `is_awaited`, also wake the native path when that offset is committed."""
         ...
 
+    def on_ledger_events(self) -> None:
+        """Send the probe that the ledger needs, or use its new cut (shard/ledger.py)."""
+        ...
+
     def on_native_path_lost(self) -> None:
         """Handle the loss of a shared lane of the native path, which indicates an engine failure."""
         ...
@@ -101,7 +105,7 @@ class NativeClient(Protocol):
 
     def send_on_native_path(self, data: bytes) -> None: ...
     def resume_in_python(self, unread: bytes) -> None: ...
-    def prevent_retry(self) -> None: ...
+    def on_replies_lost(self, *, has_write: bool) -> None: ...
     def disconnect(self) -> None: ...
 
 
@@ -223,7 +227,7 @@ class NativePath:
 
     def _disconnect(self, client: int) -> None:
         if client in self._native_clients:
-            self._native_clients[client].prevent_retry()
+            self._native_clients[client].on_replies_lost(has_write=self.core.has_lost_write(client))
             self._native_clients[client].disconnect()
 
     def _on_lost(self) -> None:
@@ -359,6 +363,8 @@ class NativePath:
         if standing.broken:
             self._on_lost()
             return
+        if standing.has_ledger_events:
+            self._host.on_ledger_events()
         if standing.has_lane_events and self.has_thread:
             self._serve_lanes()
         elif standing.has_lane_events:
@@ -389,7 +395,8 @@ class NativePath:
             if not wanted.is_nodes_own:
                 self._host.check_engine_links(not wanted.is_dedicated)
         except Err as error:
-            self._on_replies_lost(self.core.lose_lane(wanted.id, LostReplies(error.resp(), error.resp())))
+            refusal = LostReplies(error.resp(), error.resp(), is_refusal=True)
+            self._on_replies_lost(self.core.lose_lane(wanted.id, refusal))
         else:
             self._connect(wanted.id)
 

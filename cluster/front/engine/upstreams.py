@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
+from azimuth.cluster.front.engine.forwarded import Request
 from azimuth.cluster.front.engine.forwarding import Connect
 from azimuth.cluster.types import NodeId
 
@@ -47,6 +48,13 @@ class UpstreamCore(Protocol):
     def take_events(self) -> list[UpstreamEvent]: ...
     def resume(self, upstream: int, /) -> None: ...
     def has_forwarded(self, client: int, /) -> bool: ...
+    def set_commit_index(self, index: int, /) -> None: ...
+    def bind(self, upstream: int, /) -> None: ...
+    def needs_settlement(self, upstream: int, /) -> bool: ...
+    def has_unsettled(self, upstream: int, /) -> bool: ...
+    def has_client_ended(self, upstream: int, /) -> bool: ...
+    def suspend(self, upstream: int, /) -> list[Request]: ...
+    def supply_replies(self, upstream: int, replies: bytes, /) -> None: ...
     def take_output(self, upstream: int, /) -> bytes: ...
     def receive(self, upstream: int, data: bytes, /) -> None: ...
     def end(self, upstream: int, /) -> None: ...
@@ -123,6 +131,34 @@ class Upstream:
         if must_disconnect:
             self._client.disconnect()
 
+    def bind(self) -> None:
+        """Let C number its writes, because the leader has bound the connection."""
+        self._core.bind(self.number)
+
+    @property
+    def has_unsettled(self) -> bool:
+        """Whether C has a command in flight that cannot be settled."""
+        return not self.is_closed and self._core.has_unsettled(self.number)
+
+    @property
+    def has_client_ended(self) -> bool:
+        return not self.is_closed and self._core.has_client_ended(self.number)
+
+    def suspend(self) -> list[Request]:
+        """Close the connection and return C's requests in flight, which then wait for `supply_replies` or
+        `close`. Does nothing if there are none, or C can retry them itself."""
+        requests = [] if self.is_closed else self._core.suspend(self.number)
+        if requests and self._lane is not None:
+            lane, self._lane = self._lane, None
+            lane.close()
+        return requests
+
+    def supply_replies(self, replies: bytes) -> None:
+        """Answer the oldest request of a suspended upstream."""
+        if not self.is_closed:
+            self._core.supply_replies(self.number, replies)
+            self._wake()
+
     def use_lane(self, open_lane: OpenLane) -> None:
         """Open an ordinary lane, and pass this upstream's bytes through it."""
         self._lane = open_lane(self._on_lane_data, self.end)
@@ -143,7 +179,8 @@ class Upstream:
                 self._core.resume(self.number)
                 self._wake()
         if event.has_ended and not self.is_closed:
-            self.close()
+            if not self._core.needs_settlement(self.number):
+                self.close()
             self._on_closed()
 
     def _send_output(self) -> None:
@@ -204,6 +241,9 @@ class Upstreams:
             self._leader = leader
             self._core.set_leader(0 if leader is None else self._number_of(leader), farewell)
             self._on_leader_changed()
+
+    def set_commit_index(self, index: int) -> None:
+        self._core.set_commit_index(index)
 
     def forward_until(self, until_us: int) -> None:
         """Let C forward only input that it reads before the time `until_us`. With 0, it forwards nothing."""

@@ -17,16 +17,20 @@ WAITS = frozenset({"wait", "waitaof"})  # these block until replicas have the cl
 # These wait until nothing else is in flight. WAIT covers every earlier write of its connection, HELLO and
 # RESET change the format of later replies, CLIENT REPLY turns replies on or off, and AUTH changes the user.
 # PSYNC and SYNC end all replies, and REPLCONF may send none.
-ANSWERED_ALONE = WAITS | {"hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
+ANSWERED_ALONE = (
+    WAITS | {"azimuth.session"} | {"hello", "reset", "auth", "client|reply", "psync", "sync", "replconf"}
+)
 LEAVING = frozenset({"quit", "reset"})  # executed at once, also inside a transaction
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset"})  # allowed besides the pub/sub commands
 NEED_OWN_LANE = REMEMBERED | {"client|getredir", "client|trackinginfo"}
 FOR_ROUTERS = frozenset({"azimuth.commands", "azimuth.routes"})  # see front/commands/routes.py
-# Every user may run these, because they show no data. The engine's ACL does not know them.
-NEED_NO_PERMISSION = FOR_ROUTERS | {"sentinel"}
+SETTLEMENT = frozenset({"azimuth.session", "azimuth.settle"})  # see front/settlement/
+# Every user may run these, because they show no data but the caller's own. The engine's ACL does not know
+# them.
+NEED_NO_PERMISSION = FOR_ROUTERS | SETTLEMENT | {"sentinel"}
 NEVER_PAUSED = FOR_ROUTERS | {"client|unpause"}  # or no client could end the pause
 # Commands about the connection itself. A node answers them even if it forwards other commands to the leader.
-NEVER_FORWARDED = FOR_ROUTERS | frozenset({
+NEVER_FORWARDED = FOR_ROUTERS | SETTLEMENT | frozenset({
     "asking", "auth", "azimuth.client", "client|capa", "client|getname", "client|id", "client|info",
     "client|no-evict", "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping",
     "psync", "quit", "readonly", "readwrite", "replconf", "reset", "select", "sentinel", "sync",

@@ -31,6 +31,7 @@ from azimuth.cluster.errors import (
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarded import is_data_command
 from azimuth.cluster.front.engine.lane import ReplyTo
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.engine.users import OnReply
@@ -172,6 +173,8 @@ class Dispatcher:
                 raise NoAuth("Authentication required.")
         spec = host.table.lookup(command.args)
         self.last_command = spec.full_name
+        if self._pipeline.command_id is not None and spec.name != "exec" and not is_data_command(spec):
+            raise Err("only a data command or EXEC can have a number")
         if host.holds_all and spec.full_name not in command_sets.NEVER_PAUSED:
             self._pipeline.wait_for_primary(command)
             return

@@ -28,6 +28,7 @@ from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTab
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.types import NullLog, Slot
 
 
@@ -328,6 +329,14 @@ class Authority(Protocol):
     def reply_after_commit(self, on_done: Callable[[bytes], None], reply: bytes) -> None: ...
 
 
+class Settlement(Protocol):
+    """The node's service that settles forwarders' lost commands (node/settlement/service.py)."""
+
+    @property
+    def awaits_promotion(self) -> bool: ...
+    def settle(self, query: Query, on_done: Callable[[bytes], None]) -> None: ...
+
+
 HostAnswer = Callable[[Client, list[bytes], Callable[[bytes], None]], None]
 
 
@@ -353,6 +362,7 @@ class SharedServerState:
     is_unavailable: Callable[[], bool]
     sentinel_view: Callable[[], SentinelView] | None = None  # None: the node is not a Sentinel
     search: SearchService | None = None
+    settlement: Settlement | None = None  # None in a router
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
     is_leader: Callable[[], bool]  # in Raft, whether or not the engine serves

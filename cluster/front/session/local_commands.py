@@ -111,6 +111,10 @@ class NodeView(ConnectionView, Protocol):
     def monitor(self, session: Session) -> None: ...
     def report_to_router(self, known_layout_id: bytes) -> NodeReport: ...
 
+    def bind(self, session: Session, key: bytes) -> bytes:
+        """Answer AZIMUTH.SESSION."""
+        ...
+
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         """Handle AZIMUTH.CLIENT, the handshake of a node that forwards a client's commands to this node. The
         session takes on that client's ID, address and name. Returns False if the arguments `words` are
@@ -189,6 +193,10 @@ def introduction(session: Session, args: list[bytes], view: NodeView) -> bytes:
     if not view.introduce(session, args[1:]):
         raise unknown_command(args[:1])
     return OK
+
+
+def bind(session: Session, args: list[bytes], view: NodeView) -> bytes:
+    return view.bind(session, args[1])
 
 
 def routes(session: Session, args: list[bytes], view: NodeView) -> bytes:
@@ -361,6 +369,7 @@ ANSWERS: dict[str, Answer] = {
     "acl": acl,
     "azimuth.commands": commands,
     "azimuth.routes": routes,
+    "azimuth.session": bind,
     "monitor": monitor,
     "psync": sync,
     "sync": sync,

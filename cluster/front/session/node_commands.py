@@ -6,13 +6,14 @@ in local_commands.py.
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from azimuth.cluster.errors import Loading, NoPermission, ReadOnly, ReplyError
 from azimuth.cluster.front.commands.wait import replica_error, wanted
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.reply_rewriting import is_busy
 from azimuth.cluster.front.protocol import command_sets
-from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.command_table import CommandSpec, unknown_command
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.lane_selector import LaneSelector
@@ -23,6 +24,7 @@ from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import StateChange
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
+from azimuth.cluster.front.settlement.protocol import parse_query
 
 
 class NodeCommands:
@@ -84,6 +86,8 @@ class NodeCommands:
         if spec.name in command_sets.WAITS:
             self._wait_for_replicas(command)
             return
+        if spec.name in command_sets.SETTLEMENT and self._maybe_start_settlement(command, spec):
+            return
         if self.selects_database(spec) and self._lanes.dedicated is not None:
             self._state_change.command = command  # the dedicated lane must switch databases too
             if self._sender.send(command, spec, dedicated=True):
@@ -136,6 +140,22 @@ class NodeCommands:
         state = self._host.server_state
         if state.sentinel_view is not None and state.is_unavailable() and not self._client.farewell:
             raise Loading("The shard has no serving primary")
+
+    def _maybe_start_settlement(self, command: Command, spec: CommandSpec) -> bool:
+        """Start an AZIMUTH.SETTLE, or hold an AZIMUTH.SESSION until this node is promoted. Returns False if
+        the command must be answered now."""
+        settlement = self._host.server_state.settlement
+        if settlement is None:
+            raise unknown_command(command.args[:1])
+        if spec.name == "azimuth.settle":
+            self._pipeline.request(
+                command, partial(settlement.settle, parse_query(command.args)), Effect.WRITE
+            )
+        elif settlement.awaits_promotion:
+            self._pipeline.wait_for_primary(command)
+        else:
+            return False
+        return True
 
     def _wait_for_replicas(self, command: Command) -> None:
         wanted(command.args)  # raises Err for invalid arguments

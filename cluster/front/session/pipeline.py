@@ -23,6 +23,8 @@ from azimuth.cluster.front.session.host import HostAnswer, SessionHost
 from azimuth.cluster.front.session.output import Output
 from azimuth.cluster.front.session.read_window import INFLIGHT_MAX
 from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue
+from azimuth.cluster.front.settlement.binding import Binding
+from azimuth.cluster.shard.ledger import CommandId
 
 INFLIGHT_BYTES_MAX: Final = 16 << 20  # of one client's commands
 WINDOW_WORK: Final = 2_000  # work charged for parsing one part of a command with many arguments
@@ -74,12 +76,18 @@ class Pipeline:
         self.replies = replies
         self.stall: Stall | None = None
         self.pending_request: object = None  # identifies the asynchronous operation that `request` started
+        self.binding: Binding | None = None  # set on a forwarder's connection that numbers its commands
         self._client = client
         self._host = host
         self._output = output
         self._wait_until_us: int | None = None  # the timeout of the command that waits for a primary
         self._work_in_turn = 0
         self._is_dismissed = False  # the node is stopping: close after the next reply
+
+    @property
+    def command_id(self) -> CommandId | None:
+        """The name of the command that is being dispatched, if its forwarder has numbered it."""
+        return None if self.binding is None else self.binding.command
 
     # -- the loop ----------------------------------------------------------------------------------------
 
@@ -105,6 +113,8 @@ class Pipeline:
                 command = self.commands.take_deferred() or self._parse_next()
             except CommandTooLarge as error:
                 error.__traceback__ = None  # it is part of a reference cycle, which would keep the input
+                if self.binding is not None:
+                    self.binding.on_command_skipped()
                 self.replies.mode.begin_command()
                 self.handler.reject(error)
                 self.replies.mode.skips_current = False
@@ -130,6 +140,9 @@ class Pipeline:
         if there will be none."""
         try:
             command = self.commands.parse_next()
+            while command is not None and self.binding and self.binding.maybe_take_number(command.args):
+                self.commands.parsed -= 1
+                command = self.commands.parse_next()
         except ProtocolError as error:
             error.__traceback__ = None  # as for CommandTooLarge
             self.replies.add_reply(error.resp())

@@ -10,8 +10,10 @@ from azimuth.cluster.front.commands.slot_scan import SlotScan
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.cursors import CURSOR_AT
+from azimuth.cluster.front.engine.forwarded import RequestKind, kind_of
 from azimuth.cluster.front.engine.forwarding import returned_reply
 from azimuth.cluster.front.engine.lane import ClientLane, LoneRead, Receiver, ShowsNoData
+from azimuth.cluster.front.engine.lane_completions import Completion
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite, Rewritten
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
@@ -25,6 +27,7 @@ from azimuth.cluster.front.session.preflight import Preflight
 from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.translation import at_this_port, translated
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 
 
 class Sender:
@@ -83,6 +86,9 @@ class Sender:
             return False
         if spec.name == "spop" and self.preflight.maybe_check_pop(command):
             return False
+        command_id = self._pipeline.command_id
+        if command_id is not None and spec.is_blocking and self._tracking.is_on:
+            raise Err("a blocking command cannot have a number while CLIENT TRACKING is on")
         lane = self._lanes.select(command, route, dedicated=dedicated)
         if lane is None:
             return False
@@ -92,7 +98,7 @@ class Sender:
             scan.begin()
             return True
         reads_one_key = spec.key_at > 0 and spec.is_read and spec.name not in CURSOR_AT
-        is_lone_read = reads_one_key and not dedicated and not self._replies
+        is_lone_read = reads_one_key and not dedicated and not self._replies and command_id is None
         if is_lone_read and spec.family and self._host.table is not None:
             is_lone_read = not module_rewrites.is_replaced(command.args, spec, self._host.table)
         has_effects = spec.is_write or spec.full_name in command_sets.HAS_SIDE_EFFECTS
@@ -109,7 +115,14 @@ class Sender:
         if spec.name == "pfcount" and (route is Route.REPLICA or refusal):
             # With a single key the engine would cache the result in it, and diverge from the other members.
             raw = encode_command([*command.args, command.args[1]])
-        self._submit(lane, self._receiver(command, spec, rewrite), spec, raw)
+        if command_id is None:
+            receiver = self._receiver(command, spec, rewrite)
+        else:
+            completion = Completion(self._client, command_id, rewrite or bytes, may_block=_may_block(spec))
+            receiver = self._with_script_tracking(completion, spec)
+            assert lane.completions is not None, "a bound connection ends with its primary"
+            lane.completions.add(receiver, completion)
+        self._submit(lane, receiver, spec, raw)
         return True
 
     def _submit(self, lane: ClientLane, receiver: Receiver, spec: CommandSpec, raw: bytes) -> None:
@@ -124,6 +137,9 @@ class Sender:
         if spec.full_name == "function|stats":
             return ShowsNoData(self._client)
         receiver = self._client if rewrite is None else Rewritten(self._client, rewrite)
+        return self._with_script_tracking(receiver, spec)
+
+    def _with_script_tracking(self, receiver: Receiver, spec: CommandSpec) -> Receiver:
         is_tracked = spec.name in command_sets.CHANGES_ANY
         return self._host.cross_shard.script_receiver(receiver, self._client) if is_tracked else receiver
 
@@ -154,9 +170,14 @@ class Sender:
             rewrite = partial(at_this_port, self._host)
         elif spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, None, is_forwarded=True)
-        is_retryable = (spec.is_read and not spec.is_blocking) or spec.name == "select"
+        kind, blocks = kind_of(spec, command.args), _may_block(spec)
+        if blocks and self._tracking.is_on:
+            kind = RequestKind.UNSETTLED  # the primary could not tell an invalidation from its reply
+        is_read = spec.is_read or kind is RequestKind.READ
+        is_retryable = (is_read and not spec.is_blocking) or spec.name == "select"
         self._replies.add(command if is_retryable else Effect.WRITE)
-        self._submit(lane, client if rewrite is None else Rewritten(client, rewrite), spec, raw)
+        receiver = client if rewrite is None else Rewritten(client, rewrite)
+        self._submit(lane, Forwarded(receiver, kind, blocks=blocks), spec, raw)
         return True
 
     def copy_to_leader(self, command: Command) -> None:

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from azimuth.cluster.front.commands.tracking_redirect import Relay
 from azimuth.cluster.front.engine.client_errors import call_for, contained
-from azimuth.cluster.front.engine.forwarding import LeaderFront
+from azimuth.cluster.front.engine.forwarding import LeaderFront, returned_reply
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.memory_meter import MemoryMeter
 from azimuth.cluster.front.engine.native_core import ClientProfile
@@ -193,6 +193,7 @@ class Session:
             and not (self.output.is_backpressured or self.input.has_ended or self.closed)
             and self.user != ""
             and not self._state_change.failed
+            and not (self.pipeline.binding is not None and self.pipeline.binding.next_number)
             and (not self.lanes.has_settings or (self.native.adopts_lanes and self.lanes.can_detach))
         )
 
@@ -365,9 +366,9 @@ class Session:
         leader, lane = self.leader, self.lanes.dedicated if self.lanes.is_at_leader else None
         forwards = leader is not None and leader.reached and lane is not None and not lane.busy
         is_restricted = self.subscriber.is_restricted
-        self.native.set_profile(
-            ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
-        )
+        profile = ClientProfile(self._greeting, self.readonly, self.accepts_indoubt, is_restricted, forwards)
+        binding = self.pipeline.binding
+        self.native.set_profile(profile if binding is None else profile._replace(session_key=binding.key))
         if self.lanes.has_settings:
             self.native.adopt_lane(*self.lanes.detach())
 
@@ -424,6 +425,10 @@ class Session:
     @property
     def subscriptions(self) -> Subscriptions | None:
         return self.subscriber.subscriptions
+
+    @property
+    def has_ended(self) -> bool:
+        return self.closed or self.input.has_ended
 
     @property
     def only_blocks(self) -> bool:
@@ -519,9 +524,11 @@ class Session:
         mode disabled, the first of these rules applies:
 
         1. If all commands are reads that were forwarded to the leader, they are retried, up to
-           `READ_RETRIES_MAX` times. A leader whose engine has failed prevents that (`prevent_retry`).
+           `READ_RETRIES_MAX` times. A leader whose engine has failed prevents that (`on_replies_lost`).
         2. If the client has declared support for INDOUBT, the commands fail as in cluster mode.
         3. The client is disconnected. That is the only way to report an unknown outcome to it.
+
+        A bound connection is closed in either mode, and its forwarder settles the commands.
         """
         self.subscriber.on_lanes_lost()
         self.lanes.close_dedicated()
@@ -538,18 +545,33 @@ class Session:
             self._read_retries += 1
             self.input.retry_first(retryable)
             self._resume()
-        elif self._host.cluster_enabled or self.accepts_indoubt:
+        elif (self._host.cluster_enabled or self.accepts_indoubt) and self.pipeline.binding is None:
             # A subscribe command gets one error, however many channels it has.
             self._fail(lost[:1] if was_subscribing else lost, why)
         else:
-            self.prevent_retry()
+            self.on_replies_lost(has_write=Effect.WRITE in lost)
             self.pipeline.close_when_drained()
 
-    def prevent_retry(self) -> None:
-        """Keep the node that forwards this client's commands from sending its lost reads to the next leader,
-        if this node still leads. The replies were then lost with the engine, which one of the commands may
-        have crashed. The caller must close the connection."""
-        if self._host.server_state.is_leader():
+    @contained
+    def on_engine_lost(self, why: str) -> None:
+        """Handle the loss of all lanes to the local engine, after the native path has failed its commands.
+        A bound connection ends. If it has lost no reply, its forwarder learns that nothing else was run."""
+        binding, is_closing = self.pipeline.binding, self.pipeline.stall is Stall.CLOSING
+        self.lanes_lost(why)
+        if binding is not None and not (self.closed or is_closing or binding.has_lost_replies):
+            self.output.write(returned_reply(self.farewell))
+            self.disconnect()
+
+    def on_replies_lost(self, *, has_write: bool) -> None:
+        """Prepare to close the connection because replies were lost, possibly that to a write.
+
+        If this node still leads, they were lost with the engine, which one of the commands may have crashed.
+        The client's forwarder must then not send them again, unless it has a write to settle.
+        """
+        binding = self.pipeline.binding
+        if binding is not None:
+            binding.has_lost_replies = True
+        if self._host.server_state.is_leader() and not (binding is not None and has_write):
             self._send_farewell()
 
     def _resume(self) -> None:
@@ -636,6 +658,12 @@ class Session:
             self.lanes_lost(CONNECTION_CLOSING)
         else:
             self.output.close()
+
+    def abort(self) -> None:
+        """Close the connection at once. No further command starts, and no reply is sent."""
+        self.pipeline.stall, self.pipeline.pending_request = Stall.CLOSING, None
+        self.connection_lost()
+        self.output.abort()
 
     def disconnect_if_silent(self) -> None:
         """Disconnect the client, unless it has sent input that is not processed yet. Such input must be

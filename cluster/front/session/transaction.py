@@ -2,6 +2,7 @@
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in
+from azimuth.cluster.front.engine.forwarded import RequestKind, kind_of
 from azimuth.cluster.front.protocol.command_sets import (
     CHANGES_ANY,
     HAS_SIDE_EFFECTS,
@@ -56,6 +57,14 @@ class Transaction:
     @property
     def changes_settings(self) -> bool:
         return CHANGES_SETTINGS in self.specs
+
+    @property
+    def kind(self) -> RequestKind:
+        """How the transaction is settled if it is forwarded, and no key is watched."""
+        kinds = {kind_of(spec) for spec in self.specs.values()}
+        if self.asynchronous or RequestKind.UNSETTLED in kinds:
+            return RequestKind.UNSETTLED
+        return RequestKind.WRITE if RequestKind.WRITE in kinds else RequestKind.READ
 
     @property
     def commands_to_execute(self) -> list[Command]:

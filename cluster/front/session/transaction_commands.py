@@ -17,8 +17,16 @@ from azimuth.cluster.errors import ClusterDown, CrossSlot, Err, ExecAbort, NoPer
 from azimuth.cluster.front.commands.slot_scan import SlotScan
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
-from azimuth.cluster.front.engine.reply_rewriting import ABORTED, Rewrite, Rewritten, is_busy
+from azimuth.cluster.front.engine.lane_completions import Completion
+from azimuth.cluster.front.engine.reply_rewriting import (
+    ABORTED,
+    Rewrite,
+    Rewritten,
+    is_busy,
+    rewrite_elements,
+)
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
@@ -44,6 +52,7 @@ from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.transaction import ASYNCHRONOUS, QUEUED, Transaction
 from azimuth.cluster.front.session.translation import add_probes, at_this_port
 from azimuth.cluster.front.session.watch import Watch
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 
 EXEC_WITHOUT_MULTI: Final = "EXEC without MULTI"
 COMMAND_WORK_BYTES: Final = 128  # encoding one queued command takes as long as copying this many bytes
@@ -176,7 +185,10 @@ class TransactionCommands:
             if not self._lanes.switch_to(lane, command):
                 return
             self._replies.add(Effect.READ)
-            lane.submit(self._client, _UNWATCH)
+            is_local = not self._lanes.is_at_leader
+            lane.submit(
+                self._client if is_local else Forwarded(self._client, RequestKind.REPEATABLE), _UNWATCH
+            )
         else:
             self._replies.add_reply(OK)
         self.forget()
@@ -246,6 +258,8 @@ class TransactionCommands:
         if transaction.crossed:
             self.discard()
             raise CrossSlot("Keys in request don't hash to the same slot")
+        if self._pipeline.command_id is not None and transaction.kind is RequestKind.UNSETTLED:
+            raise Err("only a transaction that changes nothing but data can have a number")
         if self._maybe_hold_for_authorization(command, transaction):
             return
         self._watch.forget_unrelated_refusals(transaction.queued)
@@ -355,9 +369,19 @@ class TransactionCommands:
         commands, rewrites = self._encode(transaction, given, is_local=is_local)
         caching = self._tracking.consume_caching("exec")
         queued = Queued()
+        completion = None
+        if (command_id := self._pipeline.command_id) is not None:
+            rewrite, rewrites = partial(rewrite_elements, rewrites=rewrites), {}
+            receiver = completion = Completion(self._client, command_id, rewrite)
         receiver = AfterExec(Rewritten(receiver, rewrites, queued), deferred, deferred_replies)
         if (transaction.has_script or transaction.changes_any) and is_local:
             receiver = self._host.cross_shard.script_receiver(receiver, self._client)
+        if completion is not None:
+            assert lane.completions is not None, "a bound connection ends with its primary"
+            lane.completions.add(receiver, completion)
+        elif not is_local:
+            is_guarded = self._watch.is_active and transaction.kind is not RequestKind.UNSETTLED
+            receiver = Forwarded(receiver, RequestKind.WATCHED_EXEC if is_guarded else transaction.kind)
         block = b"".join([caching, _MULTI, *commands, _EXEC])
         lane.submit_block(receiver, block, len(commands) + 1 + bool(caching), queued)
         self.forget()  # the engine's EXEC unwatches the keys

@@ -36,6 +36,8 @@ void lane_submit(Front *front, Lane *lane, Reply reply, Slice commands, Slice di
         lane->has_script_since_role = true;
     }
     reply.sequence = client->answered + client->inflight;
+    reply.id = client->id_of_command;
+    lane->has_unsent_numbered |= reply.id.number > 0;
     reply.delays_entry = reply.writes && reply.kind != REPLY_BLOCKING;
     gather(front, lane, &reply, commands, digests);
     client->inflight++;
@@ -83,9 +85,11 @@ static void update_silence(Front *front) {
 }
 
 Lane *front_flush(Front *front, int64_t now_us) {
+    front_release_held_lanes(front);
     for (Lane *lane; (lane = lane_next(front, &front->to_flush)) != NULL;) {
         const Replies *replies = &lane->replies;
-        if (lane->state == LANE_READY && replies->answered == replies->sent && replies->queued > replies->sent)
+        if (lane->state == LANE_READY && replies->answered == replies->sent && replies->queued > replies->sent &&
+            lane_may_start_numbered(front, lane))
             flush_batch(front, lane, now_us);
         lane->must_flush = false;
         if (lane->state != LANE_WANTED && buffer_size(&lane->out) > 0 && !front->broken && !lane->has_failed)
@@ -139,6 +143,6 @@ void lane_refuse_gathered(Front *front, Lane *lane, Slice error) {
 void front_refuse_gathered(Front *front, Slice error) {
     Lane **shared = (Lane **)buffer_start(&front->shared);
     for (size_t i = 0; i < buffer_size(&front->shared) / sizeof *shared; i++)
-        if (shared[i]->is_working)
+        if (shared[i]->is_working || shared[i]->is_held)
             lane_refuse_gathered(front, shared[i], error);
 }

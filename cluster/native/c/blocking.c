@@ -53,6 +53,7 @@ static void requeue(Front *front, Reply *reply) {
     client->blocking.immediate_replies = 0;
     client->commands--;
     front->commands--;
+    reply_finish_unrecorded(front, reply);
     reply_drop(front, reply);
 }
 

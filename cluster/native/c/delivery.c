@@ -78,23 +78,27 @@ static void check_release(const Front *front, const Lane *lane, const Reply *rep
               "a reply shows only committed data");
 }
 
+Slice reply_translate(const Front *front, const Lane *lane, const Reply *reply, Buffer *out) {
+    Slice text = {lane_text(lane, reply->position) + reply->skipped_size, reply->size - reply->skipped_size};
+    if (reply->kind == REPLY_EXEC)
+        return translate_exec_reply(reply, text, out);
+    return reply->kind == REPLY_SCAN ? translate_scan_reply(front, text, out) : text;
+}
+
 /* Append to the client's output all that precedes the unchanged part of the engine's reply, and return that part. */
 static Slice begin_delivery(Front *front, const Lane *lane, Reply *reply) {
     Client *client = reply->client;
-    Slice text = {lane_text(lane, reply->position) + reply->skipped_size, reply->size - reply->skipped_size};
     const char *error = stray_error(&front->strays, reply);
     if (client->gone || client->must_close)
         return (Slice){"", 0};
     check_release(front, lane, reply);
-    client_adapt_window(client, text.size);
+    client_adapt_window(client, reply->size - reply->skipped_size);
     send_acknowledgements(front, client, &reply->owed);
     if (error != NULL) {
         append_text(&client->out, error);
         return (Slice){"", 0};
     }
-    if (reply->kind == REPLY_EXEC)
-        return translate_exec_reply(reply, text, &client->out);
-    return reply->kind == REPLY_SCAN ? translate_scan_reply(front, text, &client->out) : text;
+    return reply_translate(front, lane, reply, &client->out);
 }
 
 /* Make the lane's receive buffer the client's output, because copying the huge `text` would delay other clients. The
@@ -151,7 +155,9 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     } else if (reply->writes && lost->undone.size > 0 && begin >= lost->undone_from) {
         finish(front, reply, lost->undone);
     } else {
-        client->must_close = client->must_close || (lost->disconnects && !client->accepts_indoubt);
+        bool gets_no_error = client->is_bound ? !lost->is_refusal : lost->disconnects && !client->accepts_indoubt;
+        client->must_close = client->must_close || gets_no_error;
+        client->has_lost_write = client->has_lost_write || reply->writes;
         finish(front, reply, reply->writes ? lost->in_doubt : lost->try_again);
     }
 }
@@ -179,6 +185,7 @@ void client_lose_replies(Front *front, Client *client, const LostReplies *lost) 
 
 void reply_forget(Front *front, Reply *reply) {
     reply_executed(front, reply);
+    reply_finish_in_doubt(front, reply);
     front->pending--;
     front->scripts_pending -= reply->runs_script;
 }

@@ -43,10 +43,12 @@ HandoffReason classify_request(Front *front, const Client *client, Request *requ
 
 /* Return whether the request must wait for the client's commands in flight. Their replies must not wait for a blocking
    command, and a command on another lane could overtake them. A read also waits while its window is full. */
-static bool must_wait(const Client *client, const Request *request) {
+static bool must_wait(const Front *front, const Client *client, const Request *request) {
     CommandKind kind = request->spec->kind;
     if (client->inflight == 0)
         return false;
+    if (front->route == ROUTE_LEADER && forward_must_wait(front, client, request))
+        return true;
     if (request->blocks && !client->transaction.is_open)
         return true;
     if (!request->writes && kind == KIND_DATA && !client->transaction.is_open && !client_may_send_read(client))
@@ -95,10 +97,24 @@ static HandoffReason dispatch(Front *front, Client *client, const Request *reque
     return request->blocks ? blocking_dispatch(front, client, request) : submit_command(front, client, request);
 }
 
+/* Parse the first command in the client's input, as `command_length` does. On a bound connection, AZIMUTH.NEXT and the
+   command that it numbers are accepted together or not at all; `request->bytes` then starts at the second. */
+static long parse_command(Front *front, Client *client, Request *request) {
+    long length = command_length(request->bytes.data, request->bytes.size, front->args, ARGS_MAX, &request->count);
+    bool has_number = client->is_bound && length > 0 && request->count == 2 && slice_is(front->args[0], "azimuth.next");
+    int64_t number = has_number ? slice_number(front->args[1]) : 0;
+    client->id_of_command.number = number > 0 ? (uint64_t)number : 0;
+    if (number <= 0)
+        return length;
+    request->bytes = (Slice){request->bytes.data + length, request->bytes.size - (size_t)length};
+    return command_length(request->bytes.data, request->bytes.size, front->args, ARGS_MAX, &request->count);
+}
+
 /* Accept the first command in the client's input, or hand the client off. Returns whether it was accepted. */
 static bool take_command(Front *front, Client *client) {
     Request request = {.bytes = buffer_slice(&client->input), .args = front->args};
-    long length = command_length(request.bytes.data, request.bytes.size, front->args, ARGS_MAX, &request.count);
+    long length = parse_command(front, client, &request);
+    size_t prefix_size = (size_t)(request.bytes.data - buffer_start(&client->input));
     HandoffReason reason;
     if (length > 0)
         request.bytes.size = (size_t)length;
@@ -111,7 +127,7 @@ static bool take_command(Front *front, Client *client) {
     else if (length == INCOMPLETE)
         reason = REASON_CLOSED;
     else if ((reason = classify_request(front, client, &request)) == REASON_NONE) {
-        if (must_wait(client, &request))
+        if (must_wait(front, client, &request))
             return false;
         reason = dispatch(front, client, &request);
     } else if (reason == REASON_COMMAND && maybe_answer_from_cache(front, client, &request))
@@ -124,7 +140,9 @@ static bool take_command(Front *front, Client *client) {
     client->last_command = request.spec;
     front->commands++;
     if (client->blocking.size == 0)
-        buffer_take(&client->input, request.bytes.size);
+        buffer_take(&client->input, prefix_size + request.bytes.size);
+    else
+        client->blocking.size += prefix_size;
     return true;
 }
 

@@ -3,11 +3,13 @@
 
    Commands are sent unchanged, because the leader checks and translates them, and holds their replies until they are
    committed. A transaction is queued here and sent in one piece at EXEC. When the connection is lost, reads are sent
-   again to the next leader. A command that may have written never is. */
+   again to the next leader. Writes are numbered, so that Python can settle them
+   (cluster/front/settlement/forwarding_lane.py). */
 
 #include "forward.h"
 
 static const char MULTI[] = "*1\r\n$5\r\nMULTI\r\n", EXEC[] = "*1\r\n$4\r\nEXEC\r\n";
+static const char NEXT[] = "*2\r\n$12\r\nAZIMUTH.NEXT\r\n";
 static const char RETURNED[] = " returned\r\n";
 
 /* -- commands -------------------------------------------------------------------------------------------- */
@@ -18,19 +20,46 @@ bool may_forward(const Front *front, const Client *client) {
            client->received_us < front->upstreams.forwards_until_us;
 }
 
-/* Send `commands` to the leader, and queue the record for their reply. With `is_repeatable`, keep a copy for a retry. */
-static void submit(Front *front, Reply reply, Slice commands, bool is_repeatable) {
+/* Return whether the newest command in flight has no number. */
+static bool has_unnumbered(const Lane *lane) {
+    return lane->replies.left < lane->replies.queued && reply_at(lane, lane->replies.queued - 1)->id.number == 0;
+}
+
+/* Send AZIMUTH.NEXT, which gives the following command its number. */
+static void send_number(Front *front, Upstream *upstream, uint64_t number) {
+    char digits[20], *start = digits + sizeof digits;
+    do
+        *--start = (char)('0' + number % 10);
+    while ((number /= 10) > 0);
+    upstream_send(front, upstream, NEXT, sizeof NEXT - 1);
+    append_bulk(&upstream->lane.out, (Slice){start, (size_t)(digits + sizeof digits - start)});
+}
+
+/* Send `commands` to the leader, keep a copy, and queue the record for their reply. */
+static void submit(Front *front, Reply reply, Slice commands) {
     Client *client = reply.client;
     Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
     Lane *lane = &upstream->lane;
-    reply.command_size = is_repeatable ? commands.size : 0;
+    bool writes = reply.request == REQUEST_WRITE || reply.request == REQUEST_WATCHED_EXEC;
+    bool follows_write = lane->replies.left < upstream->last_write && !has_unnumbered(lane);
+    size_t last_at = reply.kind == REPLY_EXEC ? commands.size - strlen(EXEC) : 0;
+    upstream_send(front, upstream, commands.data, last_at);
+    if (upstream->next_number > 0 && (writes || (reply.request == REQUEST_READ && follows_write))) {
+        reply.id.number = upstream->next_number;
+        upstream->next_number += 2;
+        send_number(front, upstream, reply.id.number);
+    }
+    upstream_send(front, upstream, commands.data + last_at, commands.size - last_at);
+    reply.command_size = commands.size;
+    reply.replies = reply.skipped + 1;
+    reply.since = front->upstreams.commit_index;
     reply.sequence = client->answered + client->inflight;
-    buffer_append(&lane->gathered.commands, commands.data, reply.command_size);
+    append_slice(&lane->gathered.commands, commands);
     buffer_append(&lane->replies.queue, &reply, sizeof reply);
     lane->replies.sent = ++lane->replies.queued;
+    upstream->last_write = writes ? lane->replies.queued : upstream->last_write;
     client->inflight++;
     client->lane = lane;
-    upstream_send(front, upstream, commands.data, commands.size);
 }
 
 /* Return whether a command of the client's open transaction may write. */
@@ -47,6 +76,15 @@ static bool transaction_writes(const Front *front, const Client *client) {
     return false;
 }
 
+bool forward_must_wait(const Front *front, const Client *client, const Request *request) {
+    const Upstream *upstream = client->upstreams[UPSTREAM_COMMANDS];
+    if (upstream->next_number == 0 || !has_unnumbered(&upstream->lane))
+        return false;
+    if (!client->transaction.is_open)
+        return request->writes;
+    return request->spec->kind == KIND_EXEC && (is_watching(client) || transaction_writes(front, client));
+}
+
 static HandoffReason forward_exec(Front *front, Client *client) {
     Transaction *transaction = &client->transaction;
     Buffer *block = &front->translated.commands;
@@ -60,8 +98,9 @@ static HandoffReason forward_exec(Front *front, Client *client) {
     append_text(block, MULTI);
     append_slice(block, buffer_slice(&transaction->commands));
     append_text(block, EXEC);
-    bool is_repeatable = !reply.writes && !is_watching(client) && client->inflight == 0;
-    submit(front, reply, buffer_slice(block), is_repeatable);
+    reply.request = is_watching(client) ? REQUEST_WATCHED_EXEC : reply.writes ? REQUEST_WRITE : REQUEST_READ;
+    reply.is_repeatable = reply.request == REQUEST_READ && client->inflight == 0;
+    submit(front, reply, buffer_slice(block));
     transaction->owed = (Acknowledgements){0};
     transaction_clear(client);
     return REASON_NONE;
@@ -72,12 +111,14 @@ static HandoffReason forward_watch(Front *front, Client *client, const Request *
     if (buffer_size(watched) + request->bytes.size > TRANSACTION_BYTES_MAX)
         return REASON_SIZE;
     append_slice(watched, request->bytes);
-    submit(front, (Reply){.kind = REPLY_WATCH, .client = client, .writes = true}, request->bytes, false);
+    Reply reply = {.kind = REPLY_WATCH, .client = client, .writes = true, .request = REQUEST_WATCH};
+    submit(front, reply, request->bytes);
     return REASON_NONE;
 }
 
 static HandoffReason forward_unwatch(Front *front, Client *client, const Request *request) {
-    submit(front, (Reply){.kind = REPLY_UNWATCH, .client = client}, request->bytes, true);
+    Reply reply = {.kind = REPLY_UNWATCH, .client = client, .request = REQUEST_REPEATABLE, .is_repeatable = true};
+    submit(front, reply, request->bytes);
     transaction_clear(client);
     return REASON_NONE;
 }
@@ -86,7 +127,9 @@ static HandoffReason forward_blocking(Front *front, Client *client, const Reques
     if (client->ended)
         return REASON_CLOSED; /* nobody would receive the element */
     Reply reply = {.kind = REPLY_BLOCKING, .client = client, .writes = true};
-    submit(front, reply, request->bytes, false);
+    bool reads_new_entries = !request->writes && find_word(request->args, request->count, 1, "$") > 0;
+    reply.request = request->writes ? REQUEST_WRITE : reads_new_entries ? REQUEST_UNSETTLED : REQUEST_READ;
+    submit(front, reply, request->bytes);
     client->blocking = (Blocking){.size = request->bytes.size, .slot = NO_SLOT, .waits = true};
     return REASON_NONE;
 }
@@ -117,8 +160,9 @@ HandoffReason forward_dispatch(Front *front, Client *client, const Request *requ
         return forward_unwatch(front, client, request);
     if (request->blocks)
         return forward_blocking(front, client, request);
-    Reply reply = {.kind = REPLY_COMMAND, .client = client, .writes = request->writes};
-    submit(front, reply, request->bytes, !request->writes);
+    Reply reply = {.kind = REPLY_COMMAND, .client = client, .writes = request->writes, .is_repeatable = !request->writes};
+    reply.request = request->writes ? REQUEST_WRITE : REQUEST_READ;
+    submit(front, reply, request->bytes);
     return REASON_NONE;
 }
 
@@ -138,8 +182,8 @@ static void take_back(Front *front, Reply *reply) {
     reply_drop(front, reply);
 }
 
-/* Handle a reply that only the leader's front can send. A former leader has returned a blocking command without
-   executing it, or the client was killed. In both cases the connection is not used again. */
+/* Handle a reply that only the leader's front can send. A former leader has returned the commands in flight without
+   executing them, or the client was killed. In both cases the connection is not used again. */
 static void on_special_reply(Front *front, Upstream *upstream, Reply *reply, Slice text) {
     Lane *lane = &upstream->lane;
     bool is_returned = text.size == buffer_size(&front->upstreams.farewell) + strlen(RETURNED);
@@ -147,7 +191,9 @@ static void on_special_reply(Front *front, Upstream *upstream, Reply *reply, Sli
         upstream->client->blocking.size = 0; /* keeps the command in the input */
         take_back(front, reply);
         pop_reply(lane);
-    } else if (!is_returned) {
+    } else if (is_returned) {
+        upstream->is_returned = true;
+    } else {
         buffer_append(&upstream->for_python, text.data, text.size);
         upstream->client->must_close = true;
     }
@@ -190,10 +236,10 @@ void forward_on_replies(Front *front, Upstream *upstream) {
 
 /* Return whether the commands in flight can be run again. They cannot if the client has opened a transaction behind
    them, because they would become part of it. */
-static bool may_repeat(const Upstream *upstream) {
+bool forward_may_repeat(const Upstream *upstream) {
     const Lane *lane = &upstream->lane;
     for (uint64_t number = lane->replies.left; number < lane->replies.queued; number++)
-        if (reply_at(lane, number)->command_size == 0 || reply_at(lane, number)->is_done)
+        if (!reply_at(lane, number)->is_repeatable || reply_at(lane, number)->is_done)
             return false;
     return !upstream->client->transaction.is_open;
 }
@@ -227,10 +273,23 @@ static void repeat_commands(Front *front, Upstream *upstream) {
         take_back(front, reply_at(lane, number));
 }
 
+void forward_suspend(Upstream *upstream) {
+    Lane *lane = &upstream->lane;
+    Reply *oldest = reply_at(lane, lane->replies.left);
+    INVARIANT(lane->replies.left < lane->replies.queued, "only commands in flight are settled");
+    upstream->has_ended = true;
+    upstream->reports_end = false;
+    buffer_clear(&lane->out);
+    buffer_clear(&lane->received);
+    lane->scan = (ReplyScan){0};
+    oldest->size = oldest->skipped_size = 0;
+    oldest->skipped = oldest->replies - 1;
+}
+
 void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost) {
     Client *client = upstream->client;
     client->watch.is_lost = is_watching(client); /* the next leader does not know the watched keys */
-    if (upstream->lane.replies.left < upstream->lane.replies.queued && may_repeat(upstream))
+    if (upstream->lane.replies.left < upstream->lane.replies.queued && forward_may_repeat(upstream))
         repeat_commands(front, upstream);
     else
         lane_lose_replies(front, &upstream->lane, NULL, lost);

@@ -208,8 +208,28 @@ static void send_to_followers(Log *log, AppendEntries append, const Entry *entry
     log->sent_commit = log->committed;
 }
 
-/* Turn the effects up to offset `end` into an entry, record it and send it to the followers. */
+/* Record an entry and send it to the followers. */
+static void append_entry(Log *log, uint64_t kind, Slice payload, int64_t now_us) {
+    Entry entry = {log->last + 1, log->term, kind, payload};
+    AppendEntries append = {log->term, log->last, log->term, log->committed, 0, {0}};
+    record(log, &entry);
+    send_to_followers(log, append, &entry, now_us);
+}
+
+/* Return at least the size of the RECORD entry that must precede an entry that ends at offset `end`. */
+static size_t completions_size(const Log *log, uint64_t end) {
+    size_t size = log->ledger != NULL ? ledger_encode(log->ledger, end, NULL) : 0;
+    return size > 0 ? RECORD_BYTES_MAX + size : 0;
+}
+
+/* Turn the effects up to offset `end` into an entry, behind the completion records of their commands. */
 static void propose(Log *log, uint64_t end, int64_t now_us) {
+    Buffer completions = {0};
+    if (log->ledger != NULL)
+        ledger_take_entry(log->ledger, end, &completions);
+    if (buffer_size(&completions) > 0)
+        append_entry(log, RECORD, buffer_slice(&completions), now_us);
+    buffer_free(&completions);
     size_t size = (size_t)(end - log->proposed);
     char *payload = reallocate(NULL, EFFECTS_HEAD_BYTES + size);
     payload[0] = EFFECTS_FORMAT;
@@ -217,15 +237,12 @@ static void propose(Log *log, uint64_t end, int64_t now_us) {
     write_number(payload + 4, 4, log->crc);
     write_number(payload + 8, 8, log->proposed);
     memcpy(payload + EFFECTS_HEAD_BYTES, buffer_start(&log->effects), size);
-    Entry entry = {log->last + 1, log->term, EFFECTS, {payload, EFFECTS_HEAD_BYTES + size}};
-    AppendEntries append = {log->term, log->last, log->term, log->committed, 0, {0}};
-    record(log, &entry);
+    append_entry(log, EFFECTS, (Slice){payload, EFFECTS_HEAD_BYTES + size}, now_us);
     log->crc = crc32c(log->crc, buffer_start(&log->effects), size);
     buffer_take(&log->effects, size);
     log->proposed = end;
     log->proposed_us = now_us;
-    log->inflight[log->inflight_count++] = (Proposal){entry.index, end};
-    send_to_followers(log, append, &entry, now_us);
+    log->inflight[log->inflight_count++] = (Proposal){log->last, end};
     free(payload);
 }
 
@@ -254,7 +271,9 @@ static void batch_effects(Log *log, int64_t now_us) {
         if (waits)
             return;
         uint64_t end = fits > 0 ? log->boundaries[fits - 1] : log->proposed;
-        if (fits == 0 || end_of_records(log) + RECORD_BYTES_MAX + (end - log->proposed) > log->segment_end) {
+        size_t completions = completions_size(log, end);
+        if (fits == 0 || completions > ENTRY_BYTES_MAX ||
+            end_of_records(log) + completions + RECORD_BYTES_MAX + (end - log->proposed) > log->segment_end) {
             log->is_stuck = true;
             return;
         }
@@ -273,7 +292,7 @@ static void acknowledge(Log *log) {
 }
 
 /* Handle AppendEntries. Returns false, changing nothing, unless it continues the log in the current term with
-   effects that fit into the segment. */
+   effects and records that fit into the segment. */
 static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
     Slice fields = append->fields;
     Entry entry;
@@ -281,7 +300,8 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
     if (append->term != log->term || append->prev_index != last || append->prev_term != log->term)
         return false;
     while (next_entry(&fields, &entry)) {
-        if (entry.payload.data == NULL || entry.kind != EFFECTS || entry.term != log->term || entry.index != ++last)
+        bool is_usual = entry.kind == EFFECTS || entry.kind == RECORD;
+        if (entry.payload.data == NULL || !is_usual || entry.term != log->term || entry.index != ++last)
             return false;
         end += RECORD_BYTES_MAX + entry.payload.size;
     }

@@ -208,18 +208,6 @@ uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
     return ~crc;
 }
 
-uint64_t read_number(const char *data, int size) {
-    uint64_t value = 0;
-    while (size-- > 0)
-        value = value << 8 | (uint8_t)data[size];
-    return value;
-}
-
-void write_number(char *data, int size, uint64_t value) {
-    for (int i = 0; i < size; i++, value >>= 8)
-        data[i] = (char)value;
-}
-
 void add_record(Buffer *records, uint64_t position, const Entry *entry, bool encrypts) {
     size_t size = entry->payload.size + (encrypts ? ENCRYPTION_OVERHEAD_BYTES : 0), whole = RECORD_HEAD_BYTES + size + (-size & 7);
     char *record = buffer_reserve(records, whole);

@@ -60,6 +60,12 @@ static void stamp_replies(Front *front, Lane *lane, uint64_t offset, bool has_of
         reply->stamp = front->stamps;
         reply->stamped_us = now_us;
         reply_executed(front, reply);
+        if (has_offset)
+            reply_finish_recorded(front, lane, reply);
+        else if (reply->is_done)
+            reply_finish_in_doubt(front, reply);
+        else
+            reply_finish_unrecorded(front, reply);
     }
     lane_enqueue(&front->at_gate, lane, &lane->is_at_gate);
 }
@@ -76,6 +82,7 @@ static void on_role(Front *front, Lane *lane, Reply *role, int64_t now_us) {
         front->boundary = offset;
     if (offset > lane->offset_before)
         lane->offset_before = offset;
+    ledger_on_boundary(&front->ledger, offset);
     front->role_refused = front->role_refused || !has_offset;
     stamp_replies(front, lane, offset, has_offset, now_us);
 }
@@ -148,6 +155,8 @@ void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
             lane_fail(front, lane); /* an unexpected reply: the order is lost */
             return;
         }
+        if (lane->state != LANE_GREETING)
+            reply_wake(front, reply_at(lane, replies->answered));
         const char *text = lane_text(lane, lane->scanned);
         size_t size = (size_t)reply_length(&lane->scan, text, (size_t)(end - lane->scanned));
         bool is_complete = size != INCOMPLETE;

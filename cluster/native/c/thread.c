@@ -182,7 +182,7 @@ static void read_lane(DataThread *thread, Lane *lane) {
         fail_lane(thread, lane);
 }
 
-static void take_lane_events(DataThread *thread) {
+static int take_lane_events(DataThread *thread) {
     struct epoll_event events[EVENTS_MAX];
     Front *front = &thread->front;
     int count = epoll_wait(thread->lanes_epoll, events, EVENTS_MAX, 0);
@@ -195,6 +195,13 @@ static void take_lane_events(DataThread *thread) {
         if (lane != NULL && !lane->has_failed && events[i].events & ~(uint32_t)EPOLLOUT)
             read_lane(thread, lane);
     }
+    return count;
+}
+
+void thread_read_lanes(DataThread *thread) {
+    for (size_t rounds = buffer_size(&thread->front.lanes) / sizeof(Lane *) / EVENTS_MAX + 1; rounds > 0; rounds--)
+        if (take_lane_events(thread) < EVENTS_MAX)
+            return;
 }
 
 void thread_free_lanes(DataThread *thread) {
@@ -252,7 +259,8 @@ void thread_turn_log(DataThread *thread, int64_t now_us) {
         return;
     log->has_clients = thread->front.policy.has_clients;
     if (log->leads) {
-        log_boundary(log, thread->front.boundary);
+        log->ledger = &thread->front.ledger;
+        log_boundary(log, log->ledger->cut);
         log->has_writes_under_way = thread->front.writes_executed < thread->front.writes_submitted ||
                                     thread->front.uncommitted.tapped < thread->front.boundary;
     }
@@ -342,7 +350,7 @@ static bool needs_python(const DataThread *thread) {
     bool has_boundary = front->boundary > thread->boundary_reported && !thread->log.runs;
     bool has_lanes = front->broken || front_wants_lane(front) || buffer_size(&front->failed) > 0;
     return has_boundary || has_lanes || front->role_refused || buffer_size(&front->slow) > 0 ||
-           buffer_size(&front->grown) > 0 ||
+           buffer_size(&front->grown) > 0 || ledger_needs_python(&front->ledger) ||
            buffer_size(&front->strays.keys) > 0 || front->received_bytes + buffer_size(&thread->log.effects) >= LARGE_BYTES;
 }
 

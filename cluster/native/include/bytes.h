@@ -51,6 +51,18 @@ typedef struct {
 } ReplyScan;
 long reply_length(ReplyScan *scan, const char *data, size_t size);
 
+/* Read or write a little-endian number of `size` bytes, as in the WAL. */
+static inline uint64_t read_number(const char *data, int size) {
+    uint64_t value = 0;
+    while (size-- > 0)
+        value = value << 8 | (uint8_t)data[size];
+    return value;
+}
+static inline void write_number(char *data, int size, uint64_t value) {
+    for (int i = 0; i < size; i++, value >>= 8)
+        data[i] = (char)value;
+}
+
 int key_slot(const char *key, size_t size); /* must match cluster/shard/routing/slots.py */
 
 /* Return whether `text` equals `word` in any letter case. `word` must be in lower case. */

@@ -8,6 +8,7 @@
 #pragma once
 
 #include "commands.h"
+#include "ledger.h"
 #include "tls.h"
 
 enum {
@@ -96,6 +97,9 @@ typedef struct {
     bool may_not_transact; /* its user lacks MULTI, EXEC or UNWATCH, so Python checks these commands */
     bool forwards;      /* Python has logged in on the upstream to the leader, and awaits no reply there */
     bool has_settings;  /* CLIENT TRACKING or NO-TOUCH is on, so all commands need the lane that Python has passed */
+    bool is_bound;      /* a forwarder's connection, which may number its commands (cluster/front/settlement/) */
+    CommandId id_of_command; /* the key of such a connection, and the number of the command that is being dispatched */
+    bool has_lost_write;     /* the reply to a possible write was lost */
     Upstream *upstreams[2]; /* by `UpstreamKind`; NULL if there is none */
     /* Lanes have no order between them, so all commands in flight are on one. */
     Lane *lane;           /* valid only while `inflight` > 0 */

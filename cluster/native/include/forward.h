@@ -21,8 +21,13 @@ void upstream_pass_to_python(Front *front, Upstream *upstream, size_t size); /* 
 /* -- forward.c -- */
 /* Return whether the client's commands can be sent to the leader now. */
 bool may_forward(const Front *front, const Client *client);
+/* Return whether the request is a write that must wait for a command in flight that has no number. */
+bool forward_must_wait(const Front *front, const Client *client, const Request *request);
 HandoffReason forward_dispatch(Front *front, Client *client, const Request *request);
 void forward_on_replies(Front *front, Upstream *upstream);
+bool forward_may_repeat(const Upstream *upstream); /* whether `forward_on_lost` would put them back */
+/* Discard incomplete replies after the connection was lost, so that Python can supply whole ones. */
+void forward_suspend(Upstream *upstream);
 /* Put the commands in flight back into the client's input if all of them are safe to repeat, or else fail them. */
 void forward_on_lost(Front *front, Upstream *upstream, const LostReplies *lost);
 /* End the upstream of a blocked client that has disconnected, so that the leader pops no element for it. */

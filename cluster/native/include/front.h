@@ -11,7 +11,8 @@
    5. gate.c releases the reply once nothing that it shows can be lost, and delivery.c gives it to the client.
 
    On a follower of a plain cluster, forward.c replaces steps 3 to 5. pubsub.c delivers messages (forward.h).
-   reply_cache.c answers commands such as PING without the engine.
+   reply_cache.c answers commands such as PING without the engine. completions.c and ledger.c record the replies to
+   forwarded commands, so that they can be settled after a failover.
 
    The Python path is the specification: cluster/front/session/, cluster/front/engine/lane.py and
    cluster/shard/gate.py explain the rules. */
@@ -76,6 +77,9 @@ typedef struct {
     Buffer settings_lost;  /* clients whose lane with settings was closed */
     Buffer wanted, failed; /* lanes that need a connection; dedicated lanes that Python must close */
     Buffer to_flush, at_gate;
+    Buffer held;            /* lanes whose numbered commands wait for the ledger's next cut */
+    uint64_t released_cuts; /* the ledger's `cuts` when `held` was last emptied */
+    Ledger ledger;
     Lane *closed; /* a linked list */
     /* Totals over all lanes */
     uint64_t submitted, pending, scripts_pending; /* `Reply` records ever queued, and those still queued */
@@ -221,6 +225,19 @@ void front_refuse_gathered(Front *front, Slice error);
 void lane_on_replies(Front *front, Lane *lane, int64_t now_us); /* processes the bytes appended to `received` */
 void reply_executed(Front *front, Reply *reply); /* records that the log need not wait for this command any longer */
 
+/* -- completions.c -- */
+/* Return whether the lane's next batch may be sent now, and if so count its numbered commands as started. */
+bool lane_may_start_numbered(Front *front, Lane *lane);
+void front_release_held_lanes(Front *front); /* lets them try again if there was a cut */
+void reply_wake(Front *front, Reply *reply); /* records that a blocking command no longer waits */
+/* These three end a numbered command, and do nothing for others. It had no effect, its outcome is unknown, or it has
+   its reply and its offset. */
+void reply_finish_unrecorded(Front *front, Reply *reply);
+void reply_finish_in_doubt(Front *front, Reply *reply);
+void reply_finish_recorded(Front *front, const Lane *lane, Reply *reply);
+bool front_has_unfinished(const Front *front, const char *key); /* whether a command with that key may still run */
+void front_record_waiting(Front *front);                        /* adds a marker for each blocked command */
+
 /* -- pushes.c -- */
 /* Move the complete push messages among the `available` bytes at `lane->scanned` to `pushes`. Returns their size. */
 size_t lane_hold_pushes(Front *front, Lane *lane, size_t available);
@@ -237,6 +254,9 @@ void front_effects(Front *front, const char *data, size_t size); /* takes the ne
 void front_release(Front *front, int64_t now_us);
 
 /* -- delivery.c -- */
+/* Convert the engine's reply to the form that the client expects: append its new beginning, if any, to `out`, and
+   return the rest. */
+Slice reply_translate(const Front *front, const Lane *lane, const Reply *reply, Buffer *out);
 /* Give the lane's oldest reply to its client. Returns true if that has removed the reply from `received`. */
 bool reply_deliver(Front *front, Lane *lane, Reply *reply);
 void reply_deliver_copy(Front *front, const Lane *lane, Reply *reply); /* for any reply; leaves `received` unchanged */

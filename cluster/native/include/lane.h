@@ -44,6 +44,12 @@ typedef enum {
     REPLY_BLOCKING, /* to a blocking command on a dedicated lane */
 } ReplyKind;
 
+/* How the ledger counts a numbered command. */
+typedef enum { PROGRESS_NONE, PROGRESS_RUNNING, PROGRESS_BLOCKED } Progress;
+
+/* See `RequestKind` in cluster/front/engine/forwarded.py. */
+typedef enum { REQUEST_READ, REQUEST_WRITE, REQUEST_WATCHED_EXEC, REQUEST_WATCH, REQUEST_REPEATABLE, REQUEST_UNSETTLED } RequestKind;
+
 /* A command or transaction in flight, and then its reply. */
 typedef struct {
     ReplyKind kind;
@@ -58,6 +64,13 @@ typedef struct {
     uint32_t skipped;              /* engine replies still expected before the one for the client */
     uint32_t probes;               /* elements at the end of EXEC's reply that the client did not ask for */
     size_t command_start, command_size, digests_start, digests_size; /* locations in the batch */
+    CommandId id;                  /* of a numbered command; a forwarder sets only the number */
+    Progress progress;
+    /* Set by a forwarder: */
+    RequestKind request;
+    bool is_repeatable; /* it can be put back into the client's input */
+    uint32_t replies;   /* how many the leader sends */
+    uint64_t since;     /* a log index that was committed before the command was sent */
     /* Set when the engine answers: */
     uint64_t position;         /* in the stream of all replies on this lane */
     size_t skipped_size, size; /* `size` includes the skipped replies */
@@ -105,6 +118,9 @@ struct Lane {
     int commands_since_role;
     size_t bytes_since_role;
     bool has_script_since_role; /* or a transaction */
+    bool has_unsent_numbered;   /* `gathered` has a numbered command */
+    bool is_held;               /* in the front's queue `held` */
+    uint64_t held_until;        /* see `ledger_may_start` */
     Buffer out;                 /* flushed and not yet written */
     bool is_working;            /* the engine is executing a batch that cannot block */
     int64_t works_since_us;     /* when the batch was flushed, or its last ROLE was answered */
@@ -129,6 +145,7 @@ typedef struct {
     Slice undone;    /* if not empty: for a write that started at or after the offset `undone_from` */
     uint64_t undone_from;
     bool disconnects; /* a client that does not accept INDOUBT gets neither of the first two, and must be closed */
+    bool is_refusal;  /* the commands were not sent, so that a bound client gets the error too */
 } LostReplies;
 
 static inline Reply *reply_at(const Lane *lane, uint64_t number) {

@@ -7,6 +7,7 @@
 
 #pragma once
 
+#include "ledger.h"
 #include "messages.h"
 #include "tls.h"
 
@@ -87,6 +88,7 @@ typedef struct {
     uint64_t proposed, committed_offset;
     uint64_t boundaries[BOUNDARIES_MAX];
     int boundaries_count;
+    Ledger *ledger; /* has the records that precede each entry; NULL if there is none */
     uint32_t crc; /* of the effect stream before `proposed` */
     char major_minor[3];
     Proposal inflight[INFLIGHT_MAX_ENTRIES];

@@ -9,7 +9,7 @@ enum {
     APPEND_ENTRIES = 3, APPEND_RESPONSE = 4, OTHER_MESSAGE = 8, BROKEN = -1, /* field numbers in `Message` */
     FRAME_HEAD_BYTES = 9, PREFIX_BYTES = 5,  /* the HTTP/2 frame header; the gRPC message prefix */
     RECORD_HEAD_BYTES = 40,
-    EFFECTS = 1, KIND_ENTRY = 16,
+    EFFECTS = 1, RECORD = 7, KIND_ENTRY = 16,
 };
 
 typedef struct {
@@ -46,8 +46,6 @@ void write_frame(Head *head, uint64_t session, uint64_t sequence);
 
 extern uint32_t crc_of_byte[256]; /* table for processors without a CRC instruction; Python fills it in */
 uint32_t crc32c(uint32_t crc, const void *data, size_t size); /* extends `crc` with `data` */
-uint64_t read_number(const char *data, int size);             /* little-endian, as in the WAL */
-void write_number(char *data, int size, uint64_t value);
 /* Append a WAL record for `entry`. With `encrypts`, reserve space for the salt and tag (encrypt.h). */
 void add_record(Buffer *records, uint64_t position, const Entry *entry, bool encrypts);
 /* Finish `records` as one batch that is written at `position` with one sync: fill in the batch fields and checksums.

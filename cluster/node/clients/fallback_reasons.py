@@ -4,7 +4,7 @@ from typing import Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.fallbacks import FallbackReason
-from azimuth.cluster.front.engine.native_commands import KEYLESS
+from azimuth.cluster.front.engine.forwarded import KEYLESS_DATA
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.protocol.command_table import CommandTable, Disposition
 from azimuth.cluster.front.protocol.resp import Command
@@ -50,5 +50,5 @@ def _is_control(table: CommandTable, command: Command) -> bool:
     except Err:
         return False
     if spec.disposition in (Disposition.PLAIN, Disposition.BLOCKING):
-        return spec.is_keyless and spec.full_name not in KEYLESS
+        return spec.is_keyless and spec.full_name not in KEYLESS_DATA
     return spec.disposition is not Disposition.TRANSACTION

@@ -1,21 +1,24 @@
 """Forwarding in a plain cluster: a node that is not the leader forwards its clients' commands to the leader.
 
-Clients stay connected when the leader changes. The old leader still answers their commands in flight, and
-forwards those that it has not executed; terms only increase, so there are no loops. A client switches to the
-new leader when it has nothing in flight or has waited too long.
+Clients stay connected when the leader changes. Their commands in flight are settled at the new leader
+(front/settlement/). For a command that cannot be settled, a client waits for the old leader's answer, but not
+for long.
 """
 
 from collections.abc import Mapping
 from typing import Final
 
+from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarding import ACCEPTS_RETURNS, INTRODUCTION, Connect, LeaderFront
+from azimuth.cluster.front.engine.forwarding import Connect, LeaderFront, greeting_commands, login_commands
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
 from azimuth.cluster.front.engine.upstreams import UpstreamKind, Upstreams
-from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
+from azimuth.cluster.front.settlement.resumption import Primary
+from azimuth.cluster.front.settlement.settler import Settler
 from azimuth.cluster.node.clients.pause_detector import PauseDetector
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.routing.health import Health
@@ -24,6 +27,7 @@ from azimuth.cluster.types import NodeId
 UNREACHABLE_PAUSE_US: Final = 20_000  # pause after the leader could not be reached
 FORMER_LEADER_US: Final = 10_000_000  # for the replies of a former leader that is known to be alive
 LONG_PAUSE_US: Final = 2_000_000  # a shorter pause may be heavy work, which must not interrupt a bulk load
+UNBOUND_US: Final = 10_000_000  # how often lanes that cannot settle writes are replaced
 SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
 
 
@@ -48,6 +52,30 @@ class Passing:
         self._changed_us = 0
         self._left: list[Session] = []  # sessions that still forward to a former leader
         self._paused_until_us = 0
+        self._next_renewal_us = 0
+        self.now_us, self.call_soon = context.host.now_us, context.host.call_soon
+        self.call_later = context.host.call_later
+        self.settler = Settler(self, connect, tokens.own)
+
+    # -- for the settler (`SettlerHost`) -------------------------------------------------------------------
+
+    @property
+    def primary_wait_us(self) -> int:
+        """The time for two elections, and for a command's usual wait for a primary."""
+        settings = self._context.settings
+        return 2_000 * settings.raft.election_timeout_max_ms + settings.unavailable_wait_us
+
+    def current_primary(self) -> Primary | None:
+        raft = self._context.raft
+        leader = self._context.topology.find(raft.leader)
+        if leader is None or leader.journal_only or not self.pause_detector.may_forward:
+            return None
+        return Primary(leader.id, raft.term)
+
+    def known_commit_index(self) -> int:
+        return self._context.raft.commit_index
+
+    # -- forwarding ----------------------------------------------------------------------------------------
 
     @property
     def is_open(self) -> bool:
@@ -70,6 +98,7 @@ class Passing:
             leader = self._serving_leader
             leader = None if self._tokens.is_legacy(leader) else leader
             self.upstreams.set_leader(leader, self._native_farewell)
+            self.upstreams.set_commit_index(self.known_commit_index())
 
     def _set_native_deadline(self, until_us: int) -> None:
         if self.upstreams is not None:
@@ -111,24 +140,25 @@ class Passing:
             leader,
             connect,
             session,
-            lambda: self._greeting(session, token),
+            lambda: greeting_commands(session, token),
             self._pause_forwarding,
             self._tokens.farewell(token),
+            lambda: login_commands(session),
         )
 
-    def _greeting(self, session: Client, token: bytes) -> list[bytes]:
-        library = [session.library.get(field, b"") for field in (b"lib-name", b"lib-ver")]
-        words = [
-            INTRODUCTION,
-            token,
-            ACCEPTS_RETURNS + b"%d" % session.id,
-            session.address.encode(),
-            session.name,
-            *library,
-        ]
-        login = [encode_command([b"AUTH", *session.credentials])] if session.credentials else []
-        selects = [encode_command([b"SELECT", b"%d" % session.database])] if session.database else []
-        return [*login, encode_command(words), *selects]
+    def renew_unbound_lanes(self, now_us: int, *, can_bind: bool) -> None:
+        """Close the idle lanes that were opened before all members could settle writes, if they now can."""
+        if not can_bind or now_us < self._next_renewal_us:
+            return
+        self._next_renewal_us = now_us + UNBOUND_US
+        for session in list(self._sessions.values()):
+            lane = session.lanes.dedicated
+            is_unbound = isinstance(lane, ForwardingLane) and lane.front.reached and lane.bound is None
+            if is_unbound and session.is_ordinary and not self._has_forwarded(session):
+                session.lanes.close_dedicated()
+
+    def _has_forwarded(self, session: Session) -> bool:
+        return bool(session.replies) or (self.upstreams is not None and self.upstreams.has_forwarded(session))
 
     @property
     def awaits_tick(self) -> bool:
@@ -156,15 +186,19 @@ class Passing:
             silent = health.of(session.leader.node, shard) is Health.FAIL
             is_alive = self._context.gossip_received_us.get(session.leader.node, 0) > self._changed_us
             is_late = now_us - self._changed_us >= FORMER_LEADER_US if is_alive else waited
-            is_idle = not session.replies and not (self.upstreams and self.upstreams.has_forwarded(session))
             only_blocks = session.only_blocks or session.native.status.blocked
+            is_given_up = silent or (is_late and not only_blocks)
+            lane = session.lanes.dedicated
+            bound = lane if isinstance(lane, ForwardingLane) and lane.bound is not None else None
             if _uses_local_engine(session):
                 _leave_leader(session)
-            elif is_idle or silent or (is_late and not only_blocks):
+            elif not self._has_forwarded(session) or (is_given_up and bound is None):
                 session.lanes_lost()
             else:
                 session.leader.is_former_leader = True
                 self._left.append(session)
+                if bound is not None and (is_given_up or (leader is not None and bound.can_settle_all)):
+                    call_for(session, bound.leave)
 
 
 def _uses_local_engine(session: Session) -> bool:

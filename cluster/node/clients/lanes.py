@@ -8,6 +8,7 @@ from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
+from azimuth.cluster.front.engine.lane_completions import LaneCompletions, NumberedCommands
 from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
@@ -17,6 +18,7 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
 from azimuth.cluster.node.clients.forwarding import Passing
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
@@ -40,6 +42,7 @@ class Lanes:
         on_lost: Callable[[], None],
         slow_clients: SlowClients,
         passing: Passing | None,
+        numbered: NumberedCommands,
     ) -> None:
         """Create the pool of client connections to the engine. `on_lost` is called if the engine closes a
         shared connection, which indicates an engine failure. `passing` is None if Redis cluster mode is
@@ -51,6 +54,7 @@ class Lanes:
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
         self._role_refused: list[ClientLane] = []  # shared or dedicated lanes that must retry a refused ROLE
         self.passing = passing
+        self.numbered = numbered
         self.slow_clients = slow_clients
         self._engine_links = 0  # an upper bound on the engine connections that serve clients
         # The number of sessions when the limit was found to be reached, during this iteration of the loop
@@ -89,10 +93,21 @@ class Lanes:
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
         engine, user = self.engine_for_link(session, UpstreamKind.COMMANDS)
-        if isinstance(engine, LeaderFront):
-            session.leader = engine
-        return self._open(
-            route, session.protocol, user, on_lost, pushes_to, engine, database=session.database
+        if not isinstance(engine, LeaderFront):
+            return self._open(
+                route, session.protocol, user, on_lost, pushes_to, engine, database=session.database
+            )
+        assert self.passing is not None and pushes_to is not None
+        session.leader = engine
+        return ForwardingLane(
+            engine,
+            self.passing.settler,
+            protocol=session.protocol,
+            on_lost=on_lost,
+            pushes_to=pushes_to,
+            call_soon=self._context.host.call_soon,
+            turns=self._turns,
+            returns_blocking=True,
         )
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
@@ -158,7 +173,7 @@ class Lanes:
         """
         replica = self._context.replica
         serves = engine or replica.engine
-        assert serves is not None and route is not Route.WAIT
+        assert serves is not None and route in (Route.PRIMARY, Route.REPLICA)
         make = ClientLane if pushes_to is None else PushingLane
         lane = make(
             engine=serves,
@@ -169,13 +184,14 @@ class Lanes:
             on_lost=on_lost,
             call_soon=self._context.host.call_soon,
             user=user,
-            database=0 if route is Route.LEADER else database,  # the forwarding greeting selects it
-            learns_id=is_new and engine is not None and route is not Route.LEADER,
+            database=database,
+            learns_id=is_new and engine is not None,
             turns=self._turns,
             on_slow=self.slow_clients.note,
             slow_us=self.slow_clients.slow_us,
             now_us=self._context.host.now_us,
             frames=self._frames(route, has_pushes=pushes_to is not None),
+            completions=LaneCompletions(self.numbered) if route is Route.PRIMARY else None,
         )
         if isinstance(lane, PushingLane) and pushes_to is not None:
             lane.push_to(pushes_to)
@@ -189,7 +205,7 @@ class Lanes:
 
     def _frames(self, route: Route, *, has_pushes: bool) -> ReplyFrames | None:
         """Return the reply delimiter for a new lane, or None if all of its replies are valid RESP."""
-        if route is Route.LEADER or not (route is Route.PRIMARY or self.encloses_scripts):
+        if not (route is Route.PRIMARY or self.encloses_scripts):
             return None
         secret = self._context.settings.node_token
         return ReplyFrames(secret, encloses_scripts=self.encloses_scripts, has_pushes=has_pushes)

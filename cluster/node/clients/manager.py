@@ -60,6 +60,7 @@ from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
+from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.members import number_of
@@ -93,6 +94,7 @@ class Clients(Part):
         authority: Authority,
         search: SearchService,
         psync: PsyncServer,
+        settlement: SettlementService,
         applied: AppliedIndexes,
         process_facts: Callable[[], Mapping[str, object]],
     ) -> None:
@@ -112,6 +114,7 @@ class Clients(Part):
         self.parameters = parameters
         self.cross_shard = cross_shard
         self.psync = psync
+        self._settlement = settlement
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
         self.write_refusal = ""  # set during a migration from another server (node/migration/manager.py)
@@ -169,6 +172,7 @@ class Clients(Part):
             sentinel_view=None if self._sentinel is None else self._sentinel.view,
             count_fallback=self._count_fallback,
             search=search,
+            settlement=settlement,
             authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             is_leader=lambda: context.raft.is_leader,
@@ -216,6 +220,7 @@ class Clients(Part):
         self.pending_logins.on_closed(session)
         self.monitors.remove(session)
         self.psync.on_session_closed(session)
+        self._settlement.on_session_closed(session)
         if self.sessions.get(session.id) is session:
             del self.sessions[session.id]
             self.connection_limit.count(session.address, -1)
@@ -326,6 +331,9 @@ class Clients(Part):
         session.farewell, session.accepts_returns = self.tokens.farewell(token), client.accepts_returns
         session.name, session.library = client.name, client.library
         return True
+
+    def bind(self, session: Session, key: bytes) -> bytes:
+        return self._settlement.bind(session, key)
 
     def _disconnect_legacy_introductions(self) -> None:
         """Close the connections that have presented the legacy token, once no member needs that token."""
@@ -576,6 +584,10 @@ class Clients(Part):
             self.unblock_for_failover()
         self.update_native_path()
 
+    def on_slow_tick(self, now_us: int) -> None:
+        if self.passing is not None:
+            self.passing.renew_unbound_lanes(now_us, can_bind=self._settlement.can_bind)
+
     def on_tick(self, now_us: int) -> None:
         if self._unsubscribed:
             self._renew_subscriptions()
@@ -645,7 +657,7 @@ class Clients(Part):
             session = self.sessions[session_id]
             # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
             if session.leader is None or session.lanes.is_at_primary or session.replies.waits_on_closed_lane:
-                session.lanes_lost(why)
+                session.on_engine_lost(why)
 
     def lanes_busy(self) -> bool:
         shared = self._unblock_queue.is_busy or any(lane.busy for lane in self.lanes.of_primary())
@@ -705,13 +717,14 @@ class Clients(Part):
     def native_path(self) -> NativePath | None:
         return self.lanes.native_path
 
-    def attach_native_path(self, make: Callable[[NativePathHost], NativePath]) -> None:
-        """Create the native path with `make`, and use it from now on. The node's shard replica must exist."""
+    def attach_native_path(self, make: Callable[[NativePathHost], NativePath]) -> NativePath:
+        """Create and return the native path, and use it from now on. The node's shard replica must exist."""
         native_path = make(NativeHost(self._context, self.lanes, self.cross_shard, self.memory_budget))
         self.lanes.native_path = native_path
         self._context.script_cache.on_outdated.add(native_path.core.forget_scripts)
         if self.passing is not None:
             self.passing.upstreams = native_path.upstreams
+        return native_path
 
     def _count_fallback(self, client: Client, command: Command) -> None:
         session = self.sessions[client.id]

@@ -35,6 +35,9 @@ class NativeHost:
     def on_boundary(self, offset: Offset, *, is_awaited: bool) -> None:
         self._context.replica.on_boundary(offset, is_awaited=is_awaited)
 
+    def on_ledger_events(self) -> None:
+        self._lanes.numbered.on_progress()
+
     def on_native_path_lost(self) -> None:
         self._lanes.on_shared_lost(2)
 

@@ -113,7 +113,7 @@ class ThreadedNativePath(NativePath):
     def _disconnect(self, client: int) -> None:
         if (found := self._clients.get(client)) is not None:
             if found.session is not None:
-                found.session.prevent_retry()
+                found.session.on_replies_lost(has_write=self.core.has_lost_write(client))
             found.close()
 
     def _pass_bytes(self) -> None:

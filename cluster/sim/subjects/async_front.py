@@ -26,6 +26,7 @@ from azimuth.cluster.front.session.host import Route, SharedServerState, Transpo
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.slow_log import SlowClients
+from azimuth.cluster.front.settlement.protocol import UNBOUND
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -125,6 +126,9 @@ class AsyncFront:
 
     def start(self, session: Session, spec: CommandSpec, args: list[bytes]) -> None:
         raise Err("this subject has no PSYNC clients")
+
+    def bind(self, session: Session, key: bytes) -> bytes:
+        return UNBOUND
 
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         return False

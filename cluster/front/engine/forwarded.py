@@ -1,0 +1,74 @@
+"""A forwarded command or transaction, and what may be done with it when its connection is lost."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Final, Protocol, runtime_checkable
+
+from azimuth.cluster.front.protocol import command_sets
+from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
+
+# The data commands that have no key. All other commands without keys concern the server or the connection.
+KEYLESS_DATA: Final = frozenset({"dbsize", "keys", "publish", "randomkey", "scan", "time"})
+_CHANGES_SERVER: Final = command_sets.HAS_SIDE_EFFECTS | {"client|kill", "client|pause", "client|unpause"}
+
+
+class RequestKind(IntEnum):
+    """How a request is settled. The values are those of lane.h."""
+
+    READ = 0  # sent again, unless a later write has run; numbered only behind a write
+    WRITE = 1  # numbered; sent again if it has left no record
+    WATCHED_EXEC = 2  # numbered; answered with null if it has left no record
+    WATCH = 3  # answered with OK, because the next EXEC fails anyway
+    REPEATABLE = 4  # uses no data and has no effect, so it is sent again
+    UNSETTLED = 5  # stays in doubt
+
+    @property
+    def is_write(self) -> bool:
+        return self in (RequestKind.WRITE, RequestKind.WATCHED_EXEC)
+
+
+@dataclass(slots=True)
+class Request:
+    """A command, or a block of commands such as a transaction, that is forwarded to a primary."""
+
+    raw: bytes
+    replies: int  # one for each command in `raw`
+    kind: RequestKind
+    blocks: bool = False  # it may wait for other clients
+    number: int = 0  # 0 if it was sent without one
+    since: int | None = None  # a log index that was committed before it was sent; None until it is sent
+
+
+@runtime_checkable
+class SharedConnection(Protocol):
+    """A connection on which the native path forwards commands too. `Upstream` documents the methods."""
+
+    is_closed: bool
+
+    @property
+    def has_client_ended(self) -> bool: ...
+    @property
+    def has_unsettled(self) -> bool: ...
+    def bind(self) -> None: ...
+    def suspend(self) -> list[Request]: ...
+    def supply_replies(self, replies: bytes) -> None: ...
+
+
+def is_data_command(spec: CommandSpec) -> bool:
+    """Return whether the engine executes a command on the data, and nothing else is involved."""
+    is_executed = spec.disposition in (Disposition.PLAIN, Disposition.BLOCKING)
+    return is_executed and (not spec.is_keyless or spec.full_name in KEYLESS_DATA)
+
+
+def kind_of(spec: CommandSpec, args: Sequence[bytes] = ()) -> RequestKind:
+    """Return how a single command is settled. `args` are needed only outside a transaction."""
+    if spec.name == "watch":
+        return RequestKind.WATCH
+    if not is_data_command(spec):
+        has_effects = spec.is_write or spec.full_name in _CHANGES_SERVER
+        return RequestKind.UNSETTLED if has_effects else RequestKind.REPEATABLE
+    if spec.is_write:
+        return RequestKind.WRITE
+    reads_new_entries = spec.is_blocking and b"$" in args  # `$` would now be a later ID
+    return RequestKind.UNSETTLED if reads_new_entries else RequestKind.READ

@@ -1,0 +1,263 @@
+"""A lane that forwards one client's commands to a primary, and settles them if its connection is lost.
+
+The greeting binds the connection to the primary's term. Writes are then numbered, and the primary records
+their replies. A read that was pipelined before a committed write cannot be sent again, because it would see
+that write. So the requests in flight are always some numbered ones followed by some without a number:
+
+* a write waits while a request without a number is in flight;
+* a read behind a write is numbered too, so that a mixed pipeline waits only once.
+
+After a loss, the lane takes no new connection. It answers its requests through a `Resumption`, and then
+reports the loss to its session, which handles any request that is left. The native path shares the
+connection, and follows the same rules (cluster/native/c/forward.c).
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import chain, count
+from typing import Final, NamedTuple, Protocol
+
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.engine.forwarded import Request, RequestKind, SharedConnection
+from azimuth.cluster.front.engine.forwarding import LastGreeting, LeaderFront
+from azimuth.cluster.front.engine.lane import Blocking, PushingLane, Receiver
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.settlement.protocol import SESSION, Bound, parse_bound, with_number
+
+_PUSH: Final = ord(">")
+
+
+class Forwarded:
+    """A wrapper around the receiver of a forwarded request, which tells the lane how to settle the request. A
+    request without this wrapper stays in doubt."""
+
+    __slots__ = ("blocks", "kind", "receiver")
+
+    def __init__(self, receiver: Receiver, kind: RequestKind, *, blocks: bool = False) -> None:
+        self.receiver = receiver
+        self.kind = kind
+        self.blocks = blocks
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.receiver.deliver(data, count)
+
+
+class Loss(NamedTuple):
+    """The requests of a lost connection, and the way to answer them."""
+
+    lane: "ForwardingLane"
+    requests: list[Request]
+    answer: Callable[[list[bytes]], None]  # takes the replies to the oldest unanswered request
+    on_done: Callable[[bool], None]  # is told whether all requests were answered
+
+
+class Cancellable(Protocol):
+    def cancel(self) -> None: ...
+
+
+class LaneSettler(Protocol):
+    """The services of a `Settler` for its lanes."""
+
+    def new_key(self) -> bytes: ...
+    def known_commit_index(self) -> int: ...
+    def settle(self, loss: Loss) -> Cancellable: ...
+
+
+class _Opener(NamedTuple):
+    open_lane: Callable[[Callable[[bytes], None], Callable[[], None]], Lane]
+
+
+class ForwardingLane(PushingLane):
+    """A client's lane to the primary that `front` leads to.
+
+    * `on_lost` is called when the connection is lost and nothing more can be settled.
+    * `pushes_to` receives the push messages.
+    * With `returns_blocking`, a blocking command that must run again is answered with `front.returned_reply`,
+      so that the session dispatches it again.
+    * `resends` is how often the requests have been sent again before they came to this lane.
+    """
+
+    def __init__(
+        self,
+        front: LeaderFront,
+        settler: LaneSettler,
+        *,
+        protocol: int,
+        on_lost: Callable[[], None],
+        pushes_to: Blocking,
+        call_soon: Callable[[Callable[[], None]], None],
+        turns: Turns | None = None,
+        returns_blocking: bool = False,
+        key: bytes | None = None,
+        resends: int = 0,
+    ) -> None:
+        self.front = front
+        self.protocol = protocol
+        self.key = key or settler.new_key()
+        self.bound: Bound | None = None  # set by the greeting, unless the primary does not record replies
+        self.returns_blocking = returns_blocking
+        self.resends = resends
+        self._settler = settler
+        self._report_loss = on_lost
+        self._numbers = count(1, 2)  # the native path uses the even ones
+        self._unsent: deque[Request] = deque()
+        self._in_flight: deque[Request] = deque()
+        self._writes_in_flight = 0
+        self._partial: list[bytes] = []  # the first replies to the oldest request
+        self._resumption: Cancellable | None = None
+        self._is_lost = False
+        binding = LastGreeting(encode_command([SESSION, self.key]), self._on_bound)
+        super().__init__(
+            engine=_Opener(partial(front.open_lane, last=binding)),
+            protocol=2,
+            gate=None,
+            on_boundary=lambda offset: None,
+            on_lost=self._on_connection_lost,
+            call_soon=call_soon,
+            turns=turns,
+        )
+        self._shared = self._lane if isinstance(self._lane, SharedConnection) else None
+        self.push_to(pushes_to)
+        if protocol == 3:
+            self.submit_and_discard(encode_command([b"HELLO", b"3"]))
+
+    def _on_bound(self, line: bytes) -> None:
+        self.bound = parse_bound(line)
+        if self.bound is not None and self._shared is not None:
+            self._shared.bind()
+
+    # -- sending -------------------------------------------------------------------------------------------
+
+    def _submit(self, receiver: Receiver, raw: bytes, replies: int = 1) -> None:
+        if isinstance(receiver, Forwarded):
+            self._unsent.append(Request(raw, replies, receiver.kind, receiver.blocks))
+        else:
+            self._unsent.append(Request(raw, replies, RequestKind.UNSETTLED))
+        super()._submit(receiver, raw, replies)
+
+    def submit_and_discard(self, raw: bytes) -> None:
+        """Queue a command that changes only the connection's state, and discard its reply."""
+        self._unsent.append(Request(raw, 1, RequestKind.REPEATABLE))
+        super().submit_and_discard(raw)
+
+    def _write(self, out: list[bytes]) -> None:
+        """Send the queued requests, as far as they need not wait."""
+        encoded = []
+        while self._unsent and not self._is_lost and not self._must_wait(self._unsent[0]):
+            request = self._unsent.popleft()
+            is_behind_write = self._writes_in_flight > 0 and self._in_flight[-1].number > 0
+            is_numbered = request.kind.is_write or (request.kind is RequestKind.READ and is_behind_write)
+            request.number = next(self._numbers) if is_numbered and self.bound is not None else 0
+            request.since = self._settler.known_commit_index()
+            self._in_flight.append(request)
+            self._writes_in_flight += request.kind.is_write
+            encoded.append(with_number(request))
+        super()._write(encoded)
+
+    def _must_wait(self, request: Request) -> bool:
+        has_unnumbered = bool(self._in_flight) and not self._in_flight[-1].number
+        return request.kind.is_write and has_unnumbered and self.bound is not None
+
+    # -- receiving -----------------------------------------------------------------------------------------
+
+    def on_data(self, data: bytes) -> None:
+        if not (self._is_lost and data):
+            super().on_data(data)
+
+    def _take_reply(self, reply: bytes) -> None:
+        if self._is_lost:
+            return
+        if self.bound is not None and reply == self.front.returned_reply:
+            for request in self._in_flight:
+                request.since = None
+            self._on_connection_lost()
+        elif reply[0] == _PUSH or self._awaits_login or not self._in_flight:
+            super()._take_reply(reply)
+        else:
+            self._partial.append(reply)
+            if len(self._partial) == self._in_flight[0].replies:
+                replies, self._partial = self._partial, []
+                self._complete_oldest(replies)
+
+    def _complete_oldest(self, replies: list[bytes]) -> None:
+        if self._in_flight:
+            self._writes_in_flight -= self._in_flight.popleft().kind.is_write
+        else:
+            self._unsent.popleft()
+        for reply in replies:
+            super()._take_reply(reply)
+        if self._unsent:
+            self._wake()
+
+    # -- the loss of the connection ------------------------------------------------------------------------
+
+    @property
+    def is_settling(self) -> bool:
+        return self._resumption is not None
+
+    @property
+    def can_settle_all(self) -> bool:
+        """Whether `leave` is expected to leave nothing in doubt."""
+        is_unsettled = any(request.kind is RequestKind.UNSETTLED for request in self._in_flight)
+        if self._shared is not None:
+            is_unsettled = is_unsettled or self._shared.has_unsettled
+        return self.bound is not None and not is_unsettled
+
+    @property
+    def has_client_ended(self) -> bool:
+        """Whether the client has closed its connection, and so may have sent its requests elsewhere."""
+        return self.front.guest.has_ended or (self._shared is not None and self._shared.has_client_ended)
+
+    def leave(self) -> None:
+        """Give up the connection, because its node hangs or no longer leads, and settle the requests."""
+        if not self._is_lost:
+            self._on_connection_lost()
+
+    def close(self) -> None:
+        resumption, self._resumption = self._resumption, None
+        if resumption is not None:
+            resumption.cancel()
+        self._unsent.clear()
+        self._in_flight.clear()
+        super().close()
+
+    def _on_connection_lost(self) -> None:
+        shared = self._shared
+        if self.closed or self.bound is None or self._roles_pending:
+            self._is_lost = True
+            self._report_loss()
+        elif self._is_lost:
+            if shared is not None and shared.is_closed and not self.busy:  # C has dropped its requests
+                self._report_loss()
+        else:
+            self._is_lost = self.front.is_former_leader = True
+            if shared is not None and (requests := shared.suspend()):
+                self._settle(requests, lambda replies: shared.supply_replies(b"".join(replies)))
+            else:
+                self._lane.close()
+                self._settle_own()
+
+    def _settle_own(self) -> None:
+        """Settle the requests that the session has submitted. It can retry single reads itself."""
+        requests = [*chain(self._in_flight, self._unsent)]
+        are_reads = all(one.kind is RequestKind.READ and not one.blocks for one in requests)
+        if not requests or (are_reads and len(requests) == len(self._pending) and not self.resends):
+            self._report_loss()
+        else:
+            self._settle(requests, self._answer)
+
+    def _answer(self, replies: list[bytes]) -> None:
+        self._complete_oldest(replies)
+        self._deliver_ungated()
+
+    def _settle(self, requests: list[Request], answer: Callable[[list[bytes]], None]) -> None:
+        self._resumption = self._settler.settle(Loss(self, requests, answer, self._on_settled))
+
+    def _on_settled(self, is_complete: bool) -> None:
+        self._resumption = None
+        if is_complete:
+            self._settle_own()  # a client with a WATCH keeps using its lane
+        else:
+            self._report_loss()

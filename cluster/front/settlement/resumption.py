@@ -1,0 +1,217 @@
+"""Settles the requests of one lost connection, on a temporary connection to the current primary.
+
+1. The primary reports each numbered request's reply, or that it is absent or in doubt.
+2. The oldest requests get their recorded replies, up to the first that has none.
+3. The others are sent again, but only if none of them may have had an effect. Otherwise they stay in doubt.
+
+The temporary connection is a `ForwardingLane` too, so its own loss is settled in the same way.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from azimuth.cluster.front.engine.forwarded import Request, RequestKind
+from azimuth.cluster.front.engine.forwarding import Guest
+from azimuth.cluster.front.engine.lane import Queued, ReplyTo
+from azimuth.cluster.front.protocol.resp import OK
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded, ForwardingLane, Loss
+from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query, parse_outcomes
+from azimuth.cluster.types import NodeId
+
+RESENDS_MAX: Final = 2  # a request may be what ends each primary's engine
+
+
+class Primary(NamedTuple):
+    """The node that a forwarder believes to be the primary."""
+
+    node: NodeId
+    term: int
+
+
+class ResumptionHost(Protocol):
+    """The services of a `Settler` for its resumptions."""
+
+    def may_resend(self) -> bool: ...
+    def open_lane(self, node: NodeId, resumption: "Resumption") -> ForwardingLane: ...
+    def on_answered(self, resumption: "Resumption") -> None: ...
+    def on_failed(self, resumption: "Resumption") -> None: ...
+    def on_ended(self, resumption: "Resumption") -> None: ...
+
+
+class _Resent(Queued):
+    """The receiver of all replies to one request that was sent again."""
+
+    __slots__ = ("_expected", "_on_replies", "_replies", "receiver")
+
+    def __init__(self, guest: Guest, expected: int, on_replies: Callable[[list[bytes]], None]) -> None:
+        super().__init__()
+        self.receiver = guest  # whose memory large replies count as
+        self._expected = expected
+        self._on_replies = on_replies
+        self._replies: list[bytes] = []
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self._replies.append(data)
+        if len(self._replies) == self._expected:
+            self._on_replies(self._replies)
+
+
+class Resumption:
+    """The settlement of one `Loss`. It is also the guest of its temporary connection."""
+
+    only_blocks = False
+
+    def __init__(self, loss: Loss, host: ResumptionHost, now_us: int) -> None:
+        self.loss = loss
+        self.began_us = now_us
+        self.primary: Primary | None = None  # the one that the temporary connection leads to
+        self.lane: ForwardingLane | None = None
+        self.is_resending = False
+        self.has_finished = False
+        self._guest = loss.lane.front.guest
+        self._host = host
+        self._answered = 0  # how many of the requests
+        self._is_queried = False  # `_outcomes` is known
+        self._outcomes: dict[int, Outcome] = {}  # by number
+
+    @property
+    def _unanswered(self) -> list[Request]:
+        return self.loss.requests[self._answered :]
+
+    def begin(self) -> bool:
+        """Settle what needs no primary. Returns whether `connect` is needed."""
+        if not any(one.number and one.since is not None for one in self.loss.requests):
+            self._is_queried = True
+            self._answer_without_primary()
+        return not self.has_finished
+
+    def connect(self, primary: Primary) -> None:
+        self.primary = primary
+        self.lane = self._host.open_lane(primary.node, self)
+
+    def cancel(self) -> None:
+        """End without any further callback."""
+        self.has_finished = True
+        self._disconnect()
+        self._host.on_ended(self)
+
+    def finish(self) -> None:
+        """End, and leave the unanswered requests in doubt."""
+        if not self.has_finished:
+            self.cancel()
+            self.loss.on_done(not self._unanswered)
+
+    def on_lane_lost(self) -> None:
+        """Try again on another connection, unless requests were sent on this one."""
+        if self.is_resending:
+            self.finish()
+        elif not self.has_finished:
+            self._disconnect()
+            self._host.on_failed(self)
+
+    def _disconnect(self) -> None:
+        lane, self.lane, self.primary = self.lane, None, None
+        if lane is not None:
+            lane.close()
+
+    # -- as the guest of the temporary connection ----------------------------------------------------------
+
+    @property
+    def has_ended(self) -> bool:
+        return self.loss.lane.has_client_ended
+
+    def retry(self) -> None:
+        """Continue, because the primary has accepted the connection."""
+        if self.lane is None:
+            return
+        if self._is_queried:
+            self._resend()
+            return
+        lost = self.loss.lane
+        assert lost.bound is not None, "requests are numbered only on a bound connection"
+        sent = [(one.since, one.number) for one in self.loss.requests if one.number and one.since is not None]
+        since = max(lost.bound.commit_index, min(sent)[0])
+        query = Query(lost.key, lost.bound.term, since, [number for _, number in sent])
+        receiver = ReplyTo(lambda reply: self._on_outcomes(query, reply))
+        self.lane.submit(Forwarded(receiver, RequestKind.UNSETTLED), query.encode())
+
+    def kill(self) -> None:
+        self.cancel()
+        self._guest.kill()
+
+    def deliver(self, data: bytes, count: int) -> None:
+        """Drop a push message. The client's tracking ends with the lost connection anyway."""
+
+    # -- deciding ------------------------------------------------------------------------------------------
+
+    def _on_outcomes(self, query: Query, reply: bytes) -> None:
+        outcomes = parse_outcomes(reply)
+        if outcomes is None:
+            self.on_lane_lost()
+            return
+        self._is_queried, self._outcomes = True, dict(zip(query.numbers, outcomes, strict=True))
+        self._answer_without_primary()
+        if not self.has_finished:
+            self._resend()
+
+    def _answer_without_primary(self) -> None:
+        """Give the recorded replies. Finish if nothing may or must be sent again."""
+        for request in self._unanswered:
+            outcome = self._outcomes.get(request.number)
+            if not isinstance(outcome, bytes) or self.has_finished:
+                break
+            self._answer_with(request, outcome)
+        rest, lost = self._unanswered, self.loss.lane
+        if self.has_finished or any(map(self._may_have_effects, rest)):
+            self.finish()
+        elif len(rest) == 1 and rest[0].blocks and lost.returns_blocking:
+            self._answer_with(rest[0], lost.front.returned_reply)
+        else:
+            for request in rest:
+                if (reply := self._reply_without_running(request)) is None or self.has_finished:
+                    break
+                self._answer_with(request, reply)
+
+    def _may_have_effects(self, request: Request) -> bool:
+        if request.since is None:
+            return False
+        if request.kind.is_write:
+            return self._outcomes.get(request.number) is not NoReply.ABSENT
+        return request.kind is RequestKind.UNSETTLED
+
+    def _reply_without_running(self, request: Request) -> bytes | None:
+        """Return the reply to a request that needed the lost WATCH. Returns None for any other request."""
+        if request.kind is RequestKind.WATCHED_EXEC:
+            return b"_\r\n" if self.loss.lane.protocol == 3 else b"*-1\r\n"
+        return OK if request.kind is RequestKind.WATCH else None
+
+    def _resend(self) -> None:
+        lane = self.lane
+        assert lane is not None, "the primary has answered on it"
+        if self.has_ended or self.loss.lane.resends >= RESENDS_MAX:
+            self.finish()
+            return
+        if not self._host.may_resend():
+            self.on_lane_lost()
+            return
+        self.is_resending = True
+        self._host.on_answered(self)
+        for request in self._unanswered:
+            if (reply := self._reply_without_running(request)) is not None:
+                lane.submit_local(ReplyTo(partial(self._answer_with, request)), reply)
+            else:
+                resent = _Resent(self._guest, request.replies, self._answer)
+                receiver = Forwarded(resent, request.kind, blocks=request.blocks)
+                lane.submit_block(receiver, request.raw, request.replies - 1, resent)
+
+    def _answer_with(self, request: Request, last_reply: bytes) -> None:
+        """Answer a request of whose replies only the last reaches the client."""
+        self._answer([*[OK] * (request.replies - 1), last_reply])
+
+    def _answer(self, replies: list[bytes]) -> None:
+        if not self.has_finished:
+            self._answered += 1
+            self.loss.answer(replies)
+            if self._answered == len(self.loss.requests):
+                self.finish()

@@ -1,0 +1,150 @@
+"""Runs the resumptions of one forwarder for one shard: waits for a primary, and limits their connections."""
+
+import hashlib
+from collections.abc import Callable
+from itertools import count
+from typing import Final, Protocol
+
+from azimuth.cluster.front.engine.forwarding import Connect, LeaderFront
+from azimuth.cluster.front.engine.node_tokens import farewell_for
+from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane, Loss
+from azimuth.cluster.front.settlement.resumption import Primary, Resumption
+from azimuth.cluster.shard.ledger import SESSION_KEY_BYTES
+from azimuth.cluster.types import NodeId
+
+CONNECTING_MAX: Final = 32
+POLL_US: Final = 10_000
+SETTLE_US_MAX: Final = 30_000_000  # until a primary has answered, however many clients are ahead
+
+
+class SettlerHost(Protocol):
+    """The forwarder's knowledge of a shard."""
+
+    @property
+    def primary_wait_us(self) -> int:
+        """How long a lost request waits for a primary that can be reached."""
+        ...
+
+    def now_us(self) -> int: ...
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
+
+    def current_primary(self) -> Primary | None:
+        """Return the shard's leader, which may be the forwarder's own node. Returns None if there is none, or
+        nothing may be sent now."""
+        ...
+
+    def known_commit_index(self) -> int:
+        """Return a log index that the shard has committed. It may be old."""
+        ...
+
+
+class Settler:
+    def __init__(self, host: SettlerHost, connect: Connect, secret: bytes) -> None:
+        """Start without resumptions. `connect` opens a connection to a node's client port. `secret` must be
+        random for each process and shard, because the keys of connections are derived from it."""
+        self.known_commit_index = host.known_commit_index
+        self._host = host
+        self._connect = connect
+        self._secret = secret
+        self._keys = count()
+        self._waiting: dict[Resumption, None] = {}  # oldest first
+        self._connecting: dict[Resumption, None] = {}  # until the primary has answered
+        self._resending: dict[Resumption, None] = {}
+        self._is_polling = False
+
+    def new_key(self) -> bytes:
+        """Return a key for a connection, which nobody else can guess."""
+        return hashlib.sha256(b"connection %d of %b" % (next(self._keys), self._secret)).digest()[
+            :SESSION_KEY_BYTES
+        ]
+
+    def settle(self, loss: Loss) -> Resumption:
+        """Begin to settle the requests of a lost connection. No callback runs before this method returns."""
+        resumption = Resumption(loss, self, self._host.now_us())
+        self._host.call_soon(lambda: self._begin(resumption))
+        return resumption
+
+    def _begin(self, resumption: Resumption) -> None:
+        if not resumption.has_finished and resumption.begin():
+            self._waiting[resumption] = None
+            self._connect_waiting()
+            self._poll_later()
+
+    def _connect_waiting(self) -> None:
+        while self._waiting and len(self._connecting) < CONNECTING_MAX:
+            if (primary := self._host.current_primary()) is None:
+                return
+            resumption = next(iter(self._waiting))
+            del self._waiting[resumption]
+            self._connecting[resumption] = None
+            resumption.connect(primary)
+
+    def _poll_later(self) -> None:
+        if not self._is_polling and (self._waiting or self._connecting or self._resending):
+            self._is_polling = True
+            self._host.call_later(POLL_US, self._poll)
+
+    def _poll(self) -> None:
+        """Leave the nodes that no longer lead, and end the resumptions that have waited too long."""
+        self._is_polling = False
+        primary = self._host.current_primary()
+        for resumption in list(self._connecting):
+            if resumption.primary != primary or self._has_waited(resumption, SETTLE_US_MAX):
+                resumption.on_lane_lost()
+        for resumption in list(self._resending):
+            if primary is not None and resumption.primary == primary:
+                resumption.began_us = self._host.now_us()
+            elif resumption.lane is not None and (primary is not None or self._is_overdue(resumption)):
+                resumption.lane.leave()
+        wait_us = self._host.primary_wait_us if primary is None else SETTLE_US_MAX
+        for resumption in [one for one in self._waiting if self._has_waited(one, wait_us)]:
+            resumption.finish()
+        self._connect_waiting()
+        self._poll_later()
+
+    def _has_waited(self, resumption: Resumption, wait_us: int) -> bool:
+        return self._host.now_us() >= resumption.began_us + wait_us
+
+    def _is_overdue(self, resumption: Resumption) -> bool:
+        return self._has_waited(resumption, self._host.primary_wait_us)
+
+    # -- for the resumptions -------------------------------------------------------------------------------
+
+    def may_resend(self) -> bool:
+        return self._host.current_primary() is not None
+
+    def open_lane(self, node: NodeId, resumption: Resumption) -> ForwardingLane:
+        """Open a resumption's temporary connection. It needs the client's login, but not its identity."""
+        lost, key = resumption.loss.lane, self.new_key()
+        login = lost.front.login
+        front = LeaderFront(node, self._connect, resumption, login, lambda: None, farewell_for(key), login)
+        return ForwardingLane(
+            front,
+            self,
+            protocol=lost.protocol,
+            on_lost=resumption.on_lane_lost,
+            pushes_to=resumption,
+            call_soon=self._host.call_soon,
+            key=key,
+            resends=lost.resends + 1,
+        )
+
+    def on_answered(self, resumption: Resumption) -> None:
+        del self._connecting[resumption]
+        self._resending[resumption] = None
+        self._host.call_soon(self._connect_waiting)
+
+    def on_failed(self, resumption: Resumption) -> None:
+        """Let a resumption whose connection has failed try again at the next poll."""
+        del self._connecting[resumption]
+        if self._is_overdue(resumption):
+            resumption.finish()
+        else:
+            self._waiting[resumption] = None
+
+    def on_ended(self, resumption: Resumption) -> None:
+        for group in (self._waiting, self._connecting, self._resending):
+            group.pop(resumption, None)
+        if self._waiting:
+            self._host.call_soon(self._connect_waiting)

@@ -1,0 +1,125 @@
+/* Decides where log entries may end, and keeps the completion records until then. */
+
+#include "ledger.h"
+
+enum { ENCODED_HEAD_BYTES = SESSION_KEY_BYTES + 8 + 4 };
+
+/* The header of a record in `Ledger.records`. The reply follows. */
+typedef struct {
+    CommandId id;
+    uint64_t begin, end; /* the command's effects lie between these offsets */
+    int32_t size;        /* of the reply, or a marker */
+} Record;
+
+/* -- cuts ------------------------------------------------------------------------------------------------ */
+
+static void cut_at(Ledger *ledger, uint64_t offset) {
+    if (offset > ledger->cut) {
+        ledger->cut = offset;
+        ledger->cuts++;
+    }
+}
+
+void ledger_on_boundary(Ledger *ledger, uint64_t offset) {
+    if (offset > ledger->boundary)
+        ledger->boundary = offset;
+    if (ledger->running == 0 && ledger->blocked == 0)
+        cut_at(ledger, ledger->boundary);
+}
+
+bool ledger_may_start(const Ledger *ledger, uint64_t *held_until) {
+    bool may_start = ledger->boundary == ledger->cut || (*held_until > 0 && ledger->cuts >= *held_until);
+    *held_until = may_start ? 0 : ledger->cuts + 1;
+    return may_start;
+}
+
+void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked) {
+    ledger->running += running;
+    ledger->blocked += blocked;
+    ledger->probed = 0;
+}
+
+void ledger_wake(Ledger *ledger) {
+    INVARIANT(ledger->blocked > 0, "only a blocked command is woken");
+    ledger->blocked--;
+    ledger_start(ledger, 1, 0);
+}
+
+void ledger_finish(Ledger *ledger, uint64_t end) {
+    INVARIANT(ledger->running > 0, "only a running command finishes");
+    ledger->running--;
+    ledger_on_boundary(ledger, end);
+}
+
+bool ledger_needs_probe(const Ledger *ledger) {
+    return ledger->boundary > ledger->cut && ledger->running == 0 && !ledger->is_probing;
+}
+
+void ledger_end_probe(Ledger *ledger, bool is_answered) {
+    if (is_answered)
+        cut_at(ledger, ledger->probed);
+    ledger->is_probing = false;
+    ledger->probed = 0;
+}
+
+bool ledger_needs_python(const Ledger *ledger) {
+    return ledger_needs_probe(ledger) || (ledger->notice_at > 0 && ledger->cuts >= ledger->notice_at);
+}
+
+/* -- records --------------------------------------------------------------------------------------------- */
+
+void ledger_add_marker(Ledger *ledger, const CommandId *id, int32_t marker) {
+    Record record = {*id, ledger->cut, ledger->cut, marker};
+    buffer_append(&ledger->records, &record, sizeof record);
+}
+
+void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end) {
+    size_t size = head.size + rest.size;
+    if (size > RECORDED_REPLY_BYTES_MAX || buffer_size(&ledger->records) + size > UNLOGGED_BYTES_MAX) {
+        ledger_add_marker(ledger, id, RECORD_IN_DOUBT);
+        return;
+    }
+    Record record = {*id, ledger->cut, end, (int32_t)size};
+    buffer_append(&ledger->records, &record, sizeof record);
+    append_slice(&ledger->records, head);
+    append_slice(&ledger->records, rest);
+}
+
+static void encode_record(const Record *record, const char *reply, Buffer *out) {
+    char head[ENCODED_HEAD_BYTES];
+    memcpy(head, record->id.key, SESSION_KEY_BYTES);
+    write_number(head + SESSION_KEY_BYTES, 8, record->id.number);
+    write_number(head + SESSION_KEY_BYTES + 8, 4, (uint32_t)record->size);
+    buffer_append(out, head, sizeof head);
+    buffer_append(out, reply, record->size > 0 ? (size_t)record->size : 0);
+}
+
+size_t ledger_encode(const Ledger *ledger, uint64_t end, Buffer *out) {
+    size_t at = 0;
+    for (Record record; at < buffer_size(&ledger->records);) {
+        const char *start = buffer_start(&ledger->records) + at;
+        memcpy(&record, start, sizeof record);
+        if (record.begin >= end && record.end > end)
+            break;
+        at += sizeof record + (record.size > 0 ? (size_t)record.size : 0);
+        if (record.end > end) /* the entry may or may not have the command's effects */
+            record.size = RECORD_IN_DOUBT;
+        if (out != NULL)
+            encode_record(&record, start + sizeof record, out);
+    }
+    return at;
+}
+
+void ledger_take_entry(Ledger *ledger, uint64_t end, Buffer *out) {
+    /* An envelope in MessagePack (cluster/shard/envelope.py): an array of the tag, and of bytes with a 32-bit
+     * size */
+    static const char HEAD[] = "\x92\xab"
+                               "completions\xc6....";
+    if (ledger_encode(ledger, end, NULL) == 0)
+        return;
+    append_text(out, HEAD);
+    size_t body_at = buffer_size(out);
+    buffer_take(&ledger->records, ledger_encode(ledger, end, out));
+    for (size_t size = buffer_size(out) - body_at, place = 1; place <= 4; place++, size >>= 8)
+        buffer_start(out)[body_at - place] = (char)size;
+}

@@ -1,0 +1,54 @@
+/* The ledger of a primary's numbered commands. The C counterpart of cluster/shard/ledger.py, which explains
+   the rules and the format of the records. Python's lanes use this ledger too, if the node has a native path.
+ */
+
+#pragma once
+
+#include "bytes.h"
+
+enum {
+    SESSION_KEY_BYTES = 16,
+    RECORDED_REPLY_BYTES_MAX = 512 << 10,
+    UNLOGGED_BYTES_MAX = 8 << 20,
+};
+
+/* What a record says instead of a reply. */
+enum { RECORD_IN_DOUBT = -1, RECORD_WAITING = -2 };
+
+/* The name of a numbered command. */
+typedef struct {
+    char key[SESSION_KEY_BYTES]; /* of its connection */
+    uint64_t number;             /* 0 for a command without a number */
+} CommandId;
+
+typedef struct {
+    uint64_t boundary; /* the newest offset at which a command ends */
+    uint64_t cut;      /* the newest offset at which an entry may end */
+    uint64_t cuts;     /* how often `cut` has advanced */
+    uint32_t running, blocked;
+    bool is_probing;
+    uint64_t probed;    /* the boundary that the current probe confirms; 0 if the probe has become invalid */
+    uint64_t notice_at; /* Python is woken when `cuts` reaches this; 0 if it does not wait */
+    Buffer records;     /* those that are not in the log yet */
+} Ledger;
+
+void ledger_on_boundary(Ledger *ledger, uint64_t offset);
+/* Return whether a lane may send numbered commands now. `held_until` is the lane's own state, and starts as
+ * 0. */
+bool ledger_may_start(const Ledger *ledger, uint64_t *held_until);
+void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked);
+void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
+/* Record a reply, which consists of `head` and `rest`. The command has ended at or before the offset `end`.
+ */
+void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end);
+void ledger_add_marker(Ledger *ledger, const CommandId *id, int32_t marker);
+void ledger_finish(Ledger *ledger, uint64_t end); /* ends a running command; `end` is 0 if it is unknown */
+bool ledger_needs_probe(const Ledger *ledger);
+void ledger_end_probe(Ledger *ledger, bool is_answered);
+bool ledger_needs_python(const Ledger *ledger);
+/* Append the encoded records for an entry that ends at the offset `end` to `out`, unless that is NULL.
+   Returns the size that they have in `records`, which is not less than that of their encoding. */
+size_t ledger_encode(const Ledger *ledger, uint64_t end, Buffer *out);
+/* Remove those records, and append the payload of their RECORD entry to `out`. Does nothing if there are
+ * none. */
+void ledger_take_entry(Ledger *ledger, uint64_t end, Buffer *out);

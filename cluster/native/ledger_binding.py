@@ -1,0 +1,113 @@
+"""The part of the binding for the ledger (include/ledger.h). It implements `Ledger` of
+cluster/shard/ledger.py, which documents the methods."""
+
+from azimuth.cluster.native._native import ffi, lib
+from azimuth.cluster.native.calls import Guarded, Pointer, as_slice, free, locked, size_of, take
+from azimuth.cluster.shard.ledger import CommandId, Marker
+from azimuth.cluster.types import Offset
+
+_LAST_OFFSET = Offset((1 << 64) - 1)
+
+
+class LedgerBinding(Guarded):
+    def __init__(self, front: Guarded) -> None:
+        """Share the C state and the lock of `front`."""
+        self._caller, self._thread, self._front = front._caller, front._thread, front._front
+        self._ledger = ffi.addressof(self._front, "ledger")
+
+    def release(self) -> None:
+        free(self._ledger.records)
+
+    @property
+    def cut(self) -> Offset:
+        return Offset(self._ledger.cut)
+
+    @property
+    def unlogged_bytes(self) -> int:
+        return size_of(self._ledger.records)
+
+    @locked
+    def reset(self, offset: Offset) -> None:
+        self._ledger.cut = self._ledger.boundary = offset
+        self._ledger.probed = 0
+        self.release()
+
+    @locked
+    def on_boundary(self, offset: Offset) -> Offset:
+        lib.ledger_on_boundary(self._ledger, offset)
+        return self.cut
+
+    @locked
+    def maybe_start(self, running: int, blocked: int, held_until: int) -> int:
+        until = ffi.new("uint64_t *", held_until)
+        if lib.ledger_may_start(self._ledger, until):
+            lib.ledger_start(self._ledger, running, blocked)
+        else:
+            self._ledger.notice_at = until[0]
+        return int(until[0])
+
+    @locked
+    def wake(self) -> None:
+        lib.ledger_wake(self._ledger)
+
+    @locked
+    def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset) -> None:
+        if isinstance(outcome, Marker):
+            lib.ledger_add_marker(self._ledger, _as_id(command), outcome)
+        elif outcome is not None:
+            lib.ledger_add_reply(self._ledger, _as_id(command), as_slice(b""), as_slice(outcome), end)
+        lib.ledger_finish(self._ledger, end)
+        lib.thread_wake(self._thread)
+
+    @locked
+    def add_marker(self, command: CommandId, marker: Marker) -> None:
+        lib.ledger_add_marker(self._ledger, _as_id(command), marker)
+
+    @locked
+    def maybe_begin_probe(self) -> bool:
+        if not lib.ledger_needs_probe(self._ledger):
+            return False
+        self._ledger.is_probing, self._ledger.probed = True, self._ledger.boundary
+        return True
+
+    @locked
+    def end_probe(self, is_answered: bool) -> None:
+        if self._thread.runs:
+            lib.thread_read_lanes(self._thread)
+        lib.ledger_end_probe(self._ledger, is_answered)
+        lib.thread_wake(self._thread)
+
+    @locked
+    def watch(self) -> None:
+        ledger = self._ledger
+        ledger.notice_at = ledger.cuts + 1 if ledger.boundary > ledger.cut else 0
+
+    @locked
+    def take_records(self, end: Offset) -> bytes:
+        encoded, size = self._encode(end)
+        lib.buffer_take(ffi.addressof(self._ledger.records), size)
+        return encoded
+
+    @locked
+    def peek_records(self) -> bytes:
+        return self._encode(_LAST_OFFSET)[0]
+
+    def _encode(self, end: Offset) -> tuple[bytes, int]:
+        """Return the records for an entry that ends at `end`, and the size that they have in the ledger."""
+        out = ffi.new("Buffer *")
+        size = lib.ledger_encode(self._ledger, end, out)
+        encoded = take(out[0])
+        lib.buffer_free(out)
+        return encoded, size
+
+    @locked
+    def has_unfinished_in_c(self, key: bytes) -> bool:
+        return bool(lib.front_has_unfinished(self._front, key))
+
+    @locked
+    def record_waiting_in_c(self) -> None:
+        lib.front_record_waiting(self._front)
+
+
+def _as_id(command: CommandId) -> Pointer:
+    return ffi.new("CommandId *", tuple(command))

@@ -1,0 +1,198 @@
+"""The ledger of a primary's numbered commands, which keeps their effects and replies in the same commit.
+
+A forwarder numbers its writes (front/settlement/). The primary logs a *completion record* for each, in a
+RECORD entry directly before the entry with its effects. A missing record must prove that the log has no
+effects of the command. So an entry may end only at a *cut*: an offset that no numbered command spans.
+
+1. The newest command boundary becomes a cut when no numbered command is running.
+2. So that this happens, a lane holds its next numbered commands while a boundary waits. It may send them
+   after the next cut.
+3. A blocked pop does not count as running until its reply begins to arrive. But the engine may have served it
+   before a boundary that another lane has reported. So a *probe* confirms the boundary: one round trip to the
+   engine, after which all lanes are read. It is valid if no numbered command has started or woken meanwhile.
+4. An entry may also end before a cut, for a snapshot or because of its size. The commands that may span its
+   end are then recorded as in doubt.
+
+A record is the connection's key, the command's number, and the reply's size or a `Marker`, followed by the
+reply. cluster/native/c/ledger.c is the C counterpart.
+"""
+
+import struct
+from collections import deque
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import Final, NamedTuple, Protocol
+
+from azimuth.cluster.types import Offset
+
+TAG: Final = "completions"  # of the RECORD entries
+SESSION_KEY_BYTES: Final = 16
+RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply is recorded as in doubt
+UNLOGGED_BYTES_MAX: Final = 8 << 20  # so is any reply while this much waits for the next entry
+_HEAD: Final = struct.Struct("<16sQi")
+
+
+class Marker(IntEnum):
+    """What a record says instead of a reply."""
+
+    IN_DOUBT = -1
+    WAITING = -2  # the command is still blocked, so there is no earlier record of it
+
+
+class CommandId(NamedTuple):
+    """The name of a numbered command."""
+
+    key: bytes  # of its connection
+    number: int
+
+
+def encode_record(command: CommandId, outcome: bytes | Marker) -> bytes:
+    if isinstance(outcome, Marker):
+        return _HEAD.pack(*command, outcome)
+    return _HEAD.pack(*command, len(outcome)) + outcome
+
+
+def decode_records(body: bytes) -> Iterator[tuple[CommandId, bytes | Marker]]:
+    """Yield the commands in a sequence of completion records, each with its reply or marker."""
+    at = 0
+    while at < len(body):
+        key, number, size = _HEAD.unpack_from(body, at)
+        at += _HEAD.size + max(size, 0)
+        yield CommandId(key, number), Marker(size) if size < 0 else body[at - size : at]
+
+
+class Ledger(Protocol):
+    """The interface of `PythonLedger`, which documents it, and of its counterpart in C."""
+
+    @property
+    def cut(self) -> Offset: ...
+    @property
+    def unlogged_bytes(self) -> int: ...
+    def reset(self, offset: Offset, /) -> None: ...
+    def on_boundary(self, offset: Offset, /) -> Offset: ...
+    def maybe_start(self, running: int, blocked: int, held_until: int, /) -> int: ...
+    def wake(self) -> None: ...
+    def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset, /) -> None: ...
+    def add_marker(self, command: CommandId, marker: Marker, /) -> None: ...
+    def maybe_begin_probe(self) -> bool: ...
+    def end_probe(self, is_answered: bool, /) -> None: ...
+    def watch(self) -> None: ...
+    def take_records(self, end: Offset, /) -> bytes: ...
+    def peek_records(self) -> bytes: ...
+    def has_unfinished_in_c(self, key: bytes, /) -> bool: ...
+    def record_waiting_in_c(self) -> None: ...
+
+
+class _Record(NamedTuple):
+    command: CommandId
+    begin: Offset  # the command's effects lie between `begin` and `end`
+    end: Offset
+    encoded: bytes
+
+
+class PythonLedger:
+    """The ledger of a node without a native path."""
+
+    def __init__(self) -> None:
+        self.cut = Offset(0)  # the newest offset at which an entry may end
+        self.unlogged_bytes = 0
+        self._boundary = Offset(0)
+        self._cuts = 0  # how often `cut` has advanced
+        self._running = self._blocked = 0
+        self._is_probing = False
+        self._probed = Offset(0)  # the boundary that the probe confirms; 0 if it has become invalid
+        self._records: deque[_Record] = deque()
+
+    def reset(self, offset: Offset) -> None:
+        """Continue at `offset`, where a newly promoted engine's stream begins, without records."""
+        self.cut = self._boundary = offset
+        self._probed = Offset(0)
+        self._records.clear()
+        self.unlogged_bytes = 0
+
+    def on_boundary(self, offset: Offset) -> Offset:
+        """Record that a command ends at `offset`, and return the newest cut."""
+        self._boundary = max(self._boundary, offset)
+        if not (self._running or self._blocked):
+            self._cut_at(self._boundary)
+        return self.cut
+
+    def _cut_at(self, offset: Offset) -> None:
+        if offset > self.cut:
+            self.cut = offset
+            self._cuts += 1
+
+    def maybe_start(self, running: int, blocked: int, held_until: int) -> int:
+        """Count a lane's next numbered commands as started and return 0, if the lane may send them now.
+        Otherwise return the value of `held_until` for the next attempt. It is 0 for the first."""
+        if self._boundary > self.cut and not 0 < held_until <= self._cuts:
+            return self._cuts + 1
+        self._running += running
+        self._blocked += blocked
+        self._probed = Offset(0)
+        return 0
+
+    def wake(self) -> None:
+        """Count a blocked command as running."""
+        self._blocked -= 1
+        self._running += 1
+        self._probed = Offset(0)
+
+    def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset) -> None:
+        """End a running command. `outcome` is its reply if it has ended at or before the offset `end`, and
+        None if it was not executed."""
+        if isinstance(outcome, Marker):
+            self.add_marker(command, outcome)
+        elif outcome is not None:
+            size = len(outcome)
+            if size > RECORDED_REPLY_BYTES_MAX or self.unlogged_bytes + size > UNLOGGED_BYTES_MAX:
+                self.add_marker(command, Marker.IN_DOUBT)
+            else:
+                self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
+        self._running -= 1
+        self.on_boundary(end)
+
+    def add_marker(self, command: CommandId, marker: Marker) -> None:
+        self._add(_Record(command, self.cut, self.cut, encode_record(command, marker)))
+
+    def _add(self, record: _Record) -> None:
+        self._records.append(record)
+        self.unlogged_bytes += len(record.encoded)
+
+    def maybe_begin_probe(self) -> bool:
+        """Return whether the caller must send a probe now, and then call `end_probe`."""
+        if self._boundary == self.cut or self._running or self._is_probing:
+            return False
+        self._is_probing, self._probed = True, self._boundary
+        return True
+
+    def end_probe(self, is_answered: bool) -> None:
+        """End the probe. If it `is_answered`, Python's lanes must have been read since."""
+        if is_answered:
+            self._cut_at(self._probed)
+        self._is_probing, self._probed = False, Offset(0)
+
+    def watch(self) -> None:
+        """Ask for a wakeup at the next cut, if a boundary waits for one. Only C makes cuts unnoticed."""
+
+    def take_records(self, end: Offset) -> bytes:
+        """Remove and return the records that must precede an entry that ends at the offset `end`."""
+        records, taken = self._records, []
+        while records and (records[0].begin < end or records[0].end <= end):
+            record = records.popleft()
+            self.unlogged_bytes -= len(record.encoded)
+            is_whole = record.end <= end
+            taken.append(record.encoded if is_whole else encode_record(record.command, Marker.IN_DOUBT))
+        return b"".join(taken)
+
+    def peek_records(self) -> bytes:
+        """Return all records that are not in the log yet."""
+        return b"".join(record.encoded for record in self._records)
+
+    def has_unfinished_in_c(self, key: bytes) -> bool:
+        """Return whether a command of the connection with `key` may still run on a lane of the native
+        path."""
+        return False
+
+    def record_waiting_in_c(self) -> None:
+        """Add a marker for each numbered command that is blocked on a lane of the native path."""

@@ -1,0 +1,347 @@
+"""Writes that a follower has forwarded take effect exactly once, and get their replies, whenever the primary
+is lost. Whole nodes on virtual time, on both data paths."""
+
+import hiredis
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.front.settlement.resumption import RESENDS_MAX
+from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.node.settlement import record_search, recorder
+from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
+from tests.node.plain_world import SECOND, PlainWorld
+from tests.support.node_world import Client, Member, World, text, text_code
+
+KEY = b"0123456789abcdef"
+# From before a command leaves its follower until after its reply is back.
+MOMENTS_US = [0, 60, 200, 700, 1_400, 2_200, 3_000, 6_000]
+
+
+@pytest.fixture(autouse=True, params=["python"] if native.core is None else ["native", "python"])
+def path_of_commands(request, monkeypatch):
+    monkeypatch.setattr(World, "native", request.param == "native")
+
+
+def started(seed: int = 0) -> tuple[PlainWorld, Member, list[Member]]:
+    world = PlainWorld(seed)
+    world.primary()
+    world.converge()
+    primary = world.primary()
+    return world, primary, [member for _, member in sorted(world.members.items()) if member is not primary]
+
+
+def connected(world: PlainWorld, member: Member) -> Client:
+    client = world.client(member)
+    assert client.call("GET", "nothing") is None
+    client.replies.clear()
+    return client
+
+
+def send_all(client: Client, *commands: tuple) -> None:
+    client.session.receive(b"".join(map(hiredis.pack_command, commands)))
+
+
+def await_replies(world: PlainWorld, client: Client, count: int) -> list:
+    world.run_until(lambda: len(client.replies) >= count or client.closed)
+    assert not client.closed
+    return client.replies
+
+
+def commit_without_reply(world: PlainWorld, primary: Member, client: Client, *commands: tuple) -> None:
+    """Let the commands commit while the primary's replies to forwarders are lost."""
+    for session in primary.node.clients.sessions.values():
+        session.output._transport.write = lambda data: None
+    before = primary.node.replica.commit_offset
+    send_all(client, *commands)
+    world.run_until(lambda: primary.node.replica.commit_offset > before)
+    world.run(20_000)
+    assert not client.replies
+
+
+FAULTS = {
+    "crash": lambda world, primary: world.crash(primary.id),
+    "pause": lambda world, primary: world.pause(primary.id),
+    "isolation": lambda world, primary: world.isolate(primary.id),
+    "engine": lambda world, primary: primary.node.on_died("killed by the test"),
+    "planned": lambda world, primary: primary.node.transfer(None),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_pipelines_and_transactions_take_effect_once_at_any_moment_of_a_fault(fault):
+    for seed, moment_us in enumerate(MOMENTS_US):
+        world, primary, others = started(seed)
+        first, second = (connected(world, member) for member in others)
+        send_all(first, ("INCR", "a"), ("GET", "a"), ("INCR", "a"), ("PING",), ("GET", "a"), ("INCR", "a"))
+        send_all(second, *[("MULTI",), ("INCR", "b"), ("GET", "b"), ("EXEC",)] * 2)
+        world.run(moment_us)
+        FAULTS[fault](world, primary)
+        assert await_replies(world, first, 6) == [1, b"1", 2, b"PONG", b"2", 3]
+        assert await_replies(world, second, 8)[3::4] == [[1, b"1"], [2, b"2"]]
+        assert [first.call("GET", key) for key in "ab"] == [b"3", b"2"]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_blocked_pop_gets_its_element_once_at_any_moment_of_a_fault(fault):
+    for seed, moment_us in enumerate(MOMENTS_US):
+        world, primary, others = started(seed)
+        consumer, idle, producer = (connected(world, others[place]) for place in (0, 1, 1))
+        consumer.send("BLPOP", "jobs", 0)
+        idle.send("BLPOP", "other", 0)
+        world.run(10_000)
+        producer.send("RPUSH", "jobs", "first", "second")
+        world.run(moment_us)
+        FAULTS[fault](world, primary)
+        assert await_replies(world, producer, 1) == [2]
+        assert await_replies(world, consumer, 1) == [[b"jobs", b"first"]]
+        assert producer.call("LRANGE", "jobs", 0, -1) == [b"second"]
+        producer.call("RPUSH", "other", "x")
+        assert await_replies(world, idle, 1) == [[b"other", b"x"]]
+
+
+def test_committed_write_gets_its_recorded_reply_in_the_clients_database_and_protocol():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    client.call("SELECT", 3)
+    client.call("HELLO", 3)
+    client.call("SET", "n", 41)
+    client.replies.clear()
+    commit_without_reply(world, primary, client, ("INCR", "n"), ("GET", "none"), ("INCR", "n"))
+    client.raw = b""
+    world.pause(primary.id)
+    send_all(client, ("GET", "none"), ("INCR", "n"))
+    await_replies(world, client, 5)
+    assert client.raw == b":42\r\n_\r\n:43\r\n_\r\n:44\r\n"
+
+
+def test_read_before_a_committed_write_does_not_see_that_write():
+    for moment_us in MOMENTS_US:
+        world, primary, others = started()
+        client = connected(world, others[0])
+        send_all(client, ("GET", "n"), ("INCR", "n"))
+        world.run(moment_us)
+        world.crash(primary.id)
+        assert await_replies(world, client, 2) == [None, 1]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_watched_transaction_is_never_sent_again(is_committed):
+    world, primary, others = started()
+    client = connected(world, others[0])
+    client.call("WATCH", "n")
+    client.replies.clear()
+    transaction = ("MULTI",), ("INCR", "n"), ("EXEC",)
+    if is_committed:
+        client.call("MULTI")
+        client.call("INCR", "n")
+        client.replies.clear()
+        commit_without_reply(world, primary, client, ("EXEC",))
+    else:
+        world.pause(primary.id)
+        send_all(client, *transaction)
+    world.crash(primary.id)
+    assert await_replies(world, client, 1 if is_committed else 3)[-1] == ([1] if is_committed else None)
+    assert client.call("GET", "n") == (b"1" if is_committed else None)
+
+
+def test_lost_watch_fails_the_next_transaction():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    world.pause(primary.id)
+    send_all(client, ("WATCH", "n"), ("GET", "n"))
+    assert await_replies(world, client, 2) == [b"OK", None]
+    send_all(client, ("MULTI",), ("INCR", "n"), ("EXEC",))
+    assert await_replies(world, client, 5)[-1] is None
+
+
+def test_write_is_settled_when_only_its_connection_breaks():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    commit_without_reply(world, primary, client, ("INCR", "n"))
+    client.session.lanes.dedicated.leave()
+    assert await_replies(world, client, 1) == [1]
+    assert client.call("GET", "n") == b"1" and world.primary() is primary
+
+
+def test_write_that_is_still_on_its_way_cannot_run_after_it_was_settled():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    (bound,) = primary.node.clients.sessions.values()
+    delayed, receive = [], bound.receive
+    bound.receive = delayed.append
+    bound.output._transport._lane.close = lambda: None  # the primary does not notice the close
+    client.send("INCR", "n")
+    world.run_until(lambda: bool(delayed))
+    client.session.lanes.dedicated.leave()
+    assert await_replies(world, client, 1) == [1]
+    receive(b"".join(delayed))
+    world.run(SECOND)
+    assert client.call("GET", "n") == b"1"
+
+
+def test_reply_above_the_bound_stays_in_doubt():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    client.call("RPUSH", "list", b"x" * RECORDED_REPLY_BYTES_MAX, b"y")
+    client.replies.clear()
+    commit_without_reply(world, primary, client, ("LPOP", "list"))
+    world.crash(primary.id)
+    world.run(3 * SECOND)
+    assert client.closed and not client.replies
+    assert world.client(others[0]).call("LLEN", "list") == 1
+
+
+def test_command_that_changes_more_than_data_stays_in_doubt():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    client.call("CLIENT", "CAPA", "indoubt")
+    client.send("FLUSHALL")
+    world.run(20)
+    world.crash(primary.id)
+    world.run(3 * SECOND)
+    assert text_code(client.replies[-1]) == "INDOUBT" and not client.closed
+
+
+def test_write_stays_in_doubt_without_a_new_primary():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    world.pause(primary.id)
+    world.crash(others[1].id)
+    client.send("INCR", "n")
+    world.run(5 * SECOND)
+    assert client.closed and not client.replies
+
+
+def test_write_of_a_client_that_has_gone_is_not_sent_again():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    world.pause(primary.id)
+    client.send("INCR", "n")
+    world.run(1_000)
+    world.crash(primary.id)
+    world.run(10_000)
+    client.session.end_of_input()
+    world.run(3 * SECOND)
+    assert world.client(others[0]).call("GET", "n") is None
+
+
+def test_write_that_ends_each_engine_is_not_sent_forever():
+    world, _, others = started()
+    client = connected(world, others[0])
+    executions = []
+
+    def crash_engine_on_incr(member: Member) -> None:
+        open_lane = member.engine.open_lane
+
+        def open_watched_lane(on_data, on_closed):
+            lane = open_lane(on_data, on_closed)
+            write = lane.write
+
+            def write_or_crash(data):
+                if b"INCR" not in data:
+                    return write(data)
+                executions.append(member.id)
+                return member.host.call_soon(lambda: member.node.on_died("crashed by INCR"))
+
+            lane.write = write_or_crash
+            return lane
+
+        member.engine.open_lane = open_watched_lane
+        member.node.lose_lanes()
+
+    for member in world.members.values():
+        crash_engine_on_incr(member)
+    world.run(SECOND)
+    client.call("GET", "n")
+    client.send("INCR", "n")
+    world.run(10 * SECOND)
+    assert client.closed and len(executions) == 1 + RESENDS_MAX
+
+
+def test_pop_that_has_waited_longer_than_the_search_reaches_is_settled(monkeypatch):
+    monkeypatch.setattr(record_search, "SEARCH_ENTRIES_MAX", 40)
+    monkeypatch.setattr(recorder, "WAITING_ENTRIES", 10)
+    world, primary, others = started()
+    consumer, writer = connected(world, others[0]), world.client(primary)
+    consumer.send("BLPOP", "jobs", 0)
+    for _ in range(80):
+        writer.call("INCR", "n")
+        world.run(50_000)
+    world.crash(primary.id)
+    world.run(SECOND)
+    assert world.client(others[1]).call("RPUSH", "jobs", "x") == 1
+    assert await_replies(world, consumer, 1) == [[b"jobs", b"x"]]
+
+
+def test_write_beyond_the_reach_of_the_search_stays_in_doubt(monkeypatch):
+    monkeypatch.setattr(record_search, "SEARCH_ENTRIES_MAX", 10)
+    world, primary, others = started()
+    client = connected(world, others[0])
+    commit_without_reply(world, primary, client, ("INCR", "n"))
+    writer = world.client(primary)
+    for _ in range(20):
+        writer.call("INCR", "other")
+    world.crash(primary.id)
+    world.run(3 * SECOND)
+    assert client.closed and world.client(others[0]).call("GET", "n") == b"1"
+
+
+def test_records_of_writes_without_effects_do_not_pile_up(monkeypatch):
+    monkeypatch.setattr(recorder, "IDLE_RECORDS_BYTES_MAX", 100)
+    world, primary, others = started()
+    client = connected(world, others[0])
+    for _ in range(10):
+        assert client.call("LPOP", "empty") is None
+    world.run(SECOND)
+    assert primary.node.ledger.unlogged_bytes <= 100
+
+
+def kinds_in_log(member: Member) -> set[EntryKind]:
+    raft = member.node.raft
+    return {entry.kind for entry in raft.entries(raft.first_index, raft.last_index, 1 << 30)}
+
+
+def test_directly_connected_clients_leave_no_records():
+    world, primary, _ = started()
+    assert world.client(primary).call("INCR", "n") == 1
+    assert EntryKind.RECORD not in kinds_in_log(primary)
+
+
+def test_records_are_used_only_once_every_member_knows_them():
+    world, primary, others = started()
+
+    def restart(features: frozenset[Feature]) -> None:
+        world.crash(others[1].id)
+        others[1].features = features
+        world.start(others[1].id)
+        world.converge()
+
+    restart(ALL_FEATURES - {Feature.COMPLETIONS})
+    client = connected(world, others[0])
+    assert client.call("INCR", "n") == 1 and EntryKind.RECORD not in kinds_in_log(primary)
+    restart(ALL_FEATURES)
+    world.run(11 * SECOND)
+    assert client.call("INCR", "n") == 2 and EntryKind.RECORD in kinds_in_log(primary)
+
+
+def test_only_data_commands_can_have_a_number():
+    world, primary, _ = started()
+    client = world.client(primary)
+    assert client.call("AZIMUTH.SESSION", KEY).startswith(b"bound ")
+    assert "bound already" in text(world.client(primary).call("AZIMUTH.SESSION", KEY))
+    client.replies.clear()
+    send_all(
+        client, ("AZIMUTH.NEXT", 1), ("FLUSHALL",), ("MULTI",), ("FLUSHALL",), ("AZIMUTH.NEXT", 3), ("EXEC",)
+    )
+    replies = await_replies(world, client, 4)
+    assert "have a number" in text(replies[0]) and "have a number" in text(replies[3])
+
+
+def test_a_follower_neither_binds_nor_settles():
+    world, _, others = started()
+    client = world.client(others[0])
+    assert "not the shard's primary" in text(client.call("AZIMUTH.SESSION", KEY))
+    assert "not the shard's primary" in text(client.call("AZIMUTH.SETTLE", KEY, 1, 0, 1))
+    assert "16 bytes" in text(client.call("AZIMUTH.SETTLE", "short", 1, 0, 1))
+    assert "not an integer" in text(client.call("AZIMUTH.SETTLE", KEY, 1, 0, "x"))
