@@ -303,7 +303,7 @@ MUTANTS = (
     Mutant(
         why="a client of a plain cluster gets an INDOUBT that it would retry",
         file="cluster/native/c/delivery.c",
-        old="(lost->disconnects && !client->accepts_indoubt)",
+        old="lost->disconnects && !client->accepts_indoubt",
         new="false",
         test=GUARANTEES + "test_plain_client_is_disconnected_instead_of_getting_indoubt",
     ),

@@ -6,7 +6,7 @@ ROUTE, FORWARD = "cluster/native/c/route.c", "cluster/native/c/forward.c"
 PUBSUB, MULTIPLEX = "cluster/native/c/pubsub.c", "cluster/native/c/multiplex.c"
 REPLICA_TESTS, FORWARD_TESTS = "tests/native/test_replica_reads.py::", "tests/native/test_forwarding.py::"
 PUBSUB_TESTS, MULTIPLEX_TESTS = "tests/native/test_pubsub.py::", "tests/native/test_multiplex.py::"
-LOST_WRITE_TEST = FORWARD_TESTS + "test_write_whose_reply_is_lost_is_not_sent_again"
+LOST_WRITE_TEST = FORWARD_TESTS + "test_write_whose_reply_is_lost_gets_the_recorded_one"
 BUSY_CLIENT_TEST = FORWARD_TESTS + "test_busy_client_leaves_the_former_leader_without_an_error"
 
 MUTANTS = (
@@ -55,29 +55,29 @@ MUTANTS = (
     Mutant(
         why="a forwarded write is sent again after its reply was lost",
         file=FORWARD,
-        old="submit(front, reply, request->bytes, !request->writes)",
-        new="submit(front, reply, request->bytes, true)",
+        old=".is_repeatable = !request->writes",
+        new=".is_repeatable = true",
         test=LOST_WRITE_TEST,
     ),
     Mutant(
         why="a forwarded transaction that writes is sent again",
         file=FORWARD,
-        old="is_repeatable = !reply.writes && ",
+        old="is_repeatable = reply.request == REQUEST_READ && ",
         new="is_repeatable = ",
         test=LOST_WRITE_TEST,
     ),
     Mutant(
         why="a forwarded blocking command is sent again",
         file=FORWARD,
-        old="submit(front, reply, request->bytes, false);",
-        new="submit(front, reply, request->bytes, true);",
+        old=".kind = REPLY_BLOCKING,",
+        new=".kind = REPLY_BLOCKING, .is_repeatable = true,",
         test=LOST_WRITE_TEST,
     ),
     Mutant(
         why="a transaction is retried without its WATCH",
         file=FORWARD,
-        old=" && !is_watching(client) && ",
-        new=" && ",
+        old="is_repeatable = reply.request == REQUEST_READ && ",
+        new="is_repeatable = !reply.writes && ",
         test=FORWARD_TESTS + "test_transaction_with_a_watch_is_not_retried_without_it",
     ),
     Mutant(

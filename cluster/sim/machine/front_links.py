@@ -1,7 +1,8 @@
 """Connections from a follower of a plain cluster to the leader's client port.
 
 They behave like TCP: bytes arrive in order and may be split, and a broken link delays them until it is
-repaired. The runtime's counterpart is cluster/runtime/net/forwarding.py.
+repaired. A new leader settles its own clients' commands on a connection to itself, which no network fault
+affects. The runtime's counterpart is cluster/runtime/net/forwarding.py.
 """
 
 from collections import deque
@@ -9,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from azimuth.cluster.sim.faults.splitting import split_at_random
+from azimuth.cluster.sim.kernel.network import Link
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.subjects import ClientSession
 from azimuth.cluster.types import NodeId
@@ -21,7 +23,7 @@ class _Direction:
 
     def __init__(self, process: SimProcess, sender: NodeId, receiver: NodeId) -> None:
         self._sim, self._rng = process.sim, process.rng
-        self._link = process.sim.network.links[sender, receiver]
+        self._link = Link() if sender == receiver else process.sim.network.links[sender, receiver]
         self._queue: deque[tuple[int, Callable[[], None]]] = deque()
 
     def send(self, deliver: Callable[[], None]) -> None:
