@@ -72,6 +72,7 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/native-path.md
+      - internals/settlement.md
       - internals/simulator.md
       - internals/async.md
       - internals/testing.md
