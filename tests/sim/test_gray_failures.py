@@ -100,6 +100,22 @@ def test_primary_does_not_hand_over_to_a_replica_with_another_slow_component():
     play(Stage("list"), script)
 
 
+@pytest.mark.parametrize(("component", "moves"), [(Component.DISK, False), (Component.ENGINE, True)])
+def test_primary_that_the_majority_needs_hands_over_only_for_its_engine(component, moves):
+    def script(stage, primary):
+        term = stage.highest_term()
+        stage.others(primary)[0].process.pause()
+        gray.FAULTS[component](stage, primary)
+        gray.write_for(stage, 10 * SECOND, lambda: stage.highest_term() > term)
+        assert stage.node(primary).inner.health.slow == [component]
+        assert (stage.highest_term() > term) == moves
+        stage.others(primary)[0].process.resume()
+        gray.write_for(stage, 10 * SECOND, lambda: stage.highest_term() > term)
+        assert stage.highest_term() > term
+
+    play(Stage("list"), script)
+
+
 @pytest.mark.nightly
 def test_handovers_become_rarer_if_the_slowness_follows_the_primary():
     def script(stage, primary):

@@ -7,6 +7,8 @@ Rules:
    doubt, because a stalled engine may never finish them.
 3. A node that must hand over repeatedly waits longer each time, so a cause that follows the primary does not
    keep it moving.
+4. A slow disk moves the primary only if the other members form a majority. Otherwise every commit would still
+   wait for that disk, and so would the election.
 """
 
 from collections.abc import Callable
@@ -19,6 +21,7 @@ from azimuth.cluster.node.health.slowness import RATIO, Component
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.preferred_region import preferred_region
 from azimuth.cluster.node.setting_names import AUTO_HANDOVER
+from azimuth.cluster.raft import VoteResult
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId
 
@@ -38,7 +41,7 @@ class SlowPrimaryHandover(Part):
         self._slow_since_us: int | None = None  # since when this node is a slow primary
 
     def on_slow_tick(self, now_us: int) -> None:
-        context, slow = self._context, self._health.slow
+        context, slow = self._context, self._avoidable_slow_components()
         if not slow or context.served_term() is None or self._settings().get(AUTO_HANDOVER) == "false":
             self._slow_since_us = None
             return
@@ -51,6 +54,13 @@ class SlowPrimaryHandover(Part):
             self._backoff.on_attempt(now_us)
             self._health.announce_handover()
             context.replica.drain_and_transfer(to, f"slow_{slow[0]}", is_forced=True)
+
+    def _avoidable_slow_components(self) -> list[Component]:
+        """Return the slow components of this member that another primary would not have to wait for."""
+        raft, slow = self._context.raft, self._health.slow
+        if not slow or raft.quorum.vote(dict.fromkeys(raft.answering(), True)) is VoteResult.WON:
+            return slow
+        return [component for component in slow if component is not Component.DISK]
 
     def _choose_target(self, slow: list[Component]) -> NodeId | None:
         """Return the most caught-up replica that would do better, if possible in the preferred region."""
