@@ -197,9 +197,9 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
     ):
         if limit_ms is not None:
             yield _time_check(name, what, found_ms, limit_ms, run.timeouts_scaled_by)
-    if (limit_ms := expect.recovery_ms_max) is not None:
-        what, found_ms = "the time until throughput is back at 80 %", figures.recovery_ms(run)
-        check = _time_check("recovery_ms_max", what, found_ms, limit_ms, run.timeouts_scaled_by)
+    if (limit_ms := expect.throughput_recovery_ms_max) is not None:
+        what, found_ms = "the time until throughput is back at 80 %", figures.throughput_recovery_ms(run)
+        check = _time_check("throughput_recovery_ms_max", what, found_ms, limit_ms, run.timeouts_scaled_by)
         yield replace(check, found="not while the fault lasted") if found_ms == float("inf") else check
     if (most := expect.failovers_max) is not None:
         yield _count_check("failovers_max", f"at most {most} failovers", result.failovers, most)

@@ -9,7 +9,7 @@
 * **planned failover**: how long a shard held back writes during each planned failover.
 * **throughput**: the workloads' acknowledgements per second before the first fault, while a fault is active,
   and after the last.
-* **recovery**: the time from the first fault until the throughput is back at 80 %, while that fault lasts.
+* **throughput recovery**: from the first fault until the throughput is back at 80 %, while that fault lasts.
 * **latency**: nearest-rank percentiles of acknowledged operations, without those that block by design.
 """
 
@@ -152,7 +152,7 @@ def throughput(run: Observations) -> dict[str, float | None]:
     return rates
 
 
-def recovery_ms(run: Observations) -> float | None:
+def throughput_recovery_ms(run: Observations) -> float | None:
     """Return the time from the first fault until the throughput was back at RECOVERED_SHARE, both in the next
     second and for as long as faults then stayed active.
 

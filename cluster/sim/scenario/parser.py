@@ -477,7 +477,7 @@ def _read_expect(table: Table, subjects: Sequence[Subject], steps: Sequence[Step
         latency_p99_ms_max=limit("latency_p99_ms_max", DURATION_MS_MAX),
         failovers_max=limit("failovers_max"),
         ops_per_second_min=limit("ops_per_second_min"),
-        recovery_ms_max=limit("recovery_ms_max", DURATION_MS_MAX),
+        throughput_recovery_ms_max=limit("throughput_recovery_ms_max", DURATION_MS_MAX),
         subjects=tuple(
             _read_subject_expect(table.table(subject), subject) for subject in others if subject in table
         ),

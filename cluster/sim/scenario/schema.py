@@ -271,7 +271,7 @@ class Expect:
     latency_p99_ms_max: int | None = None
     failovers_max: int | None = None  # changes of primary, over all shards
     ops_per_second_min: int | None = None  # while a fault is active
-    recovery_ms_max: int | None = None  # from the first fault until the throughput is back at 80 %
+    throughput_recovery_ms_max: int | None = None  # from the first fault until it is back at 80 %
 
     def of(self, subject: Subject) -> SubjectExpect | None:
         """Return the scenario's expectations for the comparison system `subject`, or None if it has none."""

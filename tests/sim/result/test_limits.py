@@ -36,11 +36,11 @@ def test_limit_notices_a_primary_that_does_not_answer(hung_engine, name, met, mi
 
 
 def test_recovery_is_the_time_until_the_throughput_is_back_while_the_fault_lasts():
-    assert unmet(simulate(recovery_ms_max=1)) == {"recovery_ms_max": "not_verified"}
+    assert unmet(simulate(throughput_recovery_ms_max=1)) == {"throughput_recovery_ms_max": "not_verified"}
     killed = simulate(step(1000, "kill", "az-a"), ms=4000, rate=100).observations
-    assert verdicts(killed, recovery_ms_max=2000) == {"recovery_ms_max": "held"}
+    assert verdicts(killed, throughput_recovery_ms_max=2000) == {"throughput_recovery_ms_max": "held"}
     hung = simulate(step(1000, "engine_hang", "primary:0001", for_ms=1500), ms=3000).observations
-    assert verdicts(hung, recovery_ms_max=60_000) == {"recovery_ms_max": "broken"}
+    assert verdicts(hung, throughput_recovery_ms_max=60_000) == {"throughput_recovery_ms_max": "broken"}
 
 
 def test_time_limits_grow_with_scaled_timeouts_and_say_so(hung_engine):
