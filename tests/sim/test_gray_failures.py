@@ -67,6 +67,27 @@ def test_distance_within_the_configured_round_trip_is_not_slow():
     play(Stage("list", raft=RaftConfig.for_round_trip(150)), script)
 
 
+@pytest.mark.parametrize("is_everywhere", [False, True])
+def test_links_that_stall_now_and_then_move_the_primary_unless_all_do(is_everywhere):
+    """A lost packet stalls a TCP connection until it is retransmitted. Most probes still pass at once."""
+
+    def script(stage, primary):
+        term = stage.highest_term()
+        for _ in range(22):
+            repairs = [
+                stage.sim.faults.clog([one]) for one in (stage.others() if is_everywhere else [primary])
+            ]
+            stage.go(200 * MS)
+            for repair in repairs:
+                repair()
+            stage.go(410 * MS)
+        assert (stage.highest_term() == term) == is_everywhere
+        assert slow_components(stage) == ({} if is_everywhere else {primary.id: [Component.LINKS]})
+
+    raft = RaftConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000, lease_ms=800)
+    play(Stage("list", raft=raft), script)
+
+
 def test_one_slow_link_of_the_primary_does_not_move_it():
     def script(stage, primary):
         stage.sim.network.links[primary.id, stage.others(primary)[0].id].slow_us = 100 * MS

@@ -3,6 +3,9 @@
 Each member judges only itself (slowness.py), against the reports in its peers' probes. Its links are measured
 by the round trip in which it reaches a majority, which is what a commit would take if it were primary.
 
+Packet loss delays only some messages, and one probe a second would mostly miss it. So after a late answer, a
+member sends several probes in each of the next rounds, and counts each peer's slowest answer.
+
 Load explains latency, because it would move with the primary: a late event loop on either side, the bytes of
 the log, and an announced large operation (grace.py).
 
@@ -28,6 +31,7 @@ from azimuth.cluster.types import NodeId, Term
 from azimuth.cluster.wal.writer import DiskTotals
 
 ROUND_US: Final = 1_000_000
+PROBES_PER_ROUND_MAX: Final = 8
 REPORT_AGE_US_MAX: Final = 3 * ROUND_US
 FLOOR_US: Final = 50_000  # a lower latency is never slow
 FLOORS_PER_ELECTION_TIMEOUT: Final = 20  # long timeouts, as on a slow machine, raise the floor
@@ -45,7 +49,7 @@ class _Peer:
     report: Report
     received_us: int
     has_probed: bool = False  # in this round
-    round_trip_us: int | None = None  # of the newest answer in this round
+    round_trip_us: int | None = None  # of the slowest answer in this round
     clock_ahead_ms: int | None = None  # at least this far from our clock; negative: behind
 
 
@@ -63,10 +67,12 @@ class HealthMonitor(Part):
         self._send = send
         raft = context.settings.raft
         floor_us = max(FLOOR_US, raft.election_timeout_min_ms * 1000 // FLOORS_PER_ELECTION_TIMEOUT)
+        self._round_trip_us_max = floor_us + 2 * raft.round_trip_us  # a later answer is late
+        self._extra_probes_until_us = 0
         self.detectors = {
             Component.DISK: SlownessDetector(floor_us),
             Component.ENGINE: SlownessDetector(floor_us),
-            Component.LINKS: SlownessDetector(floor_us + 2 * raft.round_trip_us),
+            Component.LINKS: SlownessDetector(self._round_trip_us_max),
         }
         self.clock_skew_ms = 0  # how far this clock is ahead of most other members; 0 within the limit
         self._disk = None if disk_totals is None else DiskSampler(disk_totals)
@@ -158,8 +164,11 @@ class HealthMonitor(Part):
             known.has_probed = True
             self._send(sender, Probe(True, probe.asked_us, context.wall_ms(), self._report).encode())
         elif probe.asked_us <= now_us:  # otherwise it answers a process from before a reboot
-            known.round_trip_us = now_us - probe.asked_us
-            known.clock_ahead_ms = _clock_offset_ms(probe.wall_ms, context.wall_ms(), known.round_trip_us)
+            round_trip_us = now_us - probe.asked_us
+            known.round_trip_us = max(round_trip_us, known.round_trip_us or 0)
+            known.clock_ahead_ms = _clock_offset_ms(probe.wall_ms, context.wall_ms(), round_trip_us)
+            if round_trip_us > self._round_trip_us_max:
+                self._extra_probes_until_us = now_us + ROUNDS * ROUND_US
 
     def announce_handover(self) -> None:
         """Notify the other members that this primary hands over because it is slow."""
@@ -190,6 +199,19 @@ class HealthMonitor(Part):
         for known in self._peers.values():
             known.has_probed, known.round_trip_us = False, None
         self._send_probes()
+        self._schedule_extra_probe(PROBES_PER_ROUND_MAX - 1)
+
+    def _schedule_extra_probe(self, left: int) -> None:
+        context, wait_us = self._context, ROUND_US // PROBES_PER_ROUND_MAX
+        if left and context.host.now_us() < self._extra_probes_until_us:
+            context.call_later(wait_us, partial(self._run_extra_probe, context.host.now_us() + wait_us, left))
+
+    def _run_extra_probe(self, due_us: int, left: int) -> None:
+        """Send a probe between two rounds, and record how late the event loop is, which would explain a late
+        answer. `left` counts the probes that are left in this round, including this one."""
+        self._lags_us[-1] = max(self._lags_us[-1], self._context.host.now_us() - due_us)
+        self._send_probes()
+        self._schedule_extra_probe(left - 1)
 
     def _send_probes(self) -> None:
         context = self._context
