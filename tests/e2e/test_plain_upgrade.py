@@ -1,5 +1,6 @@
 """A plain cluster of release 0.3.0 keeps forwarding during its upgrade, and then refuses the old token."""
 
+import os
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -23,6 +24,12 @@ pytestmark = pytest.mark.e2e
 def accepts_legacy_token(cluster, node):
     token = legacy_token(cluster.launcher.topology.cluster_id)
     return Connection(cluster.address(node)).call("AZIMUTH.CLIENT", token, 7, "a:1", "", "", "") == b"OK"
+
+
+def binds_connections(cluster):
+    """Return whether the primary logs completion records, which are storage format 4."""
+    reply = Connection(cluster.address(cluster.primary())).call("AZIMUTH.SESSION", os.urandom(16))
+    return isinstance(reply, bytes) and reply.startswith(b"bound ")
 
 
 def check_forwarding(cluster):
@@ -77,7 +84,7 @@ def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(
                 client.rpush("jobs", "a", "a", "a")
             assert [client.read() for client in blocked] == [[b"jobs", b"a"]] * 3
             check_forwarding(cluster)
-            assert accepts_legacy_token(cluster, upgraded)
+            assert accepts_legacy_token(cluster, upgraded) and not binds_connections(cluster)
 
             with ThreadPoolExecutor(1) as pool:
                 upgrade = pool.submit(run, AZIMUTH, "upgrade")
@@ -87,5 +94,13 @@ def test_plain_cluster_forwards_between_releases_and_then_refuses_the_old_token(
                 assert acknowledged and acknowledged <= client.smembers("written")
             check_forwarding(cluster)
             assert not any(accepts_legacy_token(cluster, node) for node in launcher.node_ids())
+
+            wait_until(lambda: binds_connections(cluster), "the primary has seen all members")
+            check_forwarding(cluster)
+            launcher.kill(launcher.node_ids())
+            launcher.start(launcher.node_ids())
+            cluster.wait_caught_up()
+            with cluster.node_client(upgraded) as client:
+                assert acknowledged <= client.smembers("written") and client.get("n") == "36"
         finally:
             cluster.close()

@@ -24,8 +24,9 @@ from azimuth.cluster.runtime.security.master_keys import provider_of
 from azimuth.cluster.runtime.security.node_keys import open_keys
 from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.runtime.valkey.binary import find_engine
-from azimuth.cluster.shard import modules
+from azimuth.cluster.shard import ledger, modules
 from azimuth.cluster.shard.engine_version import UNKNOWN, major_minor_of
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.settings import SettingsRecord
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.shard.stream import encode_effects, extend_crc
@@ -140,6 +141,15 @@ def test_snapshot_and_log_are_salvaged_without_changing_the_directory(tmp_path, 
     assert verify_set(DirectoryRepository(tmp_path / "store"), "it", None, no_report)[0].keys == 2
     (stored,) = (tmp_path / "store").rglob("*.rdb")
     assert (b"in plain text" in stored.read_bytes()) != is_encrypted
+
+
+def test_salvage_continues_past_completion_records_but_not_past_an_unknown_record(node):
+    for tag in (ledger.TAG, "of a newer version"):
+        node.write(2)
+        node.append(EntryKind.RECORD, Envelope(tag, b"").encode())
+    node.write(2)
+    node.stop()
+    assert salvaged(node) == {b"n": b"4"}
 
 
 def test_output_names_the_writes_that_are_missing(node, tmp_path):
