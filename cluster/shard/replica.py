@@ -209,14 +209,10 @@ class ShardReplica:
                     self.stream.extend(entry.index, entry.payload)
                     if self.serving is Serving.PRIMARY:
                         self._host.on_own_effects(entry.payload)
-                case (
-                    EntryKind.NOOP
-                    | EntryKind.MEMBERSHIP
-                    | EntryKind.CONTROL
-                    | EntryKind.SLOTS
-                    | EntryKind.RECORD
-                ):
+                case EntryKind.NOOP | EntryKind.MEMBERSHIP | EntryKind.CONTROL | EntryKind.SLOTS:
                     self.stream.skip(entry.index)
+                case EntryKind.RECORD:
+                    self.stream.skip_record(entry.index, len(entry.payload))
                 case EntryKind.PIECE:
                     self.stream.skip(entry.index, is_piece=True)
                 case EntryKind.LOAD:

@@ -89,6 +89,8 @@ class CommittedStream:
         self._start = (self.offset, self.index)
         self._entry_indexes = array("Q")
         self._entry_ends = array("Q")
+        self._record_indexes = array("Q")
+        self._record_totals = array("Q", [0])  # the size of the records before each of those, and of all
 
     def extend(self, index: Index, payload: bytes) -> Offset:
         """Append a committed log entry with replicated commands, and return the new end offset of the stream.
@@ -111,6 +113,16 @@ class CommittedStream:
         self.index = index
         if not is_piece:
             self.whole_index = index
+
+    def skip_record(self, index: Index, size: int) -> None:
+        """Advance past a committed RECORD entry of `size` bytes."""
+        self.skip(index)
+        self._record_indexes.append(index)
+        self._record_totals.append(self._record_totals[-1] + size)
+
+    def record_bytes_after(self, index: int) -> int:
+        """Return the size of the tracked RECORD entries after the entry `index`."""
+        return self._record_totals[-1] - self._record_totals[bisect_right(self._record_indexes, index)]
 
     def offset_at(self, index: Index) -> Offset:
         """Return the replication offset after the committed log entry `index`. If that entry is older than
@@ -135,4 +147,6 @@ class CommittedStream:
         covers those entries, so no engine will replay them."""
         position = bisect_right(self._entry_indexes, point.index)
         del self._entry_indexes[:position], self._entry_ends[:position]
+        position = bisect_right(self._record_indexes, point.index)
+        del self._record_indexes[:position], self._record_totals[:position]
         self._start = (point.offset, point.index)

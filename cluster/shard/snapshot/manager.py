@@ -344,8 +344,10 @@ class ShardSnapshots:
         if self._replica.outdated:
             return False  # a snapshot engine of the same version could not apply the log either
         newest, spread = self.newest, 1 + self._spread / 4
-        if self._replica.stream.offset <= (0 if newest is None else newest.offset):
-            return False
+        stream = self._replica.stream
+        offset, index = (0, 0) if newest is None else (newest.offset, newest.index)
+        if stream.offset <= offset and stream.record_bytes_after(index) < self._log_bytes_wanted:
+            return False  # the data are unchanged, and recorded replies have not filled the log either
         if self.failures_in_a_row and self._policy.retries_failed:
             return True
         wanted = int(self._log_bytes_wanted * spread)
@@ -360,7 +362,8 @@ class ShardSnapshots:
         None."""
         stream = self._replica.stream
         offset, index = (0, 0) if snapshot is None else (snapshot.offset, snapshot.index)
-        return stream.offset - offset + ENTRY_BYTES * (stream.index - index)
+        payload_bytes = stream.offset - offset + stream.record_bytes_after(index)
+        return payload_bytes + ENTRY_BYTES * (stream.index - index)
 
     @property
     def _log_bytes_wanted(self) -> float:

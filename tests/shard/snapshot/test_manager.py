@@ -15,8 +15,10 @@ from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.raft import RaftConfig
-from azimuth.cluster.raft.messages import AppendEntries, Entry, HardState
+from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, HardState
 from azimuth.cluster.raft.storage import MemoryStorage, SnapshotMark
+from azimuth.cluster.shard import ledger
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot import store
@@ -211,6 +213,21 @@ def test_two_snapshots_are_kept_and_the_log_starts_after_the_older() -> None:
         assert [one.index for one in follower.snapshots.kept] == made[-2:]
         assert follower.storage.first_index == made[-2] + 1
         assert follower.disk.list() == files_of(*follower.snapshots.kept)
+
+
+def test_log_of_recorded_replies_is_compacted_although_the_data_do_not_change(monkeypatch) -> None:
+    record = Envelope(ledger.TAG, b"x" * LOG_BYTES).encode()
+    records = [Entry(Index(index), Term(1), EntryKind.RECORD, record) for index in range(6, 12)]
+    offset = point_of(ENTRIES, 5).offset
+    monkeypatch.setitem(globals(), "ENTRIES", [*ENTRIES[:5], *records])
+    follower = Follower()
+    follower.tell(5)
+    made = [follower.snapshot(entries=2) for _ in range(3)]
+    assert follower.storage.first_index == made[1] + 1
+    follower.engines[0].crash("out of memory")
+    follower.run_for(1_000_000)
+    follower.until(lambda: follower.node.replica.serving is Serving.REPLICA)
+    assert follower.node.replica.applied_offset == offset
 
 
 def test_nothing_is_pruned_before_the_snapshot_mark_is_durable() -> None:
