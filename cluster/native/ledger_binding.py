@@ -47,6 +47,10 @@ class LedgerBinding(Guarded):
         return int(until[0])
 
     @locked
+    def start(self, running: int, blocked: int) -> None:
+        lib.ledger_start(self._ledger, running, blocked)
+
+    @locked
     def wake(self) -> None:
         lib.ledger_wake(self._ledger)
 

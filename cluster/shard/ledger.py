@@ -6,7 +6,8 @@ effects of the command. So an entry may end only at a *cut*: an offset that no n
 
 1. The newest command boundary becomes a cut when no numbered command is running.
 2. So that this happens, a lane holds its next numbered commands while a boundary waits. It may send them
-   after the next cut.
+   after the next cut. A lane whose running commands still lack an offset is not held, because only its next
+   batch can end them.
 3. A blocked pop does not count as running until its reply begins to arrive. But the engine may have served it
    before a boundary that another lane has reported. So a *probe* confirms the boundary: one round trip to the
    engine, after which all lanes are read. It is valid if no numbered command has started or woken meanwhile.
@@ -71,6 +72,7 @@ class Ledger(Protocol):
     def reset(self, offset: Offset, /) -> None: ...
     def on_boundary(self, offset: Offset, /) -> Offset: ...
     def maybe_start(self, running: int, blocked: int, held_until: int, /) -> int: ...
+    def start(self, running: int, blocked: int, /) -> None: ...
     def wake(self) -> None: ...
     def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset, /) -> None: ...
     def add_marker(self, command: CommandId, marker: Marker, /) -> None: ...
@@ -127,10 +129,14 @@ class PythonLedger:
         Otherwise return the value of `held_until` for the next attempt. It is 0 for the first."""
         if self._boundary > self.cut and not 0 < held_until <= self._cuts:
             return self._cuts + 1
+        self.start(running, blocked)
+        return 0
+
+    def start(self, running: int, blocked: int) -> None:
+        """Count numbered commands as started, even if a boundary waits for a cut."""
         self._running += running
         self._blocked += blocked
         self._probed = Offset(0)
-        return 0
 
     def wake(self) -> None:
         """Count a blocked command as running."""

@@ -10,6 +10,7 @@ from azimuth.cluster.node.features import ALL_FEATURES, Feature
 from azimuth.cluster.node.settlement import record_search, recorder
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
+from azimuth.cluster.sim.model.replies import Refused
 from tests.node.plain_world import SECOND, PlainWorld
 from tests.support.node_world import Client, Member, World, text, text_code
 
@@ -345,3 +346,43 @@ def test_a_follower_neither_binds_nor_settles():
     assert "not the shard's primary" in text(client.call("AZIMUTH.SETTLE", KEY, 1, 0, 1))
     assert "16 bytes" in text(client.call("AZIMUTH.SETTLE", "short", 1, 0, 1))
     assert "not an integer" in text(client.call("AZIMUTH.SETTLE", KEY, 1, 0, "x"))
+
+
+def test_commits_continue_after_a_script_has_kept_the_engine_from_reporting_an_offset(monkeypatch):
+    world, primary, others = started()
+    first, second = (connected(world, member) for member in others)
+    direct = world.client(primary)
+    direct.call("SELECT", 1)  # so that it uses another lane
+    direct.call("INCR", "n")
+    refusals = []
+
+    def refuse_role():
+        refusals.append(world.now)
+        return Refused("BUSY Valkey is busy running a script.")
+
+    monkeypatch.setattr(primary.node.clients.lanes, "ask_boundaries", lambda: None)
+    with monkeypatch.context() as during_script:
+        during_script.setattr(primary.engine, "role", refuse_role)
+        first.send("INCR", "a")
+        world.run_until(lambda: bool(refusals))
+    direct.send("INCR", "n")
+    world.run(200)
+    second.send("INCR", "b")
+    world.run(200)
+    monkeypatch.undo()
+    assert await_replies(world, first, 1) == await_replies(world, second, 1) == [1]
+    assert await_replies(world, direct, 3)[-1] == 2
+
+
+def test_command_is_sent_again_in_the_protocol_that_was_chosen_after_a_watch():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    client.call("WATCH", "n")
+    client.call("HELLO", 3)
+    client.call("UNWATCH")
+    client.replies.clear()
+    client.raw = b""
+    world.pause(primary.id)
+    send_all(client, ("INCR", "n"), ("GET", "none"))
+    await_replies(world, client, 2)
+    assert client.raw == b":1\r\n_\r\n"

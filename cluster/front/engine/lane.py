@@ -364,6 +364,10 @@ class ClientLane:
         self._out.append(raw)
         self._wake()
 
+    def set_protocol(self, protocol: int) -> None:
+        """Switch the connection to another RESP version. No client command may be in flight."""
+        self.submit_and_discard(encode_command([b"HELLO", b"%d" % protocol]))
+
     def submit_local(self, receiver: Receiver, data: bytes) -> None:
         """Queue a reply that the node produced without the engine. It is delivered after the replies to
         earlier commands."""

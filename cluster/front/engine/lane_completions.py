@@ -119,7 +119,10 @@ class LaneCompletions:
             return True
         blocked = sum(completion.may_block for _, completion in self._unsent)
         ledger = self._all.ledger()
-        self._held_until = ledger.maybe_start(len(self._unsent) - blocked, blocked, self._held_until)
+        if self._answered:  # the engine has refused ROLE, and there is no cut before this lane asks again
+            ledger.start(len(self._unsent) - blocked, blocked)
+        else:
+            self._held_until = ledger.maybe_start(len(self._unsent) - blocked, blocked, self._held_until)
         if self.is_held:
             self._all.held[flush] = None
             return False

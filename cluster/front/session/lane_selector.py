@@ -13,7 +13,7 @@ from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
-from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
+from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.tracking import Tracking
@@ -222,7 +222,7 @@ class LaneSelector:
         """Switch the dedicated lane to another RESP version if the engine has watched or redirected keys on
         it. Otherwise close it."""
         if self.dedicated is not None and (self._has_watched_keys or self._tracking.relay is not None):
-            self.dedicated.submit_and_discard(encode_command([b"HELLO", b"%d" % protocol]))
+            self.dedicated.set_protocol(protocol)
         else:
             self.close_dedicated()
 

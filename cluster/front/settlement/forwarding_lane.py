@@ -121,7 +121,7 @@ class ForwardingLane(PushingLane):
         self._shared = self._lane if isinstance(self._lane, SharedConnection) else None
         self.push_to(pushes_to)
         if protocol == 3:
-            self.submit_and_discard(encode_command([b"HELLO", b"3"]))
+            self.set_protocol(protocol)
 
     def _on_bound(self, line: bytes) -> None:
         self.bound = parse_bound(line)
@@ -141,6 +141,10 @@ class ForwardingLane(PushingLane):
         """Queue a command that changes only the connection's state, and discard its reply."""
         self._unsent.append(Request(raw, 1, RequestKind.REPEATABLE))
         super().submit_and_discard(raw)
+
+    def set_protocol(self, protocol: int) -> None:
+        self.protocol = protocol
+        super().set_protocol(protocol)
 
     def _write(self, out: list[bytes]) -> None:
         """Send the queued requests, as far as they need not wait."""

@@ -6,7 +6,9 @@
 bool lane_may_start_numbered(Front *front, Lane *lane) {
     if (!lane->has_unsent_numbered)
         return true;
-    if (!ledger_may_start(&front->ledger, &lane->held_until)) {
+    /* After the engine has refused ROLE, there may be no cut before this lane asks again. */
+    bool lacks_offset = lane->replies.stamped < lane->replies.answered;
+    if (!lacks_offset && !ledger_may_start(&front->ledger, &lane->held_until)) {
         lane_enqueue(&front->held, lane, &lane->is_held);
         return false;
     }
