@@ -9,7 +9,7 @@ from click.core import ParameterSource
 from azimuth.cli.options import GivenPath, dir_option, json_option
 from azimuth.cli.output import print_json
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.router_process import RouterTls, run_router
+from azimuth.cluster.control.router.process import RouterTls, run_router
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.router.host import PRIMARY_WAIT_US, RouterSettings, format_address

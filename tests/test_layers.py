@@ -68,6 +68,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.sim.model": ("cluster.engine",),
     "cluster.runtime": (*PURE, "cluster.native"),
     "cluster.control": (*PURE, "cluster.runtime"),
+    "cluster.control.router": (*PURE, "cluster.runtime", "cluster.native"),
     "cluster.live": ("cluster.native", *PURE, "cluster.runtime", "cluster.control", "cluster.sim"),
     "cluster.service": (*PURE, "cluster.runtime", "cluster.control", "cluster.sim", "cluster.live"),
     "cli": (

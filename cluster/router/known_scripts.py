@@ -10,11 +10,13 @@ from typing import Final
 
 from azimuth.cluster.front.commands.script_cache import EVALUATED_MAX, LOADED_MAX, ScriptCache
 from azimuth.cluster.front.commands.scripts import text_in
+from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.state_commands import is_transient
-from azimuth.cluster.router.routing_table import Primary
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
+from azimuth.cluster.front.settlement.resumption import Primary
 
 _LOADS_MAX: Final = 4 * (LOADED_MAX + EVALUATED_MAX)
 
@@ -47,4 +49,5 @@ class KnownScripts:
             if not is_transient(reply):
                 self._loads.add((primary, digest))
 
-        lane.submit(ReplyTo(on_reply), encode_command([b"SCRIPT", b"LOAD", script.text]))
+        receiver = Forwarded(ReplyTo(on_reply), RequestKind.REPEATABLE)
+        lane.submit(receiver, encode_command([b"SCRIPT", b"LOAD", script.text]))

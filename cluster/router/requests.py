@@ -1,7 +1,7 @@
 """Turns what a session submits in a sharded cluster into requests, each for one slot or one shard."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -9,6 +9,7 @@ import hiredis
 
 from azimuth.cluster.errors import ClusterDown, Err
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in
+from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import Queued, Receiver
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
@@ -16,6 +17,7 @@ from azimuth.cluster.front.protocol.command_sets import HAS_SIDE_EFFECTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.keyless import ON_ALL_SHARDS, ScanStep
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -37,6 +39,8 @@ class Request:
     name: str = ""  # of the last command
     slot: Slot | None = None
     shard: ShardId | None = None  # set if the slot does not decide
+    kind: RequestKind = RequestKind.UNSETTLED  # how it is settled if its connection is lost
+    blocks: bool = False
     is_watched: bool = False  # a transaction under WATCH
     scripts: Sequence[tuple[Command, CommandSpec]] = ()  # the commands such as EVAL and SCRIPT LOAD
     reply: bytes | None = None
@@ -82,6 +86,8 @@ class RequestPlanner:
         """Return the requests for the arguments of `ClientLane.submit_block`. The session must have checked
         the commands in `raw`."""
         request, table, reader = Request(receiver, raw, skipped, queued), self._table(), hiredis.Reader()
+        if isinstance(receiver, Forwarded):
+            request.kind, request.blocks = receiver.kind, receiver.blocks
         reader.feed(raw)
         scripts = []
         for _ in range(skipped + 1):
@@ -120,9 +126,4 @@ class RequestPlanner:
             merged_replies.merge, merge_successes=ON_ALL_SHARDS[request.name], has_effects=has_effects
         )
         merger = _Merger(receiver, len(shards), merge)
-        return [
-            Request(
-                merger, request.raw, request.skipped, name=request.name, shard=shard, scripts=request.scripts
-            )
-            for shard in shards
-        ]
+        return [replace(request, receiver=merger, shard=shard) for shard in shards]

@@ -11,7 +11,7 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLa
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.users import DEFAULT, OnReply
@@ -22,6 +22,11 @@ from azimuth.cluster.front.session.client_command import ask_leader_too
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
 from azimuth.cluster.front.session.local_commands import CONNECTION_ANSWERS
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.engine.native_core import NativeRoute, Policy
+from azimuth.cluster.front.engine.upstreams import UpstreamKind
+from azimuth.cluster.front.settlement.resumption import Primary
+from azimuth.cluster.node.clients.pause_detector import PauseDetector
+from azimuth.cluster.router.native_host import RouterNativeHost
 from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
@@ -34,8 +39,8 @@ from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.poller import POLL_US, URGENT_POLL_US, Poller
 from azimuth.cluster.router.primary_connections import PrimaryConnections
 from azimuth.cluster.router.requests import RequestPlanner
-from azimuth.cluster.router.routing_lane import RoutingLane, RoutingServices
-from azimuth.cluster.router.routing_table import Primary, RoutingTable
+from azimuth.cluster.router.routing_lane import NoConnection, RoutingLane, RoutingServices
+from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.router.without_engine import (
     ErrorCounts,
     ForwardedSearch,
@@ -82,7 +87,15 @@ class Router(HostWithoutEngine):
         )
         self._poller = Poller(host, settings.seeds, routes, self.logins, log, self._on_report)
         self.login_checker = LoginChecker(host, settings.primary_wait_us, self._poller.login_addresses)
-        self.connections = PrimaryConnections(host, routes, self.turns, rng.randbytes(16).hex().encode())
+        self._pause_detector = PauseDetector(host, self._set_native_deadline, self._drop_abandoned)
+        self.connections = PrimaryConnections(
+            host,
+            routes,
+            self.turns,
+            self._pause_detector,
+            primary_wait_us=settings.primary_wait_us,
+            new_secret=lambda: rng.randbytes(16).hex().encode(),
+        )
         self._routing = RoutingServices(
             host,
             routes,
@@ -103,6 +116,7 @@ class Router(HostWithoutEngine):
             search=ForwardedSearch(),
             client_errors=ClientErrors(log, contains=settings.contains_client_errors),
             is_leader=lambda: False,
+            check_for_pause=self._pause_detector.check,
         )
         # Random, so that the clients of different routers have different ids at the nodes
         self._last_id = rng.choice(ROUTER_CLIENT_IDS[: len(ROUTER_CLIENT_IDS) // 2])
@@ -111,6 +125,7 @@ class Router(HostWithoutEngine):
         self._subscribed_at: dict[int, NodeId] = {}  # by session id
         self._known_primaries: dict[ShardId, Primary] = {}
         self._needs_login: bool | None = None
+        self._is_plain = self._is_stopping = False
         self._urgent_until_us = 0
         self._served_us = self._swept_us = host.now_us()  # the first: when a shard last had a primary
         host.call_soon(self._on_tick)
@@ -142,6 +157,8 @@ class Router(HostWithoutEngine):
 
     def close_session(self, session: Session) -> None:
         self.turns.spend(COMMAND_WORK)
+        if session.input.held is not None:
+            self._pause_detector.on_hangup()
         session.connection_lost()
         self.memory_budget.on_closed(session)
         self._pending_logins.on_closed(session)
@@ -153,10 +170,20 @@ class Router(HostWithoutEngine):
 
     def dismiss_all(self) -> None:
         """Close each connection as soon as it has no command in flight, because the router is stopping."""
+        self._is_stopping = True
+        self._update_native_path()
         for session in list(self.sessions.values()):
             session.pipeline.dismiss()
-            if not (session.replies or session.may_block or session.transactions.is_in_progress):
+            is_busy = session.replies or session.may_block or self.connections.has_commands_in_c(session)
+            if not (is_busy or session.watched or "x" in session.flags):
                 session.disconnect_if_silent()
+
+    def _drop_abandoned(self, paused_us: int) -> None:
+        """Disconnect the clients that have given up while the router was paused, so that their old commands
+        do not overwrite newer values."""
+        for session in list(self.sessions.values()):
+            if session.input.has_ended:
+                session.disconnect()
 
     def _sweep_sessions(self, sessions: list[Session]) -> None:
         for session in sessions[:SWEPT_PER_TURN_MAX]:
@@ -179,6 +206,7 @@ class Router(HostWithoutEngine):
         self.login_checker.on_tick(now_us)
         if self.routes.primaries or self.table is None:
             self._served_us = now_us
+        self._update_native_path()
         if self._waiting:
             self._waiting.retry_due(now_us, may_time_out=True)
         if self._unsubscribed:
@@ -186,6 +214,8 @@ class Router(HostWithoutEngine):
         if now_us - self._swept_us >= SWEEP_US:
             self._swept_us = now_us
             self.memory_budget.sweep()
+            if self.native_path is not None:
+                self.native_path.sweep()
             self.connections.leave_former_primaries()
             self._sweep_sessions(list(self.sessions.values()))
 
@@ -193,16 +223,36 @@ class Router(HostWithoutEngine):
         self._urgent_until_us = self.now_us() + POLL_US
 
     def _on_report(self) -> None:
-        if self.routes.shards:
-            self.table = self._poller.table
+        if self.routes.shards and (table := self._poller.table) is not None and table is not self.table:
+            self._use_table(table)
         if self._poller.needs_login != self._needs_login:
             self._needs_login = self._poller.needs_login
-            for session in list(self.sessions.values()):  # as a node does when logins are turned on or off
-                session.disconnect()
+            self._disconnect_all()  # as a node does when logins are turned on or off
+        self._update_native_path()
         if self.routes.primaries != self._known_primaries:
             self._on_primaries_changed()
         if self._waiting:
             self._waiting.retry_due(self.now_us(), may_time_out=False)
+
+    def _use_table(self, table: CommandTable) -> None:
+        is_plain = table.specs["get"].together
+        if self.table is not None and is_plain != self._is_plain:
+            self._disconnect_all()
+        self.table, self._is_plain = table, is_plain
+        if (native_path := self.native_path) is None:
+            return
+        self.connections.upstreams = native_path.upstreams if is_plain else None
+        if not is_plain:
+            native_path.lose("")
+            return
+        native_path.learn(table)
+        self._update_native_path()
+        if native_path.closed:
+            native_path.serve(NoConnection(), NativeRoute.LEADER)
+
+    def _disconnect_all(self) -> None:
+        for session in list(self.sessions.values()):
+            session.disconnect()
 
     def _on_primaries_changed(self) -> None:
         primaries = self.routes.primaries
@@ -235,6 +285,27 @@ class Router(HostWithoutEngine):
     def _is_unavailable(self) -> bool:
         return self.now_us() - self._served_us >= self._settings.primary_wait_us and not self.routes.primaries
 
+    # -- the native path (native_host.py) --------------------------------------------------------------------
+
+    def attach_native_path(self, make: Callable[[NativePathHost], NativePath | None]) -> None:
+        """Create the native path with `make`. The caller must call this before the router has contact."""
+        self.native_path = make(RouterNativeHost(self._host, self.memory_budget))
+
+    def _update_native_path(self) -> None:
+        if self.native_path is None or not self._is_plain:
+            return
+        shard, upstreams = self.routes.owner(None), self.native_path.upstreams
+        primary = self.routes.primaries.get(shard)
+        upstreams.set_leader(None if primary is None else primary.node, self.connections.farewell)
+        upstreams.set_commit_index(self.routes.commit_index(shard))
+        self.native_path.set_policy(
+            Policy(holds_commands=self._is_stopping, is_unavailable=self._is_unavailable(), checks_slots=False)
+        )
+
+    def _set_native_deadline(self, until_us: int) -> None:
+        if self.native_path is not None:
+            self.native_path.upstreams.forward_until(until_us)
+
     # -- routing and waiting ---------------------------------------------------------------------------------
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
@@ -257,25 +328,23 @@ class Router(HostWithoutEngine):
 
     # -- connections to the primaries ------------------------------------------------------------------------
 
-    @property
-    def _is_plain(self) -> bool:
-        return self._poller.latest is not None and self._poller.latest.is_plain
-
     def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
+        client = self.sessions[session.id]
         if self._is_plain:
-            link = self.connections.open_link(session, self.routes.owner(None), session, on_lost, pushes_to)
-            session.leader = link.front
-            return link.lane
-        session.leader = self.connections.front(session, NodeId(""), session)  # it opens no connection
+            lane = self.connections.open_link(client, self.routes.owner(None), client, on_lost).lane
+            session.leader = lane.front
+            return lane
+        session.leader = self.connections.front(client, NodeId(""), client)  # it opens no connection
         session.leader.reached = True  # the lane waits for each shard's connection itself
-        return RoutingLane(self.sessions[session.id], self._routing, on_lost)
+        return RoutingLane(client, self._routing, on_lost)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, None]:
         """Return the first shard's primary, for the client's subscriptions. Messages reach all shards."""
         node = self._subscribed_at[session.id] = self.routes.primaries[self.routes.owner(None)].node
-        return ContainedLanes(self.connections.front(session, node, session), session), None
+        front = self.connections.front(self.sessions[session.id], node, session, UpstreamKind.SUBSCRIPTIONS)
+        return ContainedLanes(front, session), None
 
     def renew_subscriptions(self, session: Client) -> None:
         self._unsubscribed[session.id] = session

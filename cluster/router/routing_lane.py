@@ -5,8 +5,8 @@
    the same slot has run meanwhile, it fails with LOADING instead.
 3. A transaction under WATCH runs only on the connection that watches its keys. Otherwise it returns null.
 
-Commands whose connection is lost are the concern of the shard's lane. If that leaves one in doubt, this lane
-is lost too.
+A shard's lane settles the commands whose connection is lost, except that it leaves reads to this lane. If a
+write stays in doubt, this lane is lost too.
 """
 
 from collections import deque
@@ -18,9 +18,11 @@ from typing import Final
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import Loading
 from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver
 from azimuth.cluster.front.protocol.resp import OK, encode_command
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
+from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 from azimuth.cluster.router.host import RouterHost
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.poller import POLL_US
@@ -30,6 +32,7 @@ from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId, Slot
 
 RETRY_FIRST_US: Final = 2_000  # doubled up to POLL_US
+_REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)
 _UNWATCH: Final = encode_command([b"UNWATCH"])
 _NO_PRIMARY: Final = Loading("The shard has no serving primary").resp()
 _OVERTAKEN: Final = Loading("Not executed, because a later command for its slot ran during a failover").resp()
@@ -48,7 +51,7 @@ class RoutingServices:
     on_waiting: Callable[[], None]  # makes the router poll the nodes more often for a moment
 
 
-class _NoConnection:
+class NoConnection:
     """An engine and a connection that do nothing, for a lane that has no connection of its own."""
 
     def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
@@ -78,20 +81,21 @@ class RoutingLane(ClientLane):
 
     def __init__(self, session: Session, services: RoutingServices, on_lost: Callable[[], None]) -> None:
         super().__init__(
-            engine=_NoConnection(),
+            engine=NoConnection(),
             protocol=2,
             gate=None,
             on_boundary=lambda offset: None,
             on_lost=on_lost,
             call_soon=services.host.call_soon,
         )
-        self._session = session
+        self._session = self.receiver = session  # `client_of` finds the client through `receiver`
         self._services = services
         self._links: dict[ShardId, Link] = {}
         self._requests: deque[Request] = deque()  # all whose replies are not delivered, in the client's order
         self._unsent: deque[Request] = deque()
         self._active: Link | None = None  # has all requests in flight
-        self._in_flight = 0
+        self._in_flight: deque[Request] = deque()
+        self._read_retries = 0  # since the last reply
         self._runs_alone = False  # nothing may follow the request in flight
         self._refused: list[Request] = []  # to be sent again when nothing is in flight
         self._refused_by_slot: dict[Slot | None, list[Request]] = {}
@@ -133,10 +137,15 @@ class RoutingLane(ClientLane):
         super().close()
         for link in self._links.values():
             link.lane.close()
-        for requests in (self._links, self._requests, self._unsent, self._refused, self._refused_by_slot):
+        for requests in (self._links, self._requests, self._unsent, self._in_flight, self._refused):
             requests.clear()
+        self._refused_by_slot.clear()
 
     # -- Guest -----------------------------------------------------------------------------------------------
+
+    @property
+    def has_ended(self) -> bool:
+        return self._session.has_ended
 
     def retry(self) -> None:
         """Send the requests that can be sent now, and deliver the replies that are next in order."""
@@ -188,14 +197,15 @@ class RoutingLane(ClientLane):
             self._unwatch()
             request.reply = self._null
             return True
-        if link is None or not link.front.reached or link.front.is_former_leader:
+        if link is None or not link.lane.front.reached or link.lane.front.is_former_leader:
             return not self._in_flight and self._maybe_time_out(request)
         for digest in request.digests:
             self._services.scripts.maybe_load(digest, link.primary, link.lane)
         attempt = _Attempt(request, self._on_reply)
-        link.lane.submit_block(attempt, request.raw, request.skipped, attempt.queued)
+        receiver = Forwarded(attempt, request.kind, blocks=request.blocks)
+        link.lane.submit_block(receiver, request.raw, request.skipped, attempt.queued)
         self._active, self._last_sent_us = link, self._services.host.now_us()
-        self._in_flight += 1
+        self._in_flight.append(request)
         self._runs_alone = request.name == "watch" or request.is_watched
         return True
 
@@ -211,7 +221,7 @@ class RoutingLane(ClientLane):
         return True
 
     def _send_and_discard(self, link: Link, raw: bytes) -> None:
-        if link.front.is_former_leader:  # it takes no more commands
+        if link.lane.front.is_former_leader:  # it takes no more commands
             self._close_link(link)
         else:
             link.lane.submit_and_discard(raw)
@@ -251,9 +261,10 @@ class RoutingLane(ClientLane):
         if self.closed:
             return
         request, refusal = attempt.request, b"" if attempt.queued is None else attempt.queued.refusal
-        self._in_flight -= 1
-        self._runs_alone = False
-        if reply[:1] == b"-" and request.may_be_resent_after(refusal or reply):
+        self._in_flight.popleft()
+        self._runs_alone, self._read_retries = False, 0
+        is_returned = self._active is not None and reply == self._active.lane.front.returned_reply
+        if is_returned or (reply[:1] == b"-" and request.may_be_resent_after(refusal or reply)):
             self._on_refused(request, refusal or reply)
         else:
             self._on_executed(request, reply, refusal)
@@ -281,13 +292,13 @@ class RoutingLane(ClientLane):
     def _on_refused(self, request: Request, error: bytes) -> None:
         self._refused.append(request)
         self._refused_by_slot.setdefault(request.slot, []).append(request)
-        if error.startswith(b"-MOVED") and self._services.host.now_us() - self._last_sent_us > POLL_US:
-            self._waiting_since_us = None  # the node had accepted a blocking command, so this is a new wait
+        if request.blocks and not error.startswith(b"-CLUSTERDOWN") and self._services.host.now_us() - self._last_sent_us > POLL_US:
+            self._waiting_since_us = None  # the node had accepted the command, so this is a new wait
 
     def _resend_refused(self) -> None:
         """Queue the refused requests again, for a new connection: a node remembers a refused WATCH."""
         refused = [request for request in self._refused if request.reply is None]
-        self._refused, self._refused_by_slot = [], {}
+        self._refused, self._refused_by_slot, self._runs_alone = [], {}, False
         if self._active is not None:
             self._close_link(self._active)
         if self._has_timed_out():
@@ -318,7 +329,7 @@ class RoutingLane(ClientLane):
         link, connections, session = self._links.get(shard), self._services.connections, self._session
         if link is None and connections.reachable_primary(shard) is not None:
             on_lost = partial(call_for, session, self._on_link_lost, shard)
-            link = self._links[shard] = connections.open_link(session, shard, self, on_lost, session)
+            link = self._links[shard] = connections.open_link(session, shard, self, on_lost)
             for raw in filter(None, [*session.tracking.commands, session.lanes.no_touch]):
                 link.lane.submit_and_discard(raw)
         return link
@@ -326,11 +337,17 @@ class RoutingLane(ClientLane):
     def _on_link_lost(self, shard: ShardId) -> None:
         if (link := self._links.get(shard)) is None:
             return
-        if link is self._active and self._in_flight:
-            self._on_lost()
-        else:
+        if link is not self._active or not self._in_flight:
             self._close_link(link)
-            self.retry()
+        elif self._read_retries < READ_RETRIES_MAX and all(one.kind in _REPEATABLE for one in self._in_flight):
+            self._read_retries += 1
+            self._refused += self._in_flight
+            self._in_flight.clear()
+            self._resend_refused()
+        else:
+            self._on_lost()
+            return
+        self.retry()
 
     def _close_link(self, link: Link) -> None:
         """Close a link without requests in flight. The node then forgets the watched and tracked keys."""

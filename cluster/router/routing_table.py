@@ -8,15 +8,9 @@ Outdated knowledge delays a command but never gives a wrong answer, because only
 shard executes it.
 """
 
-from typing import NamedTuple
-
 from azimuth.cluster.front.commands.routes import Address, Layout, NodeReport
+from azimuth.cluster.front.settlement.resumption import Primary
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
-
-
-class Primary(NamedTuple):
-    node: NodeId
-    term: int
 
 
 class RoutingTable:
@@ -29,12 +23,17 @@ class RoutingTable:
         self.layouts_seen = 0  # grows when slots move
         self.announced: dict[NodeId, Address] = {}  # the last known members
         self._reached_at: dict[NodeId, Address] = {}
+        self._commit_indexes: dict[ShardId, int] = {}
         self._epoch = -1  # of the slots
         self._owners: list[ShardId] = []
 
     def owner(self, slot: Slot | None) -> ShardId:
         """Return the shard of `slot`, or the first shard for None. A node must have reported."""
         return self.shards[0] if slot is None else self._owners[slot]
+
+    def commit_index(self, shard: ShardId) -> int:
+        """Return a log index that the shard has committed, or 0."""
+        return self._commit_indexes.get(shard, 0)
 
     def address_of(self, node: NodeId) -> Address:
         """Return the address at which `node` has last reported. Raises KeyError if it never has."""
@@ -58,6 +57,8 @@ class RoutingTable:
 
     def _update_primary(self, shard: ShardId) -> None:
         members = [report for report in self.reports.values() if report.shard == shard]
+        # Not the highest ever seen: a new shard may get the id of a removed one.
+        self._commit_indexes[shard] = max((report.commit_index for report in members), default=0)
         newest = max(members, key=lambda report: (report.term, report.is_primary), default=None)
         if newest is not None and newest.is_primary:
             self.primaries[shard] = Primary(newest.node, newest.term)

@@ -11,7 +11,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 
 
-def _needs_engine(*args: object, **options: object) -> NoReturn:
+def needs_engine(*args: object, **options: object) -> NoReturn:
     raise AssertionError("a router forwards every command that needs an engine")
 
 
@@ -19,7 +19,7 @@ class ForwardedSearch:
     """The `SearchService` of a router. The primary checks and runs search commands."""
 
     spans_shards = False
-    drop_definitions = execute = _needs_engine
+    drop_definitions = execute = needs_engine
 
     def authorize(self, client: Client, spec: CommandSpec) -> None: ...
 
@@ -30,7 +30,7 @@ class ErrorCounts:
     def __init__(self) -> None:
         self.errors: Counter[str] = Counter()
 
-    reset = _needs_engine
+    reset = needs_engine
 
 
 class ForwardedUsers:
@@ -53,7 +53,7 @@ class ForwardedUsers:
 
     def engine_user(self, user: str) -> None: ...
 
-    describe = ping_engine = _needs_engine
+    describe = ping_engine = needs_engine
 
 
 class HostWithoutEngine:
@@ -65,11 +65,11 @@ class HostWithoutEngine:
     write_refusal = zone = ""
     engine_mark = 0
 
-    owns = shared_lane = open_relay = change_functions = unblock = engine_client = _needs_engine
-    record_audit_event = rewrite_acl_log = note_refused = pause_clients = unpause_clients = _needs_engine
+    owns = shared_lane = open_relay = change_functions = unblock = engine_client = needs_engine
+    record_audit_event = rewrite_acl_log = note_refused = pause_clients = unpause_clients = needs_engine
 
     @property
     def _unused(self) -> NoReturn:
-        _needs_engine()
+        needs_engine()
 
     topology = parameters = cross_shard = replicas = slow_clients = _unused

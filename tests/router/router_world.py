@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import hiredis
 
+from azimuth.cluster import native
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.types import NullLog
@@ -21,6 +22,8 @@ class WorldRouter:
         self._members = {node.client_address: world.members[node.id] for node in world.topology.nodes}
         seeds = (next(iter(self._members)),)
         self.router = Router(self, RouterSettings(seeds, **settings), random.Random(1), NullLog())
+        if world.native:
+            self.router.attach_native_path(native.native_path)
         world.run_until(lambda: self.router.has_contact)
         world.run(SECOND // 2)
 

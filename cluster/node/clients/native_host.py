@@ -5,6 +5,7 @@ from functools import partial
 
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.effect_limits import limit_effects
@@ -56,16 +57,22 @@ class NativeHost:
 
     def restore_client(self, session: object, state: ClientState, connection: OpensLanes | None) -> None:
         assert isinstance(session, Session)
-        queued = state.queued
-        session.restore(
-            None
-            if queued is None
-            else [limit_effects(Command(args, encode_command(args))) for args in queued],
-            state.watched,
-            watch_lost=state.watch_lost,
-            open_lane=None if connection is None else partial(self._lanes.adopt, connection, state),
+        restore_session(
+            session, state, None if connection is None else partial(self._lanes.adopt, connection, state)
         )
 
     def on_settings_lost(self, session: object) -> None:
         assert isinstance(session, Session)
         call_for(session, session.lanes.on_lost_in_native_path)
+
+
+def restore_session(
+    session: Session,
+    state: ClientState,
+    open_lane: Callable[[Callable[[], None], Blocking | None], ClientLane] | None,
+) -> None:
+    """Give a session the transaction and the watched keys that C has had. See `Session.restore`."""
+    queued = None
+    if state.queued is not None:
+        queued = [limit_effects(Command(args, encode_command(args))) for args in state.queued]
+    session.restore(queued, state.watched, watch_lost=state.watch_lost, open_lane=open_lane)

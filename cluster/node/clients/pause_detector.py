@@ -9,9 +9,7 @@ because its thread may resume before Python does.
 """
 
 from collections.abc import Callable
-from typing import Final
-
-from azimuth.cluster.node.host import Host
+from typing import Final, Protocol
 
 RENEW_US: Final = 100_000
 PAUSE_US: Final = 500_000  # a timer that has not run for this long shows a pause
@@ -21,11 +19,18 @@ QUIET_POLLS: Final = 20  # without a hangup, before forwarding resumes
 POLLS_MAX: Final = 70  # commands time out after a second
 
 
+class Timers(Protocol):
+    """The clock and the timers of a node or a router."""
+
+    def now_us(self) -> int: ...
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
+
+
 class PauseDetector:
     """The deadline until which a node may forward commands."""
 
     def __init__(
-        self, host: Host, on_deadline: Callable[[int], None], on_delay_over: Callable[[int], None]
+        self, host: Timers, on_deadline: Callable[[int], None], on_delay_over: Callable[[int], None]
     ) -> None:
         """Start the timer. `on_deadline` receives each new deadline, or 0 when forwarding must stop.
         `on_delay_over` receives the length of the pause, just before forwarding resumes."""

@@ -4,7 +4,9 @@ import asyncio
 import gc
 import random
 import signal
+import socket
 import ssl
+from contextlib import suppress
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,7 +26,10 @@ from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import Identity, Reloaded, read_tls_file
 from azimuth.cluster.runtime.system.process_setup import JsonLog, leave_no_core, now_us, raise_descriptors
 from azimuth.cluster.runtime.valkey.connections import LaneLink
-from azimuth.cluster.types import Log
+from azimuth.cluster.types import Log, NodeId
+from azimuth.cluster.control.router.data_thread import start_data_thread
+from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
+from azimuth.cluster.runtime.security.tls_layer import Tls
 
 DRAIN_S: Final = 5.0  # after SIGTERM, for the commands in flight
 POLL_S: Final = 0.01
@@ -113,6 +118,13 @@ class LoopHost:
         dial.add_done_callback(self._dials.discard)
         return link
 
+    async def open_socket(self, address: Address) -> socket.socket:
+        """Return a TCP connection to a node. Raises OSError."""
+        connection = await self._resolver.connect(*address)
+        with suppress(OSError):  # a connection that has already ended fails at its first use
+            prepare(connection)
+        return connection
+
     async def _dial(self, link: LaneLink, address: Address) -> None:
         tls: dict[str, Any] = {}
         if self._context is not None:
@@ -122,8 +134,7 @@ class LoopHost:
                 "ssl_handshake_timeout": HANDSHAKE_S,
             }
         try:
-            connection = await self._resolver.connect(*address)
-            prepare(connection)
+            connection = await self.open_socket(address)
             await self._loop.create_connection(lambda: link, sock=connection, **tls)
         except OSError as error:
             if isinstance(error, ssl.SSLError) and self._tls_errors.get(address) != str(error):
@@ -148,13 +159,14 @@ async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callabl
             settings, address=address, sessions_max=_fit_open_files(settings.sessions_max, log)
         )
         router = Router(host, settings, random.SystemRandom(), log)
+        adopt = _attach_data_thread(router, host, settings, tls, log)
         while not router.has_contact:  # so that an open port means a usable router
             if (await asyncio.wait([stopped], timeout=POLL_S))[0]:
                 stopped.result()
                 return
         listen(bound)
         make_connection = partial(ClientConnection, router)
-        listener = Listener(bound, make_connection, router.connection_limit.check, context, log)
+        listener = Listener(bound, make_connection, router.connection_limit.check, context, log, adopt)
         gc.freeze()
         gc.set_threshold(50_000, 20, 50)
         on_listening(address)
@@ -164,6 +176,34 @@ async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callabl
     while router.sessions and loop.time() < deadline_s:
         router.dismiss_all()
         await asyncio.sleep(POLL_S)
+
+
+def _attach_data_thread(
+    router: Router, host: LoopHost, settings: RouterSettings, tls: RouterTls, log: Log
+) -> Callable[[socket.socket, str, Tls | None], None] | None:
+    """Give the router a native path. Returns the function that passes a client's socket to it, or None if
+    there is no native path."""
+
+    async def open_socket(node: NodeId) -> socket.socket:
+        return await host.open_socket(router.routes.address_of(node))
+
+    router.attach_native_path(
+        partial(
+            start_data_thread,
+            command_bytes_max=settings.command_bytes_max,
+            open_socket=open_socket if tls.authority is None else None,
+            log=log,
+            serves_tls=tls.certificate is not None,
+        )
+    )
+    if not isinstance(native_path := router.native_path, ThreadedNativePath):
+        return None
+
+    def adopt(connection: socket.socket, address: str, session_tls: Tls | None) -> None:
+        open_session = partial(router.open_session, address=address)
+        native_path.adopt(connection, open_session, router.close_session, session_tls)
+
+    return adopt
 
 
 def _fit_open_files(sessions_max: int, log: Log) -> int:

@@ -1,0 +1,1 @@
+"""The I/O of `azimuth router`. Its decisions are in cluster/router/."""

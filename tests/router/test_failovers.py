@@ -1,0 +1,78 @@
+"""Commands that are in flight at a router when their primary is lost take effect exactly once."""
+
+import pytest
+
+from tests.node.plain_world import PlainWorld
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
+from tests.router.router_world import SECOND, WorldRouter
+from tests.support.node_world import text_code
+
+FAULTS = {"crash": "start", "pause": "resume", "isolate": None}
+
+
+@pytest.fixture(params=["plain", "sharded"])
+def world(request):
+    world = PlainWorld(seed=2) if request.param == "plain" else with_shards(2)
+    world.primary()
+    world.run(SECOND)
+    return world
+
+
+def fail_primary(world, fault):
+    """Apply `fault` to the first shard's primary, and repair it once that has a successor."""
+    old = world.primary().id
+    getattr(world, fault)(old)
+    world.primary(but=old)
+    world.run(SECOND // 2)
+    if FAULTS[fault] is None:
+        world.heal()
+    else:
+        getattr(world, FAULTS[fault])(old)
+    world.run(SECOND)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_pipelines_and_blocked_pops_survive_faults_at_any_moment(world, fault):
+    a, b = ("a", "b") if world.plain else (key_of(world, FIRST), key_of(world, SECOND_SHARD))
+    router = WorldRouter(world)
+    writer, worker, queue = router.client(), router.client(), f"{{{a}}}queue"
+    writer.pipeline(("SET", a, 0), ("SET", b, 0))
+    for number, delay_us in enumerate([0, 300, 1_500, 3_000, 6_000], 1):
+        worker.send("BLPOP", queue, 0)
+        world.run(SECOND // 10)
+        writer.replies.clear()
+        writer.send_all(
+            ("GET", a), ("RPUSH", queue, number), ("INCR", a), ("INCR", b), ("MULTI",), ("DECR", a), ("INCR", a), ("EXEC",)
+        )
+        world.run(delay_us)
+        fail_primary(world, fault)
+        assert writer.replies[:4] == [b"%d" % (number - 1), 1, number, number]
+        assert writer.replies[4:] == [b"OK", b"QUEUED", b"QUEUED", [number - 1, number]]
+        assert worker.replies[number - 1 :] == [[queue.encode(), b"%d" % number]]
+    assert writer.pipeline(("GET", a), ("GET", b), ("LLEN", queue)) == [b"5", b"5", 0]
+
+
+def test_blocked_client_waits_through_many_failovers(world):
+    router, queue = WorldRouter(world), "queue" if world.plain else key_of(world, FIRST)
+    worker = router.client()
+    worker.send("BLPOP", queue, 0)
+    for _ in range(4):
+        world.run(5 * SECOND)
+        fail_primary(world, "crash")
+    router.client().call("RPUSH", queue, "job")
+    world.run_until(lambda: worker.replies == [[queue.encode(), b"job"]])
+
+
+@pytest.mark.parametrize("accepts_indoubt", [False, True])
+@pytest.mark.parametrize("fault", ["crash", "pause"])
+def test_write_stays_in_doubt_if_no_primary_follows(world, fault, accepts_indoubt):
+    client = WorldRouter(world, primary_wait_us=SECOND).client()
+    key = "a" if world.plain else key_of(world, FIRST)
+    client.pipeline(("CLIENT", "CAPA", "indoubt" if accepts_indoubt else "other"), ("SET", key, 1))
+    client.replies.clear()
+    client.send("INCR", key)
+    world.run(100)
+    for node in world.members:
+        getattr(world, fault)(node)
+    world.run_until(lambda: client.closed or bool(client.replies), 10 * SECOND)
+    assert list(map(text_code, client.replies)) == ["INDOUBT"] * accepts_indoubt
