@@ -299,7 +299,9 @@ class Router(HostWithoutEngine):
         upstreams.set_leader(None if primary is None else primary.node, self.connections.farewell)
         upstreams.set_commit_index(self.routes.commit_index(shard))
         self.native_path.set_policy(
-            Policy(holds_commands=self._is_stopping, is_unavailable=self._is_unavailable(), checks_slots=False)
+            Policy(
+                holds_commands=self._is_stopping, is_unavailable=self._is_unavailable(), checks_slots=False
+            )
         )
 
     def _set_native_deadline(self, until_us: int) -> None:

@@ -292,7 +292,11 @@ class RoutingLane(ClientLane):
     def _on_refused(self, request: Request, error: bytes) -> None:
         self._refused.append(request)
         self._refused_by_slot.setdefault(request.slot, []).append(request)
-        if request.blocks and not error.startswith(b"-CLUSTERDOWN") and self._services.host.now_us() - self._last_sent_us > POLL_US:
+        if (
+            request.blocks
+            and not error.startswith(b"-CLUSTERDOWN")
+            and self._services.host.now_us() - self._last_sent_us > POLL_US
+        ):
             self._waiting_since_us = None  # the node had accepted the command, so this is a new wait
 
     def _resend_refused(self) -> None:
@@ -339,7 +343,9 @@ class RoutingLane(ClientLane):
             return
         if link is not self._active or not self._in_flight:
             self._close_link(link)
-        elif self._read_retries < READ_RETRIES_MAX and all(one.kind in _REPEATABLE for one in self._in_flight):
+        elif self._read_retries < READ_RETRIES_MAX and all(
+            one.kind in _REPEATABLE for one in self._in_flight
+        ):
             self._read_retries += 1
             self._refused += self._in_flight
             self._in_flight.clear()

@@ -42,7 +42,14 @@ def test_pipelines_and_blocked_pops_survive_faults_at_any_moment(world, fault):
         world.run(SECOND // 10)
         writer.replies.clear()
         writer.send_all(
-            ("GET", a), ("RPUSH", queue, number), ("INCR", a), ("INCR", b), ("MULTI",), ("DECR", a), ("INCR", a), ("EXEC",)
+            ("GET", a),
+            ("RPUSH", queue, number),
+            ("INCR", a),
+            ("INCR", b),
+            ("MULTI",),
+            ("DECR", a),
+            ("INCR", a),
+            ("EXEC",),
         )
         world.run(delay_us)
         fail_primary(world, fault)

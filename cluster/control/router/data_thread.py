@@ -46,7 +46,12 @@ class SocketUpstreams(ThreadedUpstreams):
 
 
 def start_data_thread(
-    host: NativePathHost, command_bytes_max: int, open_socket: OpenSocket | None, log: Log, *, serves_tls: bool
+    host: NativePathHost,
+    command_bytes_max: int,
+    open_socket: OpenSocket | None,
+    log: Log,
+    *,
+    serves_tls: bool,
 ) -> ThreadedNativePath | None:
     """Start the thread. Returns None if that is not possible. Without `open_socket`, the event loop does the
     I/O to the primary."""

@@ -1,0 +1,45 @@
+// ioredis clients with default settings that count and work a queue until standard input ends; see ../job_queue.py.
+"use strict";
+
+const fs = require("node:fs");
+const Redis = require("ioredis");
+
+const [url, authority, name, count] = process.argv.slice(2);
+const result = { sent: {}, received: {}, errors: [] };
+const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+let stop = false;
+
+function connect() {
+  const client = new Redis(url, { tls: { ca: fs.readFileSync(authority) } });
+  client.on("error", (error) => result.errors.push(String(error)));
+  client.on("reconnecting", () => result.errors.push("the connection was closed"));
+  return client;
+}
+
+async function produce(client, key) {
+  for (result.sent[key] = 0; !stop; result.sent[key]++) {
+    const [count] = await Promise.all([client.incr(`count:${key}`), client.lpush(`jobs:${key}`, result.sent[key])]);
+    if (count !== result.sent[key] + 1) throw new Error(`${key}: INCR number ${result.sent[key] + 1} returned ${count}`);
+    await pause(1);
+  }
+  await client.lpush(`jobs:${key}`, "end");
+}
+
+async function consume(client, key) {
+  result.received[key] = [];
+  for (let job; (job = (await client.brpop(`jobs:${key}`, 2))?.[1]) !== "end"; ) {
+    if (job !== undefined) result.received[key].push(Number(job));
+    else if (stop && result.errors.length) return;
+  }
+}
+
+async function run(work, key) {
+  const client = connect();
+  await work(client, key).catch((error) => result.errors.push(String(error)));
+  client.disconnect();
+}
+
+process.stdin.resume();
+process.stdin.on("end", () => (stop = true));
+const keys = Array.from({ length: Number(count) }, (_, number) => `${name}${number}`);
+Promise.all(keys.flatMap((key) => [run(produce, key), run(consume, key)])).then(() => console.log(JSON.stringify(result)));

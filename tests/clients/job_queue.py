@@ -1,0 +1,67 @@
+"""redis-py clients with default settings that count and work a queue until standard input ends.
+
+    python job_queue.py URL CA_FILE NAME COUNT
+
+Each of COUNT producers increments its counter and pushes numbered jobs, which its consumer pops with BRPOP.
+The output is JSON: how many jobs each producer has sent, the jobs that each consumer has received, and all
+errors.
+"""
+
+import json
+import sys
+import threading
+from urllib.parse import urlsplit
+
+import redis
+
+url, authority, name, count = sys.argv[1:]
+given = urlsplit(url)
+client = redis.Redis(
+    given.hostname,
+    given.port,
+    username=given.username,
+    password=given.password,
+    ssl=True,
+    ssl_ca_certs=authority,
+)
+stop = threading.Event()
+sent: dict[str, int] = {}
+received: dict[str, list[int]] = {}
+errors: list[str] = []
+
+
+def produce(key: str) -> None:
+    sent[key] = 0
+    while not stop.wait(0.001):
+        if (total := client.incr(f"count:{key}")) != sent[key] + 1:
+            raise redis.DataError(f"{key}: INCR number {sent[key] + 1} returned {total}")
+        client.lpush(f"jobs:{key}", sent[key])
+        sent[key] += 1
+    client.lpush(f"jobs:{key}", "end")
+
+
+def consume(key: str) -> None:
+    received[key] = []
+    while (job := client.brpop([f"jobs:{key}"], 2)) is None or job[1] != b"end":
+        if job is not None:
+            received[key].append(int(job[1]))
+        elif stop.is_set() and errors:
+            return
+
+
+def run(work, key: str) -> None:
+    try:
+        work(key)
+    except redis.RedisError as error:
+        errors.append(repr(error))
+
+
+keys = [f"{name}{number}" for number in range(int(count))]
+threads = [threading.Thread(target=run, args=(work, key)) for key in keys for work in (produce, consume)]
+for thread in threads:
+    thread.start()
+sys.stdin.read()
+stop.set()
+for thread in threads:
+    thread.join()
+print(json.dumps({"sent": sent, "received": received, "errors": errors}))
