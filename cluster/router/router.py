@@ -11,9 +11,11 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLa
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
+from azimuth.cluster.front.engine.native_core import NativeRoute, Policy
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
+from azimuth.cluster.front.engine.upstreams import UpstreamKind
 from azimuth.cluster.front.engine.users import DEFAULT, OnReply
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
 from azimuth.cluster.front.protocol import command_table
@@ -22,13 +24,10 @@ from azimuth.cluster.front.session.client_command import ask_leader_too
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
 from azimuth.cluster.front.session.local_commands import CONNECTION_ANSWERS
 from azimuth.cluster.front.session.session import Session
-from azimuth.cluster.front.engine.native_core import NativeRoute, Policy
-from azimuth.cluster.front.engine.upstreams import UpstreamKind
 from azimuth.cluster.front.settlement.resumption import Primary
-from azimuth.cluster.node.clients.pause_detector import PauseDetector
-from azimuth.cluster.router.native_host import RouterNativeHost
 from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
+from azimuth.cluster.node.clients.pause_detector import PauseDetector
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
 from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.router.command_filter import CommandFilter
@@ -36,6 +35,7 @@ from azimuth.cluster.router.host import RouterHost, RouterSettings, format_addre
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
 from azimuth.cluster.router.monitor import RelayedMonitors
+from azimuth.cluster.router.native_host import RouterNativeHost
 from azimuth.cluster.router.poller import POLL_US, URGENT_POLL_US, Poller
 from azimuth.cluster.router.primary_connections import PrimaryConnections
 from azimuth.cluster.router.requests import RequestPlanner

@@ -143,10 +143,6 @@ class RoutingLane(ClientLane):
 
     # -- Guest -----------------------------------------------------------------------------------------------
 
-    @property
-    def has_ended(self) -> bool:
-        return self._session.has_ended
-
     def retry(self) -> None:
         """Send the requests that can be sent now, and deliver the replies that are next in order."""
         self._send_unsent()

@@ -6,8 +6,8 @@ import random
 import signal
 import socket
 import ssl
-from contextlib import suppress
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import uvloop
 
+from azimuth.cluster.control.router.data_thread import start_data_thread
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
@@ -22,14 +23,13 @@ from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
+from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import Identity, Reloaded, read_tls_file
+from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.system.process_setup import JsonLog, leave_no_core, now_us, raise_descriptors
 from azimuth.cluster.runtime.valkey.connections import LaneLink
 from azimuth.cluster.types import Log, NodeId
-from azimuth.cluster.control.router.data_thread import start_data_thread
-from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
-from azimuth.cluster.runtime.security.tls_layer import Tls
 
 DRAIN_S: Final = 5.0  # after SIGTERM, for the commands in flight
 POLL_S: Final = 0.01
