@@ -386,3 +386,20 @@ def test_command_is_sent_again_in_the_protocol_that_was_chosen_after_a_watch():
     send_all(client, ("INCR", "n"), ("GET", "none"))
     await_replies(world, client, 2)
     assert client.raw == b":1\r\n_\r\n"
+
+
+@pytest.mark.parametrize("path_of_commands", ["python"], indirect=True)
+def test_commits_continue_while_a_pop_blocks_that_a_busy_engine_had_refused(monkeypatch):
+    world, primary, others = started()
+    consumer, direct = connected(world, others[0]), world.client(primary)
+    assert consumer.call("BLPOP", "jobs", "0.01") is None
+    (bound,) = (one for one in primary.node.clients.sessions.values() if one.pipeline.binding)
+    busy = b"-BUSY Valkey is busy running a script.\r\n"
+    lane = bound.lanes.dedicated
+    monkeypatch.setattr(lane._lane, "write", lambda data: world.at(world.now, lambda: lane.on_data(busy * 2)))
+    monkeypatch.setattr(primary.node.clients.lanes, "ask_boundaries", lambda: None)
+    assert text_code(consumer.call("BLPOP", "jobs", 0)) == "BUSY"
+    monkeypatch.undo()
+    consumer.send("BLPOP", "jobs", 0)
+    world.run(200)
+    assert direct.call("INCR", "n") == 1

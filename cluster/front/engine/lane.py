@@ -696,6 +696,9 @@ class ClientLane:
         self._take_early()
         replies = list(takewhile(_shows_nothing, self._replies))
         del self._replies[: len(replies)]
+        if self.completions:
+            for receiver, _, _ in replies:
+                self.completions.on_refused(receiver)
         self._undelivered.append(self._last_offset)
         self._hand_over(gate, replies, gate.committed)
 

@@ -97,7 +97,7 @@ class LaneCompletions:
         self._all = all_commands
         self._unsent: list[tuple[object, Completion]] = []
         self._sent: deque[tuple[object, Completion]] = deque()
-        self._answered: list[Completion] = []
+        self._answered: deque[tuple[object, Completion]] = deque()
         self._held_until = 0
 
     def __bool__(self) -> bool:
@@ -143,14 +143,20 @@ class LaneCompletions:
         if self._sent and receiver is self._sent[0][0]:
             _, completion = self._sent.popleft()
             self._wake(completion)
-            self._answered.append(completion)
+            self._answered.append((receiver, completion))
             completion.on_reply(reply)
 
     def on_offset(self, offset: Offset) -> None:
         """Record the answered commands, which have ended at or before `offset`."""
-        answered, self._answered = self._answered, []
-        for completion in answered:
+        answered, self._answered = self._answered, deque()
+        for _, completion in answered:
             self._finish(completion, completion.outcome, offset)
+
+    def on_refused(self, receiver: object) -> None:
+        """End the command of `receiver` without an offset, because a busy engine has not executed it. The
+        lane's next ROLE may be behind a blocking command."""
+        if self._answered and receiver is self._answered[0][0]:
+            self._finish(self._answered.popleft()[1], None, Offset(0))
 
     def drop_unsent(self) -> None:
         unsent, self._unsent, self._held_until = self._unsent, [], 0
@@ -160,9 +166,9 @@ class LaneCompletions:
     def close(self) -> None:
         """Record the commands that the engine may have seen as in doubt."""
         self.drop_unsent()
-        started = [*self._answered, *(completion for _, completion in self._sent)]
-        self._answered, self._sent = [], deque()
-        for completion in started:
+        started = [*self._answered, *self._sent]
+        self._answered, self._sent = deque(), deque()
+        for _, completion in started:
             self._wake(completion)
             self._finish(completion, None if completion.outcome is None else Marker.IN_DOUBT, Offset(0))
 
