@@ -27,6 +27,7 @@ import hiredis
 
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.splitting import split_at_random
+from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects import ClientSession
@@ -92,9 +93,12 @@ class Connection:
     The node uses it as a `ClientTransport`.
     """
 
-    def __init__(self, client: Caller, machine: Machine) -> None:
+    def __init__(self, client: Caller, machine: Machine, settlement: SettlementCheck | None = None) -> None:
+        """Connect to `machine`. `settlement` checks the errors and disconnects that the node causes."""
         self._client = client
         self._sim = client.sim
+        self._settlement = settlement
+        self._address = f"client-{client.number}"
         self.machine = machine
         self.process: SimProcess | None = machine.process
         self.open = True
@@ -117,7 +121,7 @@ class Connection:
 
     def _accept(self) -> None:
         if self.open and self.process is not None and self._session is None:
-            self._session = self.process.connect(self, f"client-{self._client.number}")
+            self._session = self.process.connect(self, self._address)
 
     def _check_accepted(self) -> None:
         process = self.process
@@ -174,6 +178,7 @@ class Connection:
         replies: list[tuple[Pending, object]] = []
         for reply in self._read_replies(data):
             assert self.expected, f"a reply too many: {reply!r}"
+            self._check_error(reply)
             pending = self.expected.popleft()
             if pending is None:
                 self._note_redirect(reply)
@@ -186,6 +191,14 @@ class Connection:
         when = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
         self._to_client_us = when
         self._sim.world.at(when, partial(self._deliver, replies))
+
+    @property
+    def _oldest_op(self) -> Op | None:
+        return next((pending.op for pending in self.expected if pending is not None), None)
+
+    def _check_error(self, reply: object) -> None:
+        if self._settlement is not None and isinstance(reply, hiredis.ReplyError) and (op := self._oldest_op):
+            self._settlement.on_error(self.machine.id, self._address, op, str(reply).partition(" ")[0])
 
     def _note_redirect(self, reply: object) -> None:
         """Save a MOVED error that a transaction receives before its EXEC.
@@ -201,6 +214,9 @@ class Connection:
 
     def close(self) -> None:
         """Close the connection from the node's side, after the replies already sent have arrived."""
+        if self._settlement is not None and self.open and not self.dead:
+            self._settlement.on_disconnected(self.machine.id, self._address, self._oldest_op)
+        self._settlement = None
         self._to_client_us = max(self._to_client_us + 1, self._sim.world.now + self._client.delay())
         self._sim.world.at(self._to_client_us, self._closed)
 
@@ -209,6 +225,11 @@ class Connection:
     def abort(self) -> None: ...
 
     # -- on the client's side --------------------------------------------------------------------------
+
+    def check_timeout(self, op: Op) -> None:
+        """Check that the node may still owe the reply to `op`, unless the connection itself has failed."""
+        if self._settlement is not None and self._session is not None and not self.dead:
+            self._settlement.on_timeout(self.machine.id, self._address, op)
 
     def _deliver(self, replies: list[tuple[Pending, object]]) -> None:
         if self.open:
@@ -330,11 +351,19 @@ class SimClient:
         node = self._presumed_primary.get(pending.shard)
         if node is None:
             node = self._presumed_primary[pending.shard] = self._any_node(pending.shard)
+        if self.sim.config.avoids_primary and self._is_idle_at_leader(node):
+            node = self._presumed_primary[pending.shard] = self._any_node(pending.shard, node)
         connection = self._connections.get(node)
         if connection is None or not connection.open:
-            connection = self._connections[node] = Connection(self, self.sim.machines[node])
+            connection = self._connections[node] = Connection(
+                self, self.sim.machines[node], self.sim.settlement
+            )
         pending.moved = None
         connection.send(pending)
+
+    def _is_idle_at_leader(self, node: NodeId) -> bool:
+        running, connection = self.sim.machines[node].node, self._connections.get(node)
+        return running is not None and running.leads and not (connection and connection.expected)
 
     def _any_node(self, shard: ShardId, other_than: NodeId | None = None) -> NodeId:
         nodes = [node for node in self.sim.serving_nodes[shard] if node != other_than]
@@ -406,6 +435,8 @@ class SimClient:
             self._finish(pending, Result.DOUBT if pending.sent else Result.FAIL)
             connection = self._connections.get(node) if node is not None else None
             if connection is not None and connection.open:
+                if pending in connection.expected:
+                    connection.check_timeout(pending.op)
                 connection.shut()  # late replies on this connection must be ignored
                 self.on_closed(connection)
 

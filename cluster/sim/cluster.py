@@ -34,6 +34,7 @@ class SimCluster(Environment):
         self.owners = SlotOwners(self)
         self.owner = self.owners.owner
         self.safety = Safety(self, self.machines, self.owners) if self.is_azimuth else None
+        self.settlement = None if self.safety is None else self.safety.settlement
         for spec in self.all_specs:
             self.machines[spec.id] = self._make_machine(spec)
         self.machines_in_order = [self.machines[node.id] for node in self.topology.nodes]

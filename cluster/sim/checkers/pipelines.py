@@ -11,6 +11,7 @@ requested, regardless of the reply:
 4. A write goes to the database of the last SELECT, and is not executed after AUTH as a read-only user.
 5. An acknowledged value is at the position that its reply names. No value appears twice.
 6. A user is denied nothing that the user may do.
+7. A read shows the acknowledged values that precede it in its pipeline, and no value that follows it.
 
 Without a final read of the key only the replies are checked.
 """
@@ -26,6 +27,7 @@ from azimuth.cluster.sim.workloads.history import (
     ABORTED_READ,
     DOUBLE_APPLY,
     LOST_WRITE,
+    ORDER,
     TORN,
     Op,
     Result,
@@ -65,6 +67,7 @@ def check_pipelines(key: str, ops: Sequence[Op]) -> list[Violation]:
     final: dict[int, tuple[Op, Sequence[str]]] = {}  # by database
     for op in ops:
         _check_errors(op, findings)
+        _check_reads(op, findings)
         for name, _, reply, database in _steps(op):
             if name == "LRANGE" and op.final and op.result is Result.OK and isinstance(reply, list):
                 final[database] = op, reply
@@ -114,6 +117,21 @@ def _check_errors(op: Op, findings: Findings) -> None:
         if not explained and not has_failed:
             findings.add(WRONG_REPLY, f"#{op.number}: {name} was answered {reply}", op)
         has_failed = True
+
+
+def _check_reads(op: Op, findings: Findings) -> None:
+    """Check that each read of the pipeline `op` has run after the writes before it, and before the others."""
+    steps = list(_steps(op))
+    for place, (name, _, shown, database) in enumerate(steps):
+        if name != "LRANGE" or not isinstance(shown, list):
+            continue
+        for other, (command, value, reply, written_to) in enumerate(steps):
+            if command != "RPUSH" or written_to != database:
+                continue
+            if other > place and value in shown:
+                findings.add(ORDER, f"#{op.number}: a read shows {value}, which was sent after it", op)
+            elif other < place and is_count(reply, 1) and value not in shown:
+                findings.add(ORDER, f"#{op.number}: a read lacks {value}, which was sent before it", op)
 
 
 def _units(op: Op) -> Iterator[_Unit]:

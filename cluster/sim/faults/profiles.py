@@ -17,6 +17,7 @@ from azimuth.cluster.types import Az
 SHARE = 0.5
 LOADING_SHARE = 0.06  # share of all runs; separate from `SHARE`, so other profiles keep their seeds
 PIPELINES_SHARE = 0.16  # likewise
+SETTLEMENT_SHARE = 0.08  # likewise
 BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of `isolate` that leave clients connected
 FaultProfile = Callable[[random.Random, SimConfig], SimConfig]
 
@@ -32,6 +33,8 @@ def apply_profile(config: SimConfig) -> SimConfig:
         return replace(_load_files(rng, config), plot="loaded files")
     if chance >= 1 - LOADING_SHARE - PIPELINES_SHARE:
         return replace(add_pipelines(rng, config), plot="pipelines")
+    if chance >= 1 - LOADING_SHARE - PIPELINES_SHARE - SETTLEMENT_SHARE:
+        return replace(interrupt_forwarding(rng, config), plot="forwarded writes")
     if chance >= SHARE:
         return config
     name = rng.choice(sorted(FAULT_PROFILES))
@@ -349,6 +352,30 @@ def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
         kept = tuple(fault for fault in config.faults if fault.kind not in ("move_slots", "empty_shard"))
         config = replace(config, plain=True, shards=1, faults=kept)
     return _with(config, faults)
+
+
+def interrupt_forwarding(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` as a plain cluster whose primary fails repeatedly while followers forward commands.
+
+    The clients stay at followers, and wait long enough for their commands to be settled. Commits are slow, so
+    that most faults find commands in flight. Half of the runs keep their other faults.
+    """
+    leader_faults = ("kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links")
+    faults = []
+    for at_us in range(rng.randrange(100_000, 300_000), 3_000_000, 600_000):
+        kind = rng.choice(leader_faults)
+        leader = rng.uniform(0.0, 0.5) if kind == "engine_kill" else rng.uniform(0.5, 0.75)
+        faults.append(PlannedFault(at_us, kind, leader, rng.randint(100_000, 500_000), rng.uniform(0.2, 1.0)))
+    kinds = ("queue", "pipeline", *rng.sample(("counter", "list", "script", "transaction", "bank"), 2))
+    kept = [fault for fault in config.faults if fault.kind not in ("move_slots", "empty_shard")]
+    config = replace(
+        config, plain=True, shards=1, replicas=max(config.replicas, 2), duration_us=3_000_000, faults=(),
+        workloads=tuple(WorkloadConfig(kind, 3, 45.0, keys=1, depth=rng.choice((1, 4))) for kind in kinds),
+        users=rng.random() < 0.5, avoids_primary=True, restless=0.0, op_timeout_us=8_000_000,
+        unavailable_wait_us=1_000_000, split_percent=rng.choice((0.0, 30.0)),
+        sync_max_us=rng.choice((2_000, 20_000, 40_000)), snapshot_bytes=rng.choice((0, 1_000, 4_000)),
+    )  # fmt: skip
+    return _with(config, [*faults, *(kept if rng.random() < 0.5 else ())])
 
 
 FAULT_PROFILES: dict[str, FaultProfile] = {

@@ -17,6 +17,7 @@ from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
 from azimuth.cluster.sim.faults.replace_node import replace_one
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig, is_native
+from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.migration.driver import draw_migration
 from azimuth.cluster.types import Az
@@ -333,6 +334,14 @@ def _replace(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) 
     return nothing
 
 
+def _reset_links(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+    """Break the connections on which followers forward commands to a leader. The leader notices it late."""
+    process = machines[0].process
+    for link in [] if process is None else links_to(process):
+        link.reset(int(fault.amount**2 * fault.duration_us))
+    return nothing
+
+
 def _upgrade(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     go_back = sim.faults.change_engine(machines)
     return go_back if fault.amount < 0.3 else nothing
@@ -403,6 +412,7 @@ FAULTS |= {
         _one,
         lambda sim, machines, fault: sim.faults.slow_engine(machines[0], int(fault.amount * 200_000)),
     ),
+    "reset_links": (_leader, _reset_links),
     "load": (_leader, restore.load),
     "move_slots": (_leader, resharding.move_some),
     "empty_shard": (_leader, resharding.empty_shard),

@@ -30,6 +30,7 @@ They are checked after every event of a node. The first four are from figure 3.2
 18. **Definite errors**: no committed entry holds a value of an operation that failed. This is checked at the
     end, and also finds a write that was overwritten before any client read it.
 19. Invariant 19 concerns snapshots from a fork and is in forked_snapshots.py.
+20. Invariants 20 and 21 concern forwarded commands and are in settlement.py and completion_records.py.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.
@@ -51,9 +52,10 @@ from azimuth.cluster.shard.snapshot.store import KEPT
 from azimuth.cluster.shard.snapshot.transfer import GIVE_UP_US
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
+from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.kernel.environment import Environment
-from azimuth.cluster.sim.machine.process import Machine, SimProcess, Watcher
+from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess, Watcher
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Term
@@ -126,6 +128,7 @@ class Safety(Watcher):
         self._machines = machines
         self._owners = owners
         self._sim = sim
+        self.settlement = SettlementCheck(sim, machines) if sim.config.plain else None
         self._views: dict[NodeId, _View] = {}
         nodes = sim.all_specs
         self._disks: dict[NodeId, _Disk] = {node.id: _Disk() for node in nodes}
@@ -214,6 +217,14 @@ class Safety(Watcher):
         for snapshot in () if snapshots is None else snapshots.kept:
             if snapshot.index == mark.index:
                 shard.forked.check(process.id, snapshot, shard.log)
+
+    def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
+        assert self.settlement is not None, "only the nodes of a plain cluster forward commands"
+        return self.settlement.observe_link(process, leader)
+
+    def on_forked(self, process: SimProcess) -> None:
+        if self.settlement is not None:
+            self.settlement.on_forked(process)
 
     def on_fork_written(self, process: SimProcess, data: bytes) -> None:
         self.shards[process.spec.shard].forked.on_written(data)
@@ -523,6 +534,8 @@ class Safety(Watcher):
                     shard.stream += bytes(shard.effects_bytes - len(shard.stream))
                 elif entry.kind is EntryKind.SLOTS:
                     self._owners.on_committed(process.spec.shard, entry.payload)
+                if self.settlement is not None:
+                    self.settlement.records.on_committed(entry)
                 newest = index
             else:
                 assert committed[index - 1] == term, f"two entries committed at {index} (4)"

@@ -77,6 +77,7 @@ class SimConfig:
     client_delay_us: int = 500
     op_timeout_us: int = 1_500_000
     restless: float = 0.0  # chance of asking a random node next, which finds a new primary early
+    avoids_primary: bool = False  # clients of a plain cluster move to a follower between operations
     replica_readers: int = 0  # clients in addition to those of the workloads; one more then sends WAIT
     followers: int = 0  # clients that send PSYNC (sim/psync_client.py); they need snapshots
     sync_min_us: int = 60

@@ -21,6 +21,7 @@ from azimuth.cluster.types import Az, NodeId, ShardId
 
 BUG = "bug"
 INVARIANT = "invariant"
+_INVARIANT_FILES = ("safety.py", "slot_owners.py", "completion_records.py", "invariants.py")
 
 
 class Environment:
@@ -85,7 +86,7 @@ class Environment:
 
     def on_bug(self, node: NodeId, error: Exception) -> None:
         where = traceback.extract_tb(error.__traceback__)[-1]
-        kind = INVARIANT if where.filename.endswith(("safety.py", "slot_owners.py", "invariants.py")) else BUG
+        kind = INVARIANT if where.filename.endswith(_INVARIANT_FILES) else BUG
         text = f"{node}: {type(error).__name__}: {error} ({where.name}, line {where.lineno})"
         if self.trace.sink is not None:
             self.trace.sink(self.world.now, node, "".join(traceback.format_exception(error)))

@@ -25,6 +25,7 @@ class _Direction:
         self._sim, self._rng = process.sim, process.rng
         self._link = Link() if sender == receiver else process.sim.network.links[sender, receiver]
         self._queue: deque[tuple[int, Callable[[], None]]] = deque()
+        self.held_until_us = 0
 
     def send(self, deliver: Callable[[], None]) -> None:
         faults = self._sim.network.faults
@@ -34,7 +35,7 @@ class _Direction:
             self._sim.world.after(delay_us, self._deliver_first)
 
     def _deliver_first(self) -> None:
-        if self._link.cuts or self._link.clogs:
+        if self._link.cuts or self._link.clogs or self._sim.world.now < self.held_until_us:
             self._sim.world.after(RETRANSMIT_US, self._deliver_first)
             return
         _, deliver = self._queue.popleft()
@@ -55,19 +56,32 @@ class FrontLink:
         self._process = process
         self._on_data, self._on_closed = on_data, on_closed
         self._is_open = True
+        self.observer = process.watcher.observe_link(process, to)
         self._outgoing = _Direction(process, process.id, to)
         self._far_end = _LeaderEnd(self, process, to)
         self._outgoing.send(self._far_end.accept)
 
     def write(self, data: bytes) -> None:
         if self._is_open:
+            self.observer.on_request(data)
             for piece in split_at_random(data, self._process.sim.config.split_percent, self._process.rng):
                 self._outgoing.send(partial(self._far_end.receive, piece))
 
     def close(self) -> None:
         if self._is_open:
             self._is_open = False
+            self.observer.on_closed()
             self._outgoing.send(self._far_end.disconnect)
+
+    def delay_requests(self, delay_us: int) -> None:
+        """Deliver nothing to the leader on this connection for `delay_us`."""
+        self._outgoing.held_until_us = self._process.sim.world.now + delay_us
+
+    def reset(self, delay_us: int) -> None:
+        """Break the connection as a firewall or proxy might: the follower notices at once, and the leader
+        receives the data in transit and the end of the connection after `delay_us`."""
+        self.delay_requests(delay_us)
+        self.disconnect()
 
     def receive(self, data: bytes) -> None:
         if not self._process.alive:
@@ -79,7 +93,7 @@ class FrontLink:
 
     def _report_closed(self) -> None:
         if self._is_open:
-            self._is_open = False
+            self.close()
             self._on_closed()
 
 
@@ -90,7 +104,7 @@ class _LeaderEnd:
     """
 
     def __init__(self, link: FrontLink, follower: SimProcess, leader: NodeId) -> None:
-        self._link = link
+        self.link = link
         self._address = f"{follower.id}:1"
         self._machine = follower.machine.peers[leader]
         self._outgoing = _Direction(follower, leader, follower.id)
@@ -112,24 +126,27 @@ class _LeaderEnd:
         if self._process is not None and self._process.alive:
             self._process.guarded(partial(action, self._process))
         else:
-            self._outgoing.send(self._link.disconnect)
+            self._outgoing.send(self.link.disconnect)
 
     def _open_session(self, process: SimProcess) -> None:
         self._session = process.connect(self, self._address)
         if self._session is None:
-            self._outgoing.send(self._link.disconnect)
+            self._outgoing.send(self.link.disconnect)
 
     def _close_session(self, process: SimProcess) -> None:
         session, self._session = self._session, None
         if session is not None:
+            self.link.observer.on_closed_at_leader()
             process.disconnect(session)
 
     def write(self, data: bytes) -> None:
-        self._outgoing.send(partial(self._link.receive, data))
+        self.link.observer.on_reply(data)
+        self._outgoing.send(partial(self.link.receive, data))
 
     def close(self) -> None:
         assert self._process is not None
-        self._outgoing.send(self._link.disconnect)
+        self.link.observer.on_closed_at_leader()
+        self._outgoing.send(self.link.disconnect)
         self._process.call_soon(partial(self._close_session, self._process))
 
     def abort(self) -> None:
@@ -140,4 +157,9 @@ class _LeaderEnd:
 
     def on_process_ended(self, *, reset: bool) -> None:
         if reset:
-            self._outgoing.send(self._link.disconnect)
+            self._outgoing.send(self.link.disconnect)
+
+
+def links_to(leader: SimProcess) -> list[FrontLink]:
+    """Return the connections on which other nodes forward commands to `leader`."""
+    return [transport.link for transport, _ in leader.sessions if isinstance(transport, _LeaderEnd)]

@@ -521,9 +521,13 @@ class SimProcess:
 
             self.at(until, give_up)
 
+    @property
+    def is_engine_hung(self) -> bool:
+        return self._engine_hung_until > self.world.now
+
     def wake_engine(self) -> None:
         """End a hang of the engine."""
-        if self._engine_hung_until > self.world.now:
+        if self.is_engine_hung:
             self._engine_hung_until = 0
             self.at(self.world.now, self._run_engine)
 
@@ -553,6 +557,15 @@ class Subject(Protocol):
     def make_node(self, process: SimProcess) -> SubjectNode: ...
 
 
+class LinkObserver:
+    """An observer of one connection from a node to a leader's client port. This base class does nothing."""
+
+    def on_request(self, data: bytes) -> None: ...
+    def on_reply(self, data: bytes) -> None: ...
+    def on_closed(self) -> None: ...
+    def on_closed_at_leader(self) -> None: ...
+
+
 class Watcher:
     """An observer of a simulated node's events, such as log writes and votes.
 
@@ -562,6 +575,7 @@ class Watcher:
     def on_recovered(self, process: SimProcess) -> None: ...
     def on_opened(self, process: SimProcess) -> None: ...
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
+    def on_forked(self, process: SimProcess) -> None: ...
     def on_fork_written(self, process: SimProcess, data: bytes) -> None: ...
     def on_vote_sent(self, process: SimProcess, to: NodeId, message: VoteResponse) -> None: ...
     def on_handed_over(self, process: SimProcess, message: TimeoutNow) -> None: ...
@@ -574,3 +588,6 @@ class Watcher:
     def on_written(self, process: SimProcess, written: Written) -> None: ...
     def observer(self, process: SimProcess) -> Callable[[], None] | None:
         return None
+
+    def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
+        return LinkObserver()

@@ -186,6 +186,13 @@ class AzimuthNode:
             self._greeted[sender] = machine.incarnations
             self.inner.on_handshake(sender, peer.handshake)
 
+    @property
+    def lacks_handshakes(self) -> bool:
+        """Whether the handshake of a member has not arrived since this node started."""
+        return any(
+            member not in (*self._greeted, self.raft.node_id) for member in self.raft.membership.members
+        )
+
     def open_session(self, transport: ClientTransport, address: str) -> ClientSession:
         return self.inner.clients.open_session(transport, address)
 

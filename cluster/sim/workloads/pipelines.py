@@ -1,8 +1,9 @@
 """The `pipeline` workload: several commands that are sent together, where later ones depend on earlier ones.
 
 A pipeline appends unique values to one list: with simple commands, in transactions, after WATCH, in another
-database, and as a user that may not write. It may contain a command over the size limit whose data looks like
-commands. The history records the reply to every command, so checkers/pipelines.py can check each value.
+database, between reads, and as a user that may not write. It may contain a command over the size limit whose
+data looks like commands. The history records the reply to every command, so checkers/pipelines.py can check
+each value.
 
 Every pipeline leaves its connection as it found it: in database 0, logged in as WRITER, outside MULTI.
 """
@@ -35,7 +36,7 @@ class Pipeline(Workload):
         self._setup = stage.setup
         self._parts: list[Callable[[], list[Step]]] = [self._write, self._transaction, self._watched]
         if self._setup.plain:
-            self._parts.append(self._in_other_database)
+            self._parts += [self._in_other_database, self._reads_and_writes]
         if self._setup.users:
             self._parts.append(self._as_reader)
 
@@ -68,6 +69,9 @@ class Pipeline(Workload):
     def _write(self) -> list[Step]:
         is_oversized = self._setup.command_bytes_max and self.rng.random() < self._setup.oversized_share
         return [(OVERSIZED if is_oversized else "RPUSH", self.stage.unique())]
+
+    def _reads_and_writes(self) -> list[Step]:
+        return [("LRANGE", ""), *self._write(), ("LRANGE", ""), *self._write()]
 
     def _transaction(self) -> list[Step]:
         writes = [step for _ in range(self.rng.randint(1, 3)) for step in self._write()]

@@ -25,6 +25,7 @@ def kinds_found(steps: str, replies: list, first: str = "", second: str = "", en
         ("RPUSH:a RPUSH:b", ["-CLUSTERDOWN", 1], "b", ""),
         ("RPUSH:a RPUSH:b", ["-INDOUBT"], "ab", ""),
         ("RPUSH:a RPUSH:b", [], "", ""),
+        ("RPUSH:a LRANGE RPUSH:b", [1, ["a"], 2], "ab", ""),
         (TRANSACTION, ["OK", "QUEUED", "QUEUED", [1, 2]], "ab", ""),
         (TRANSACTION, ["OK", "-MOVED", "QUEUED", "-EXECABORT"], "", ""),
         (TRANSACTION, ["OK", "QUEUED"], "ab", ""),
@@ -80,3 +81,8 @@ def test_wrong_history_is_reported(steps: str, replies: list, first: str, second
 def test_write_that_overlaps_the_final_read_may_follow_it_but_not_replace_what_it_shows() -> None:
     assert kinds_found("RPUSH:a RPUSH:b", [1, 2], "a", ended_us=NEVER_US) == []
     assert kinds_found("RPUSH:a RPUSH:b", [1], "b", ended_us=NEVER_US) == ["lost_write"]
+
+
+@pytest.mark.parametrize("shown", [[], ["a", "b"]])
+def test_read_that_ran_out_of_order_is_reported(shown: list[str]) -> None:
+    assert kinds_found("RPUSH:a LRANGE RPUSH:b", [1, shown, 2], "ab") == ["order"]

@@ -1,0 +1,305 @@
+"""Invariant 20: a client of a plain cluster does not notice a failover if its own node survives.
+
+The node must not disconnect such a client, give it an error for an outage, or leave it without a reply,
+unless a `Limit` has applied since the client sent its command. The check does not ask the node for its
+reason. It reads the connections between the nodes, and samples the faults.
+
+The run's `marks` count what was checked: `settlement_recorded`, `settlement_absent` and `settlement_in_doubt`
+are the primaries' answers, `settlement_resent` is the writes that were sent again, and `limit_<name>` is the
+failures that a limit explains.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from enum import Enum
+from functools import partial
+from typing import Final
+
+import hiredis
+
+from azimuth.cluster.front.engine.forwarding import INTRODUCTION
+from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
+from azimuth.cluster.shard.ledger import CommandId
+from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
+from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
+from azimuth.cluster.sim.model.parser import CommandReader
+from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
+from azimuth.cluster.sim.workloads.history import Op, Violation
+from azimuth.cluster.types import NodeId
+
+UNSETTLED: Final = "unsettled"
+OUTAGE_ERRORS: Final = ("LOADING", "TRYAGAIN", "CLUSTERDOWN", "READONLY", "MASTERDOWN")  # not executed
+SAMPLE_US: Final = 10_000
+LOST_CONNECTIONS_MAX: Final = 2  # a command is sent at most three times
+PAUSE_US_MIN: Final = 100_000  # of a node's clock, between two samples
+STALL_US_MIN: Final = 200_000  # without a commit, after which a primary does not count as reachable
+FORK_US_MAX: Final = 50_000  # a command that is sent this long after a fork does not span its offset
+IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its effect
+REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
+_FAREWELL: Final = re.compile(rb"-[0-9a-f]{64}\r\n")
+_ANY_CLIENT: Final = ""
+
+
+class Limit(Enum):
+    """A case in which the manual does not promise that a command is settled."""
+
+    OWN_PRIMARY = "own_primary"  # the client's node has stopped being the primary, so it did not forward
+    PAUSED = "paused"  # the client's node was paused, or its clock has jumped
+    NO_PRIMARY = "no_primary"  # it could not reach one in time
+    RESENDS = "resends"
+    UNBOUND = "unbound"  # a member lacks the feature, or the primary has not heard from it yet
+    LOST_READ = "lost_read"  # the primary's engine has died, and no write was in flight
+    DIVIDED_ENTRY = "divided_entry"  # by a snapshot
+    COMPACTED = "compacted"
+    # The connection of a blocked pop, or of a command under WATCH, has ended while its primary stayed
+    BROKEN_LINK = "broken_link"
+
+
+class SettlementCheck:
+    """The limits that have applied to each client, and the judgement of the failures that clients see."""
+
+    def __init__(self, sim: Environment, machines: Mapping[NodeId, Machine]) -> None:
+        self.sim = sim
+        self.records = CompletionRecords(sim.trace.marks)
+        self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
+        self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
+        self._machines = machines
+        self._applied_us: dict[tuple[NodeId, str, Limit], int] = {}  # the last time, by node and client
+        self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
+        self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
+        self._clocks: dict[NodeId, int] = {}
+        self._commits: dict[NodeId, tuple[int, int]] = {}  # a leader's commit index, and since when it waits
+        self._sample()
+
+    # -- causes --------------------------------------------------------------------------------------------
+
+    def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
+        return _ObservedLink(self, process.id, self._machines[leader])
+
+    def on_limit(self, node: NodeId, address: str, limit: Limit) -> None:
+        self._applied_us[node, address, limit] = self.sim.world.now
+
+    def on_connection_ended(self, node: NodeId, address: str) -> None:
+        self._lost_us.setdefault((node, address), []).append(self.sim.world.now)
+
+    def on_forked(self, process: SimProcess) -> None:
+        if isinstance(process.node, AzimuthNode) and process.node.serves:
+            self.forked_us[process.id, process.node.raft.term] = self.sim.world.now
+
+    def _sample(self) -> None:
+        now_us = self.sim.world.now
+        primaries = [machine for machine in self._machines.values() if self._sample_progress(machine)]
+        for machine in self._machines.values():
+            clock_us = machine.clock.now_us()
+            has_jumped = clock_us - self._clocks.get(machine.id, clock_us) >= PAUSE_US_MIN
+            self._clocks[machine.id] = clock_us
+            if has_jumped or (machine.process is not None and machine.process.paused):
+                self.on_limit(machine.id, _ANY_CLIENT, Limit.PAUSED)
+            if not any(self._reaches(machine, primary) for primary in primaries):
+                self._unreachable_us[machine.id] = now_us
+        self.sim.world.after(SAMPLE_US, self._sample)
+
+    def _sample_progress(self, machine: Machine) -> bool:
+        """Record a leader's commit index, and return whether `machine` is a primary that executes and commits
+        commands."""
+        process, node, now_us = machine.process, machine.node, self.sim.world.now
+        if process is None or not isinstance(node, AzimuthNode) or not node.serves:
+            self._commits.pop(machine.id, None)
+            return False
+        index, since_us = self._commits.get(machine.id, (0, now_us))
+        if node.raft.commit_index > index or node.raft.commit_index == node.raft.last_index:
+            since_us = now_us
+        self._commits[machine.id] = node.raft.commit_index, since_us
+        is_stalled = process.paused or process.is_engine_hung or now_us - since_us >= STALL_US_MIN
+        return node.established and node.replica.draining_to is None and not is_stalled
+
+    def _reaches(self, machine: Machine, primary: Machine) -> bool:
+        if not isinstance(machine.node, AzimuthNode) or machine.node.raft.leader != primary.id:
+            return False
+        pairs = [] if machine is primary else [(machine.id, primary.id), (primary.id, machine.id)]
+        return not any(
+            self.sim.network.links[pair].cuts or self.sim.network.links[pair].clogs for pair in pairs
+        )
+
+    # -- failures ------------------------------------------------------------------------------------------
+
+    def on_disconnected(self, node: NodeId, address: str, op: Op | None) -> None:
+        """Check that `node` may disconnect a client whose oldest unanswered operation is `op`."""
+        since_us = self.sim.world.now - IN_TRANSIT_US_MAX if op is None else op.began_us
+        config = self.sim.config
+        wait_us = 2_000 * config.raft.election_timeout_max_ms + config.unavailable_wait_us
+        has_waited = self._has_waited(since_us, wait_us) and self._was_unreachable(node, IN_TRANSIT_US_MAX)
+        self._judge(node, address, op, "disconnected", since_us, lacks_primary=has_waited and op is not None)
+
+    def on_error(self, node: NodeId, address: str, op: Op, code: str) -> None:
+        """Check that `node` may answer a command of `op` with the error `code`."""
+        if code == "INDOUBT":
+            self.on_disconnected(node, address, op)
+        elif code in OUTAGE_ERRORS and not self.sim.config.sources:  # a migration refuses writes
+            has_waited = self._has_waited(op.began_us, self.sim.config.unavailable_wait_us)
+            lacks_primary = has_waited and self._was_unreachable(node, self.sim.world.now - op.began_us)
+            self._judge(node, address, op, f"answered {code} to", op.began_us, lacks_primary=lacks_primary)
+
+    def on_timeout(self, node: NodeId, address: str, op: Op) -> None:
+        """Check that `node` may still owe the reply to `op`."""
+        if self.sim.world.now - op.began_us >= REPLY_US_MAX:
+            lacks_primary = self._was_unreachable(node, REPLY_US_MAX)
+            since_us = self.sim.world.now - REPLY_US_MAX
+            self._judge(node, address, op, "never answered", since_us, lacks_primary=lacks_primary)
+
+    def _has_waited(self, since_us: int, wait_us: int) -> bool:
+        """Return whether `wait_us` have passed since `since_us` on the fastest clock."""
+        return (self.sim.world.now - since_us) * (100 + self.sim.config.drift_percent) >= wait_us * 99
+
+    def _was_unreachable(self, node: NodeId, within_us: int) -> bool:
+        return self._unreachable_us.get(node, 0) >= self.sim.world.now - within_us - SAMPLE_US
+
+    def _judge(
+        self, node: NodeId, address: str, op: Op | None, what: str, since_us: int, *, lacks_primary: bool
+    ) -> None:
+        limit = self._limit_since(node, address, since_us) or (Limit.NO_PRIMARY if lacks_primary else None)
+        if limit is not None:
+            self.sim.trace.marks[f"limit_{limit.value}"] += 1
+            return
+        waiting = (
+            "was idle"
+            if op is None
+            else f"sent #{op.number} {(self.sim.world.now - op.began_us) // 1000} ms ago"
+        )
+        text = f"{node} {what} {address}, which {waiting}, and no limit of the settlement applies"
+        self.sim.violate(Violation(UNSETTLED, node, text, () if op is None else (op.number,)))
+
+    def _limit_since(self, node: NodeId, address: str, since_us: int) -> Limit | None:
+        """Return a limit that has applied to a client at or after the time `since_us`, or None."""
+        for at_us, actor, event, fields in reversed(self.sim.trace.noted):
+            if at_us < since_us:
+                break
+            if (actor, event) == (node, "serving_changed") and fields["old"] == "primary":
+                return Limit.OWN_PRIMARY
+        clients = address, _ANY_CLIENT
+        for limit in Limit:
+            if any(self._applied_us.get((node, client, limit), 0) >= since_us for client in clients):
+                return limit
+        if any(link.is_unbound_for(node, address) for link in self.links.values()):
+            return Limit.UNBOUND
+        lost = [at_us for client in clients for at_us in self._lost_us.get((node, client), ())]
+        return Limit.RESENDS if sum(at_us >= since_us for at_us in lost) > LOST_CONNECTIONS_MAX else None
+
+
+class _ObservedLink(LinkObserver):
+    """One connection from a forwarder to a leader: a client's own, or the temporary one of a settlement."""
+
+    def __init__(self, check: SettlementCheck, forwarder: NodeId, leader: Machine) -> None:
+        self._check = check
+        self._world, self._marks = check.sim.world, check.sim.trace.marks
+        self._forwarder = forwarder
+        self._leader = leader
+        self._address = _ANY_CLIENT  # until the connection names its client, or that client's lost connection
+        self._is_temporary = True
+        self._commands = CommandReader()
+        self._replies = hiredis.Reader()
+        self._awaited: list[
+            Callable[[object], None] | None
+        ] = []  # for the replies of the handshake and query
+        self._has_commands = self._has_ended = self._is_watching = False
+        self._key = b""  # known once the handshake is sent
+        self._transaction: list[list[bytes]] = []  # from MULTI on, until EXEC
+        self._term = 0  # to which the connection is bound
+        self._number = 0  # for the next command
+        # When each command was sent, and whether it runs on a lane that is closed with this connection
+        self._numbered: dict[int, tuple[int, bool]] = {}
+        self._ended_in_term = self._may_be_unbound = False
+
+    def on_request(self, data: bytes) -> None:
+        self._commands.feed(data)
+        while (args := self._commands.next()) is not None:
+            name = args[0].upper()
+            if not self._key:
+                self._on_greeting(name, args)
+            elif name == SETTLE:
+                query = parse_query(args)
+                self._address = self._check.links[query.key]._address
+                self._awaited.append(partial(self._on_outcomes, query))
+            elif name == NEXT:
+                self._number = int(args[1])
+            elif name != b"HELLO":
+                self._on_command(name, args)
+
+    def _on_command(self, name: bytes, args: list[bytes]) -> None:
+        self._has_commands = True
+        block = [*self._transaction, args]
+        self._transaction = block if block[0][0].upper() == b"MULTI" and name != b"EXEC" else []
+        if self._number:
+            self._marks["settlement_resent"] += self._is_temporary
+            self._check.records.on_sent(CommandId(self._key, self._number), block)
+            self._numbered[self._number] = self._world.now, self._is_watching or name == b"BLPOP"
+            self._number = 0
+        self._is_watching = name == b"WATCH" or (self._is_watching and name not in (b"EXEC", b"UNWATCH"))
+
+    def _on_greeting(self, name: bytes, args: list[bytes]) -> None:
+        if name == INTRODUCTION:
+            self._address, self._is_temporary = args[3].decode(), False
+        elif name == SESSION:
+            self._key = args[1]
+            self._check.links[self._key] = self
+        self._awaited.append(self._on_bound if name == SESSION else None)
+
+    def on_reply(self, data: bytes) -> None:
+        node = self._leader.node
+        if _FAREWELL.search(data) and node is not None and node.leads and not node.serves:
+            self._apply(Limit.LOST_READ)
+        if self._awaited:
+            self._replies.feed(data)
+            while self._awaited and (reply := self._replies.gets()) is not False:
+                if (on_reply := self._awaited.pop(0)) is not None:
+                    on_reply(reply)
+
+    def _on_bound(self, reply: object) -> None:
+        if isinstance(reply, bytes) and reply.startswith(b"bound"):
+            self._term = int(reply.split()[1])
+        elif reply == b"unbound" and isinstance(node := self._leader.node, AzimuthNode):
+            self._may_be_unbound = bool(self._check.sim.config.old_release_percent) or node.lacks_handshakes
+
+    def is_unbound_for(self, node: NodeId, address: str) -> bool:
+        """Return whether this is a client's open connection, on which nothing can be settled."""
+        return (
+            self._may_be_unbound
+            and not self._has_ended
+            and (self._forwarder, self._address) == (node, address)
+        )
+
+    def on_closed(self) -> None:
+        if not self._has_ended and self._has_commands:
+            self._check.on_connection_ended(self._forwarder, self._address)
+            if self._may_be_unbound:
+                self._apply(Limit.UNBOUND)
+        self._has_ended = True
+
+    def on_closed_at_leader(self) -> None:
+        node = self._leader.node
+        self._ended_in_term |= isinstance(node, AzimuthNode) and node.serves and node.raft.term == self._term
+
+    def _on_outcomes(self, query: Query, reply: object) -> None:
+        if not isinstance(reply, list):
+            return
+        for number, outcome in zip(query.numbers, reply, strict=True):
+            name = "recorded" if isinstance(outcome, bytes) else NoReply(outcome).name.lower()
+            self._marks[f"settlement_{name}"] += 1
+            if outcome == NoReply.IN_DOUBT and (limit := self._cause_of_doubt(query, number)) is not None:
+                self._apply(limit)
+
+    def _cause_of_doubt(self, query: Query, number: int) -> Limit | None:
+        """Return why this connection's leader cannot know the outcome of a lost command, or None."""
+        lost, node = self._check.links[query.key], self._leader.node
+        assert isinstance(node, AzimuthNode)
+        sent_us, has_own_lane = lost._numbered.get(number, (self._world.now, False))
+        if has_own_lane and lost._ended_in_term:
+            return Limit.BROKEN_LINK
+        if node.raft.first_index > query.since + 1:
+            return Limit.COMPACTED
+        forked_us = self._check.forked_us.get((lost._leader.id, query.term), 0)
+        return Limit.DIVIDED_ENTRY if forked_us >= sent_us - FORK_US_MAX else None
+
+    def _apply(self, limit: Limit) -> None:
+        self._check.on_limit(self._forwarder, self._address, limit)

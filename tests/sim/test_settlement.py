@@ -1,0 +1,236 @@
+"""The simulator's checks of forwarded commands (invariants 20 and 21), on both data paths."""
+
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.front.settlement.protocol import NoReply
+from azimuth.cluster.front.settlement.resumption import Resumption
+from azimuth.cluster.node.settlement.record_search import RecordSearch
+from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.invariants.settlement import UNSETTLED
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.machine.front_links import links_to
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.sim.workloads.history import Result
+from tests.sim.regressions.stage import MS, SECOND, SHARD, ScriptClient, Stage
+
+LEADER = 0.5001  # the `pick` of a fault
+paths = pytest.mark.parametrize(
+    "is_native",
+    [False, True][: 1 + bool(native.core)],
+    ids=lambda is_native: "native" if is_native else "python",
+)
+
+
+def busy_followers(*faults: PlannedFault, is_native: bool, **settings) -> SimConfig:
+    """Return a short run in which followers forward all kinds of writes, on several lanes of the primary."""
+    kinds = ("queue", "pipeline", "script", "transaction")
+    return SimConfig(
+        **{
+            "seed": 1,
+            "shards": 1,
+            "plain": True,
+            "native": is_native,
+            "avoids_primary": True,
+            "workloads": tuple(WorkloadConfig(kind, 3, 100.0, keys=1) for kind in kinds),
+            "faults": faults,
+            "duration_us": 700 * MS,
+            "op_timeout_us": 8 * SECOND,
+            "turn_us": 2 * MS,
+            "sync_max_us": 10 * MS,
+            **settings,
+        }
+    )
+
+
+@paths
+@pytest.mark.parametrize("kind", ["kill", "pause", "reset_links"])
+def test_clients_of_followers_get_every_reply(kind, is_native) -> None:
+    times_ms = range(100, 600, 50) if kind == "reset_links" else [300]
+    faults = [PlannedFault(at_ms * MS, kind, LEADER, 350 * MS, 0.3) for at_ms in times_ms]
+    outcome = Simulation(busy_followers(*faults, is_native=is_native)).run()
+    assert outcome.violations == []
+    marks = Counter(outcome.marks)
+    assert marks["settlement_recorded"] + marks["settlement_absent"] and marks["settlement_resent"]
+    drawn = [op for op in outcome.history if op.client < 12]  # the run does not wait for its liveness probe
+    in_doubt = [op for op in drawn if op.result is Result.DOUBT]
+    assert len(in_doubt) == marks["limit_broken_link"]
+
+
+@paths
+@pytest.mark.parametrize("snapshot_bytes", [0, 400])
+def test_records_directly_precede_their_effects(snapshot_bytes, is_native) -> None:
+    config = busy_followers(
+        is_native=is_native, snapshot_bytes=snapshot_bytes, sync_max_us=200, gather_bytes=1
+    )
+    outcome = Simulation(config).run()
+    assert outcome.violations == []
+    assert outcome.marks["settlement_effects_checked"] > 100
+
+
+def test_some_seeds_interrupt_forwarded_writes_with_every_kind_of_command() -> None:
+    runs = [run for run in map(swarm.draw_config, range(200)) if run.plot == "forwarded writes"]
+    assert all(run.plain for run in runs)
+    assert {(run.native, run.users) for run in runs} == {(a, b) for a in (False, True) for b in (False, True)}
+    assert {"queue", "pipeline", "script", "transaction"} <= {
+        one.kind for run in runs for one in run.workloads
+    }
+    assert any(run.snapshot_bytes for run in runs)
+
+
+def plain_stage(kind: str = "counter", **settings) -> Stage:
+    return Stage(kind, plain=True, op_timeout_us=8 * SECOND, **settings)
+
+
+def connect_through_follower(stage: Stage) -> tuple[ScriptClient, Machine, Machine, Machine]:
+    """Return a client whose connection is bound, its node, the primary, and the third node."""
+    primary, client = stage.primary(), stage.client()
+    follower, other = stage.others(primary)
+    stage.go(100 * MS)
+    (kind,) = stage.sim.workloads
+    stage.acked(stage.begin(kind, stage.workload(kind).final_reads()[0], follower, client))
+    return client, follower, primary, other
+
+
+def drop_replies(primary: Machine) -> None:
+    """Lose all that the primary sends on its present forwarding connections."""
+    for link in links_to(primary.process):
+        link.receive = lambda data: None
+
+
+@paths
+def test_write_is_settled_if_its_primary_loses_power_and_is_elected_again(is_native) -> None:
+    stage = plain_stage(native=is_native)
+
+    def script() -> None:
+        client, follower, primary, other = connect_through_follower(stage)
+        stage.isolate(other)
+        stage.cut(primary, follower)
+        write = stage.incr(follower, client)
+        stage.go(20 * MS)  # the primary now has the longest log
+        stage.kill(primary, power=True)  # so the connection is not reset
+        stage.sim.network.repair(primary.id, follower.id)
+        stage.start(primary)
+        assert stage.primary() is primary
+        stage.acked(write)
+
+    assert stage.play(script) == []
+
+
+def test_record_whose_effects_were_lost_does_not_count() -> None:
+    stage = plain_stage(raft=RaftConfig(message_bytes_max=1, inflight_messages_max=1))
+
+    def script() -> None:
+        client, follower, primary, other = connect_through_follower(stage)
+        record = stage.raft(primary).last_index + 1
+        write = stage.incr(follower, client)
+        stage.until(
+            lambda: record in (stage.raft(follower).last_index, stage.raft(other).last_index), "the record"
+        )
+        stage.kill(primary)
+        stage.acked(write)
+        assert stage.raft(follower).entries(record, record, 1)[0].kind is EntryKind.RECORD
+        assert stage.sim.trace.marks["settlement_absent"] == 1
+
+    assert stage.play(script) == []
+
+
+def test_write_whose_record_was_compacted_stays_in_doubt() -> None:
+    stage = plain_stage(snapshot_bytes=100, segment_bytes=4 << 10)
+
+    def script() -> None:
+        client, follower, primary, _ = connect_through_follower(stage)
+        drop_replies(primary)
+        write, direct = stage.incr(follower, client), stage.client()
+        stage.go(20 * MS)
+        effects = stage.raft(primary).last_index
+        for _ in range(200):
+            stage.acked(stage.incr(primary, direct))
+            stage.go(10 * MS)
+            if stage.raft(primary).first_index > effects:
+                break
+        links_to(primary.process)[0].reset(0)
+        assert stage.done(write).result is Result.DOUBT
+        assert stage.sim.trace.marks["limit_compacted"] == 1
+
+    assert stage.play(script) == []
+
+
+@paths
+def test_delayed_write_does_not_run_in_a_later_term_of_its_primary(is_native) -> None:
+    stage = plain_stage(native=is_native, primaries_return_after_us=60 * SECOND)
+
+    def script() -> None:
+        client, follower, primary, other = connect_through_follower(stage)
+        (link,) = links_to(primary.process)
+        link.delay_requests(2 * SECOND)
+        write = stage.incr(follower, client)
+        for source, target in (primary, other), (other, primary):
+            stage.go(100 * MS)
+            source.process.guarded(partial(stage.node(source).inner.transfer_on_request, target.id))
+            assert stage.primary(but=source) is target
+            stage.acked(write)
+        stage.go(2 * SECOND)
+
+    assert stage.play(script) == []
+
+
+@paths
+def test_write_waits_for_a_read_that_could_not_be_sent_again(is_native) -> None:
+    stage = plain_stage("pipeline", native=is_native)
+
+    def script() -> None:
+        client, follower, primary, _ = connect_through_follower(stage)
+        drop_replies(primary)
+        steps = [("LRANGE", ""), ("RPUSH", stage.sim.unique())]
+        request = stage.workload("pipeline").request(SHARD, stage.key("pipeline"), steps)
+        pipeline = stage.begin("pipeline", request, follower, client)
+        stage.go(50 * MS)
+        stage.kill(primary)
+        assert stage.acked(pipeline).reply == [[], 1]
+
+    assert stage.play(script) == []
+
+
+def lose_a_write(*, with_quorum: bool = True) -> tuple[list[str], Counter[str]]:
+    """Kill the primary before a forwarded write reaches it. Returns the violations and the marks."""
+    stage = plain_stage()
+
+    def script() -> None:
+        client, follower, primary, other = connect_through_follower(stage)
+        stage.cut(follower, primary)
+        write = stage.incr(follower, client)
+        stage.go(5 * MS)
+        stage.kill(primary, *([] if with_quorum else [other]))
+        stage.heal()
+        stage.done(write)
+
+    return stage.play(script), stage.sim.trace.marks
+
+
+def test_disconnect_without_a_reachable_primary_is_a_limit() -> None:
+    violations, marks = lose_a_write(with_quorum=False)
+    assert violations == [] and marks["limit_no_primary"] == 1
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "replacement", "symptom"),
+    [
+        (Resumption, "_resend", Resumption.finish, "disconnected"),
+        (Resumption, "_resend", lambda self: self.cancel(), "never answered"),
+        (RecordSearch, "outcomes", [NoReply.IN_DOUBT], "disconnected"),
+    ],
+)
+def test_write_that_is_not_settled_without_a_limit_is_reported(
+    monkeypatch, owner, name, replacement, symptom
+):
+    assert lose_a_write()[0] == []
+    monkeypatch.setattr(owner, name, replacement)
+    (violation,), _ = lose_a_write()
+    assert violation.startswith(UNSETTLED) and symptom in violation
