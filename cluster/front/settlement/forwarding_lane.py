@@ -214,6 +214,10 @@ class ForwardingLane(PushingLane):
         """Whether the client has closed its connection, and so may have sent its requests elsewhere."""
         return self.front.guest.has_ended or (self._shared is not None and self._shared.has_client_ended)
 
+    def is_bound_before(self, term: int) -> bool:
+        """Return whether the connection is bound to an earlier term than `term`."""
+        return self.bound is not None and self.bound.term < term
+
     def leave(self) -> None:
         """Give up the connection, because its node hangs or no longer leads, and settle the requests."""
         if not self._is_lost:

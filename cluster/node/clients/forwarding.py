@@ -48,7 +48,7 @@ class Passing:
         self._connect = connect
         self._tokens = tokens
         self._native_farewell = tokens.farewell(tokens.own)
-        self._leader: NodeId | None = None
+        self._leadership: Primary | None = None  # as of the last tick
         self._changed_us = 0
         self._left: list[Session] = []  # sessions that still forward to a former leader
         self._paused_until_us = 0
@@ -162,14 +162,19 @@ class Passing:
 
     @property
     def awaits_tick(self) -> bool:
-        return bool(self._left) or self._leader != self._context.raft.leader
+        return bool(self._left) or self._leadership != self._current_leadership
+
+    @property
+    def _current_leadership(self) -> Primary | None:
+        raft = self._context.raft
+        return None if raft.leader is None else Primary(raft.leader, raft.term)
 
     def on_tick(self, now_us: int) -> None:
         if self._context.awaits_file:
             return  # no node serves during a load, so commands stay where they are
-        leader = self._context.raft.leader
-        if leader != self._leader:
-            self._leader, self._changed_us = leader, now_us
+        leader, term = self._context.raft.leader, self._context.raft.term
+        if self._leadership != self._current_leadership:
+            self._leadership, self._changed_us = self._current_leadership, now_us
             self._left = [one for one in self._sessions.values() if one.leader is not None]
         if not self._left:
             return
@@ -178,7 +183,15 @@ class Passing:
         waited = now_us - self._changed_us >= self._context.settings.unavailable_wait_us
         health, shard = self._context.shard_map.health, self._context.shard.id
         for session in left:
-            if session.closed or session.leader is None or session.leader.node == leader:
+            lane = session.lanes.dedicated
+            bound = lane if isinstance(lane, ForwardingLane) and lane.bound is not None else None
+            # A leader that has lost power and is elected again has not closed its connections.
+            has_expired = bound is not None and bound.is_bound_before(term)
+            if (
+                session.closed
+                or session.leader is None
+                or (session.leader.node == leader and not has_expired)
+            ):
                 continue
             if leader is None and not waited:
                 self._left.append(session)
@@ -188,8 +201,6 @@ class Passing:
             is_late = now_us - self._changed_us >= FORMER_LEADER_US if is_alive else waited
             only_blocks = session.only_blocks or session.native.status.blocked
             is_given_up = silent or (is_late and not only_blocks)
-            lane = session.lanes.dedicated
-            bound = lane if isinstance(lane, ForwardingLane) and lane.bound is not None else None
             if _uses_local_engine(session):
                 _leave_leader(session)
             elif not self._has_forwarded(session) or (is_given_up and bound is None):
