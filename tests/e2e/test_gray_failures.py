@@ -101,9 +101,10 @@ def test_primary_with_a_slow_disk_or_slow_links_hands_over(action, delay_ms):
 
 
 def test_failover_to_a_node_whose_clock_is_ahead_is_refused():
-    steps = step(200, "clock_jump", "az-b", jump_ms=600_000), step(200, "clock_jump", "az-c", jump_ms=600_000)
-    result = LiveRun(scenario(*steps, step(5000, "transfer", "shard:0001"), ms=7000), seed=1).run().result()
-    assert [each.status for each in result.steps] == ["done", "done", "no_effect"]
+    # A jump ahead on the replicas would also end their election timeouts, and one of them could be elected.
+    steps = step(200, "clock_jump", "primary:0001", jump_ms=-600_000), step(5000, "transfer", "shard:0001")
+    result = LiveRun(scenario(*steps, ms=7000), seed=1).run().result()
+    assert [each.status for each in result.steps] == ["done", "no_effect"], result
 
 
 def test_slow_primary_hands_over_while_a_member_runs_an_earlier_release(tmp_path):

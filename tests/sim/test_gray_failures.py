@@ -187,6 +187,20 @@ def test_clock_skew_is_reported_and_refuses_a_planned_failover():
     play(Stage("session", snapshot_bytes=1 << 30), script)
 
 
+def test_clock_stays_known_to_be_ahead_while_no_probe_arrives():
+    def script(stage, primary):
+        ahead = stage.others(primary)[0]
+        stage.sim.faults.jump_wall([ahead], 600 * SECOND)
+        stage.go(3 * SECOND)
+        release = stage.sim.faults.clog([ahead])
+        stage.go(5 * SECOND)
+        release()
+        with pytest.raises(ClockAhead):
+            stage.node(primary).inner.transfer_on_request(ahead.id)
+
+    play(Stage("session", snapshot_bytes=1 << 30), script)
+
+
 def test_long_round_trip_is_no_clock_skew():
     def script(stage, primary):
         replica = stage.others(primary)[0]

@@ -100,8 +100,8 @@ class HealthMonitor(Part):
 
     def is_clock_ahead(self, peer: NodeId) -> bool:
         """Return whether the clock of `peer` is so far ahead of this node's that a failover would expire keys
-        early."""
-        known = self._recent().get(peer)
+        early. The last measurement counts however old it is, so that late probes do not lift the refusal."""
+        known = self._peers.get(peer)
         return known is not None and (known.clock_ahead_ms or 0) > self._context.settings.clock_skew_ms_max
 
     def check_clock(self, peer: NodeId) -> None:
