@@ -103,15 +103,15 @@ class CommandFilter:
             raise Err("This instance has cluster support disabled")
         if not spec.together:
             self._check_for_shards(command, spec)
-        if session.transactions.current is not None or session.subscriber.is_restricted:
+        if name != "monitor" or session.subscriber.is_restricted:
             return False
-        if name == "monitor":
-            if self._router.has_all_primaries:
-                self._pipeline.request(command, lambda on_done: self._router.start_monitor(session, on_done))
-            else:
-                self._pipeline.wait_for_primary(command)
-            return True
-        return False
+        if session.transactions.current is not None:
+            raise Err("Command 'monitor' not allowed inside a transaction")
+        if self._router.has_all_primaries:
+            self._pipeline.request(command, lambda on_done: self._router.start_monitor(session, on_done))
+        else:
+            self._pipeline.wait_for_primary(command)
+        return True
 
     def _check_for_shards(self, command: Command, spec: CommandSpec) -> None:
         """Raise ReplyError if a command of a sharded cluster needs more than one slot or shard."""

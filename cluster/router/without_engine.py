@@ -66,7 +66,10 @@ class HostWithoutEngine:
     engine_mark = 0
 
     owns = shared_lane = open_relay = change_functions = unblock = engine_client = needs_engine
-    record_audit_event = rewrite_acl_log = note_refused = pause_clients = unpause_clients = needs_engine
+    record_audit_event = rewrite_acl_log = pause_clients = unpause_clients = needs_engine
+
+    def note_refused(self, session: object, name: str) -> None:
+        """Do nothing, because the node that checks a login logs its refusal."""
 
     @property
     def _unused(self) -> NoReturn:

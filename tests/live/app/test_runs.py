@@ -60,6 +60,12 @@ while not done():
 print("<b>wrote</b>", count)
 open("count", "w").write(str(count))
 """,
+    "count": """
+count = 0
+while not done():
+    count += 1
+    assert db.incr(f"count:{count % 2}") == (count + 1) // 2
+""",
     "verify": """
 assert {int(each) for each in db.smembers("orders")} >= set(range(int(open("count").read())))
 db.flushall()
@@ -177,3 +183,8 @@ def test_a_program_that_deletes_all_keys_leaves_loss_not_verified(run):
 def test_a_failing_program_or_check_breaks_the_run(run, options, name):
     result = run(*options)
     assert (result["result"], unmet(result)[name]) == ("broken", "broken")
+
+
+def test_program_without_cluster_support_or_error_handling_passes_through_a_router(run):
+    result = run("--app", python("count", "plain"), "--router", "--tls", "--users")
+    assert unmet(result) == {}
