@@ -16,7 +16,7 @@ class LedgerBinding(Guarded):
         self._ledger = ffi.addressof(self._front, "ledger")
 
     def release(self) -> None:
-        free(self._ledger.records)
+        free(self._ledger.records, self._ledger.lost)
 
     @property
     def cut(self) -> Offset:
@@ -28,9 +28,7 @@ class LedgerBinding(Guarded):
 
     @locked
     def reset(self, offset: Offset) -> None:
-        self._ledger.cut = self._ledger.boundary = offset
-        self._ledger.probed = 0
-        self.release()
+        lib.ledger_reset(self._ledger, offset)
 
     @locked
     def on_boundary(self, offset: Offset) -> Offset:
@@ -57,7 +55,7 @@ class LedgerBinding(Guarded):
     @locked
     def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset) -> None:
         if isinstance(outcome, Marker):
-            lib.ledger_add_marker(self._ledger, _as_id(command), outcome)
+            lib.ledger_add_lost(self._ledger, _as_id(command))
         elif outcome is not None:
             lib.ledger_add_reply(self._ledger, _as_id(command), as_slice(b""), as_slice(outcome), end)
         lib.ledger_finish(self._ledger, end)
@@ -71,7 +69,7 @@ class LedgerBinding(Guarded):
     def maybe_begin_probe(self) -> bool:
         if not lib.ledger_needs_probe(self._ledger):
             return False
-        self._ledger.is_probing, self._ledger.probed = True, self._ledger.boundary
+        lib.ledger_begin_probe(self._ledger)
         return True
 
     @locked
@@ -94,12 +92,14 @@ class LedgerBinding(Guarded):
 
     @locked
     def peek_records(self) -> bytes:
-        return self._encode(_LAST_OFFSET)[0]
+        return self._encode(_LAST_OFFSET, with_lost=True)[0]
 
-    def _encode(self, end: Offset) -> tuple[bytes, int]:
+    def _encode(self, end: Offset, *, with_lost: bool = False) -> tuple[bytes, int]:
         """Return the records for an entry that ends at `end`, and the size that they have in the ledger."""
         out = ffi.new("Buffer *")
         size = lib.ledger_encode(self._ledger, end, out)
+        if with_lost:
+            lib.ledger_encode_lost(self._ledger, out)
         encoded = take(out[0])
         lib.buffer_free(out)
         return encoded, size

@@ -13,6 +13,8 @@ effects of the command. So an entry may end only at a *cut*: an offset that no n
    engine, after which all lanes are read. It is valid if no numbered command has started or woken meanwhile.
 4. An entry may also end before a cut, for a snapshot or because of its size. The commands that may span its
    end are then recorded as in doubt.
+5. So is a command whose lane is lost, but only once a later probe is answered. Until then it counts as
+   blocked. If the engine has died, its effects therefore never reach the log, and it can be sent again.
 
 A record is the connection's key, the command's number, and the reply's size or a `Marker`, followed by the
 reply. cluster/native/c/ledger.c is the C counterpart.
@@ -104,9 +106,13 @@ class PythonLedger:
         self._is_probing = False
         self._probed = Offset(0)  # the boundary that the probe confirms; 0 if it has become invalid
         self._records: deque[_Record] = deque()
+        self._lost: list[CommandId] = []  # in doubt, if the engine is still alive
+        self._lost_before_probe = 0  # how many of them
 
     def reset(self, offset: Offset) -> None:
-        """Continue at `offset`, where a newly promoted engine's stream begins, without records."""
+        """Drop all records and continue at `offset`, such as where a promoted engine's stream begins."""
+        self._blocked -= len(self._lost)
+        self._lost, self._lost_before_probe = [], 0
         self.cut = self._boundary = offset
         self._probed = Offset(0)
         self._records.clear()
@@ -145,10 +151,11 @@ class PythonLedger:
         self._probed = Offset(0)
 
     def finish(self, command: CommandId, outcome: bytes | Marker | None, end: Offset) -> None:
-        """End a running command. `outcome` is its reply if it has ended at or before the offset `end`, and
-        None if it was not executed."""
+        """End a running command. `outcome` is its reply if it has ended at or before the offset `end`,
+        None if it was not executed, and IN_DOUBT if its reply is lost."""
         if isinstance(outcome, Marker):
-            self.add_marker(command, outcome)
+            self._lost.append(command)
+            self._blocked += 1
         elif outcome is not None:
             size = len(outcome)
             if size > RECORDED_REPLY_BYTES_MAX or self.unlogged_bytes + size > UNLOGGED_BYTES_MAX:
@@ -167,14 +174,19 @@ class PythonLedger:
 
     def maybe_begin_probe(self) -> bool:
         """Return whether the caller must send a probe now, and then call `end_probe`."""
-        if self._boundary == self.cut or self._running or self._is_probing:
+        if (self._boundary == self.cut and not self._lost) or self._running or self._is_probing:
             return False
+        self._lost_before_probe = len(self._lost)
         self._is_probing, self._probed = True, self._boundary
         return True
 
     def end_probe(self, is_answered: bool) -> None:
         """End the probe. If it `is_answered`, Python's lanes must have been read since."""
         if is_answered:
+            for command in self._lost[: self._lost_before_probe]:
+                self.add_marker(command, Marker.IN_DOUBT)
+            del self._lost[: self._lost_before_probe]
+            self._blocked -= self._lost_before_probe
             self._cut_at(self._probed)
         self._is_probing, self._probed = False, Offset(0)
 
@@ -193,7 +205,8 @@ class PythonLedger:
 
     def peek_records(self) -> bytes:
         """Return all records that are not in the log yet."""
-        return b"".join(record.encoded for record in self._records)
+        lost = (encode_record(command, Marker.IN_DOUBT) for command in self._lost)
+        return b"".join([*(record.encoded for record in self._records), *lost])
 
     def has_unfinished_in_c(self, key: bytes) -> bool:
         """Return whether a command of the connection with `key` may still run on a lane of the native

@@ -403,3 +403,40 @@ def test_commits_continue_while_a_pop_blocks_that_a_busy_engine_had_refused(monk
     consumer.send("BLPOP", "jobs", 0)
     world.run(200)
     assert direct.call("INCR", "n") == 1
+
+
+def test_commands_are_settled_if_the_lanes_are_lost_before_the_engine_is_known_to_be_dead():
+    for seed, moment_us in enumerate(range(50, 3_000, 250)):
+        world, primary, others = started(seed)
+        consumer, writer = (connected(world, member) for member in others)
+        consumer.send("BLPOP", "jobs", 0)
+        direct = world.client(primary)
+        world.run(10_000)
+        for _ in range(2):  # so that effects wait behind an entry in flight
+            direct.send("INCR", "other")
+            world.run(50)
+        writer.send("INCR", "n")
+        world.run(moment_us)
+        primary.engine.later = lambda act: None
+        primary.node.lose_lanes()
+        world.run(20_000)
+        del primary.engine.later
+        primary.node.on_died("killed by the test")
+        assert await_replies(world, writer, 1) == [1]
+        assert writer.call("GET", "n") == b"1" and writer.call("RPUSH", "jobs", "x") == 1
+        assert await_replies(world, consumer, 1) == [[b"jobs", b"x"]]
+
+
+def test_write_stays_in_doubt_if_its_lane_is_lost_and_the_engine_has_run_it(monkeypatch):
+    world, primary, others = started()
+    client = connected(world, others[0])
+
+    def lose_lanes_instead_of_role():
+        monkeypatch.undo()
+        primary.node.lose_lanes()
+
+    monkeypatch.setattr(primary.engine, "role", lose_lanes_instead_of_role)
+    client.send("INCR", "n")
+    world.run(3 * SECOND)
+    assert client.closed and not client.replies
+    assert world.client(others[0]).call("INCR", "n") == 2

@@ -48,7 +48,7 @@ void reply_finish_unrecorded(Front *front, Reply *reply) {
 
 void reply_finish_in_doubt(Front *front, Reply *reply) {
     if (reply->progress != PROGRESS_NONE)
-        ledger_add_marker(&front->ledger, &reply->id, RECORD_IN_DOUBT);
+        ledger_add_lost(&front->ledger, &reply->id);
     reply_finish_unrecorded(front, reply);
 }
 

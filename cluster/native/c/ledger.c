@@ -20,6 +20,14 @@ static void cut_at(Ledger *ledger, uint64_t offset) {
     }
 }
 
+void ledger_reset(Ledger *ledger, uint64_t offset) {
+    ledger->cut = ledger->boundary = offset;
+    ledger->probed = ledger->lost_before_probe = 0;
+    ledger->blocked -= (uint32_t)(buffer_size(&ledger->lost) / sizeof(CommandId));
+    buffer_free(&ledger->lost);
+    buffer_free(&ledger->records);
+}
+
 void ledger_on_boundary(Ledger *ledger, uint64_t offset) {
     if (offset > ledger->boundary)
         ledger->boundary = offset;
@@ -52,10 +60,22 @@ void ledger_finish(Ledger *ledger, uint64_t end) {
 }
 
 bool ledger_needs_probe(const Ledger *ledger) {
-    return ledger->boundary > ledger->cut && ledger->running == 0 && !ledger->is_probing;
+    bool is_waiting = ledger->boundary > ledger->cut || buffer_size(&ledger->lost) > 0;
+    return is_waiting && ledger->running == 0 && !ledger->is_probing;
+}
+
+void ledger_begin_probe(Ledger *ledger) {
+    ledger->is_probing = true;
+    ledger->probed = ledger->boundary;
+    ledger->lost_before_probe = buffer_size(&ledger->lost);
 }
 
 void ledger_end_probe(Ledger *ledger, bool is_answered) {
+    for (; is_answered && ledger->lost_before_probe > 0; ledger->lost_before_probe -= sizeof(CommandId)) {
+        ledger_add_marker(ledger, (const CommandId *)buffer_start(&ledger->lost), RECORD_IN_DOUBT);
+        buffer_take(&ledger->lost, sizeof(CommandId));
+        ledger->blocked--;
+    }
     if (is_answered)
         cut_at(ledger, ledger->probed);
     ledger->is_probing = false;
@@ -71,6 +91,11 @@ bool ledger_needs_python(const Ledger *ledger) {
 void ledger_add_marker(Ledger *ledger, const CommandId *id, int32_t marker) {
     Record record = {*id, ledger->cut, ledger->cut, marker};
     buffer_append(&ledger->records, &record, sizeof record);
+}
+
+void ledger_add_lost(Ledger *ledger, const CommandId *id) {
+    buffer_append(&ledger->lost, id, sizeof *id);
+    ledger->blocked++;
 }
 
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end) {
@@ -108,6 +133,12 @@ size_t ledger_encode(const Ledger *ledger, uint64_t end, Buffer *out) {
             encode_record(&record, start + sizeof record, out);
     }
     return at;
+}
+
+void ledger_encode_lost(const Ledger *ledger, Buffer *out) {
+    const CommandId *ids = (const CommandId *)buffer_start(&ledger->lost);
+    for (size_t place = 0; place < buffer_size(&ledger->lost) / sizeof *ids; place++)
+        encode_record(&(Record){.id = ids[place], .size = RECORD_IN_DOUBT}, "", out);
 }
 
 void ledger_take_entry(Ledger *ledger, uint64_t end, Buffer *out) {

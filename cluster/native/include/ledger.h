@@ -30,8 +30,11 @@ typedef struct {
     uint64_t probed;    /* the boundary that the current probe confirms; 0 if the probe has become invalid */
     uint64_t notice_at; /* Python is woken when `cuts` reaches this; 0 if it does not wait */
     Buffer records;     /* those that are not in the log yet */
+    Buffer lost;        /* the `CommandId`s that are in doubt, if the engine is still alive */
+    size_t lost_before_probe; /* the size of those that the current probe confirms */
 } Ledger;
 
+void ledger_reset(Ledger *ledger, uint64_t offset); /* drops all records, and frees their memory */
 void ledger_on_boundary(Ledger *ledger, uint64_t offset);
 /* Return whether a lane may send numbered commands now. `held_until` is the lane's own state, and starts as
  * 0. */
@@ -42,13 +45,18 @@ void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
  */
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end);
 void ledger_add_marker(Ledger *ledger, const CommandId *id, int32_t marker);
+/* Let a running command count as blocked from its `ledger_finish` until the next probe, and then as in doubt.
+ */
+void ledger_add_lost(Ledger *ledger, const CommandId *id);
 void ledger_finish(Ledger *ledger, uint64_t end); /* ends a running command; `end` is 0 if it is unknown */
 bool ledger_needs_probe(const Ledger *ledger);
+void ledger_begin_probe(Ledger *ledger);
 void ledger_end_probe(Ledger *ledger, bool is_answered);
 bool ledger_needs_python(const Ledger *ledger);
 /* Append the encoded records for an entry that ends at the offset `end` to `out`, unless that is NULL.
    Returns the size that they have in `records`, which is not less than that of their encoding. */
 size_t ledger_encode(const Ledger *ledger, uint64_t end, Buffer *out);
-/* Remove those records, and append the payload of their RECORD entry to `out`. Does nothing if there are
- * none. */
+void ledger_encode_lost(const Ledger *ledger, Buffer *out); /* appends their markers */
+/* Remove the records that `ledger_encode` selects, and append the payload of their RECORD entry to `out`.
+ * Does nothing if there are none. */
 void ledger_take_entry(Ledger *ledger, uint64_t end, Buffer *out);

@@ -8,6 +8,7 @@ from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.front.engine.lane_completions import NumberedCommands
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.replica_host import Serving
 
 IDLE_RECORDS_BYTES_MAX: Final = 64 << 10  # of commands without effects; then they get an entry of their own
 # After this many entries or bytes of effects, blocked commands are recorded as waiting. That bounds the
@@ -39,6 +40,8 @@ class Recorder(Part):
         """Use the ledger's newest cut, and send a probe if one is needed for the next."""
         self._is_scheduled = False
         context = self._context
+        if not context.is_primary:
+            context.ledger.reset(context.ledger.cut)  # or its lost commands would keep asking for a probe
         context.ledger.watch()  # first, so that no cut is missed
         if not context.is_primary or context.installing:
             return
@@ -68,6 +71,9 @@ class Recorder(Part):
         if lane is not None:
             lane.close()
         self._end_probe(self._probe, is_answered=False)
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        self.advance_soon()
 
     def on_slow_tick(self, now_us: int) -> None:
         context = self._context
