@@ -1,4 +1,5 @@
-"""redis-py clients with default settings that count and work a queue until standard input ends.
+"""redis-py clients with default settings that count and work a queue until standard input ends, or
+until the first error.
 
     python job_queue.py URL CA_FILE NAME COUNT
 
@@ -8,11 +9,14 @@ errors.
 """
 
 import json
+import os
 import sys
 import threading
+import time
 from urllib.parse import urlsplit
 
 import redis
+from redis.retry import Retry
 
 url, authority, name, count = sys.argv[1:]
 given = urlsplit(url)
@@ -53,15 +57,36 @@ def run(work, key: str) -> None:
     try:
         work(key)
     except redis.RedisError as error:
-        errors.append(repr(error))
+        record_error(error)
+
+
+def record_error(error: Exception) -> None:
+    errors.append(f"{time.strftime('%H:%M:%S', time.gmtime())} {type(error).__name__}: {error}")
+    stop.set()
+
+
+def call_with_recorded_retries(retry, do, *args, **options):
+    """Call `do` with redis-py's retries, and record the errors that they would hide."""
+
+    def attempt():
+        try:
+            return do()
+        except (redis.ConnectionError, redis.TimeoutError) as error:
+            record_error(error)
+            raise
+
+    return call_with_retry(retry, attempt, *args, **options)
+
+
+call_with_retry, Retry.call_with_retry = Retry.call_with_retry, call_with_recorded_retries
 
 
 keys = [f"{name}{number}" for number in range(int(count))]
 threads = [threading.Thread(target=run, args=(work, key)) for key in keys for work in (produce, consume)]
 for thread in threads:
     thread.start()
-sys.stdin.read()
-stop.set()
+threading.Thread(target=lambda: (os.read(0, 1), stop.set()), daemon=True).start()
+stop.wait()
 for thread in threads:
     thread.join()
 print(json.dumps({"sent": sent, "received": received, "errors": errors}))

@@ -4,6 +4,7 @@ import hashlib
 import json
 import subprocess
 import sys
+import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -70,12 +71,16 @@ def test_default_clients_see_no_error_no_doubled_write_and_no_lost_job_in_30_zon
 
         def wait_for_progress() -> None:
             before = counts()
-            wait_until(
-                lambda: all(n >= before[key] + 20 for key, n in counts().items()), "all clients continue"
-            )
+
+            def have_continued() -> bool:
+                assert all(process.poll() is None for process in running), "a client has had an error"
+                return all(count >= before[key] + 20 for key, count in counts().items())
+
+            wait_until(have_continued, "all clients continue")
 
         try:
             for fault in FAULTS:
+                print(time.strftime("%H:%M:%S", time.gmtime()), fault)
                 wait_for_progress()
                 fail_primarys_zone(cluster, fault, wait_for_progress)
         finally:  # a client's error explains why it has not continued
