@@ -157,7 +157,9 @@ class PrimaryConnections:
         primary, lane, now_us = self._routes.primaries.get(link.shard), link.lane, self._host.now_us()
         if primary is None:
             link.leave_at_us = link.leave_at_us or now_us + self._primary_wait_us
-        elif primary.node == link.primary.node and not lane.front.is_former_leader:
+        elif primary.node == link.primary.node and not (
+            lane.front.is_former_leader or lane.is_bound_before(primary.term)
+        ):
             link.leave_at_us = None
         else:
             lane.front.is_former_leader = True
