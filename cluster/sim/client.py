@@ -266,7 +266,7 @@ class Connection:
         self.open = False
         process, session = self.process, self._session
         self._session = None
-        if process is not None and process.alive and session is not None and process.node is not None:
+        if process is not None and process.alive and session is not None:
             process.at(self._sim.world.now, partial(process.disconnect, session))
 
 
@@ -323,6 +323,7 @@ class SimClient:
         self._delay_us = sim.config.client_delay_us
         self._presumed_primary: dict[ShardId, NodeId] = {}
         self._connections: dict[NodeId, Connection] = {}
+        self.router: Machine | None = None  # if set, it gets all operations except subscriptions
         self.outstanding = 0
         self.timeout_us = sim.config.op_timeout_us
         self.restless = sim.config.restless
@@ -351,13 +352,12 @@ class SimClient:
         node = self._presumed_primary.get(pending.shard)
         if node is None:
             node = self._presumed_primary[pending.shard] = self._any_node(pending.shard)
-        if self.sim.config.avoids_primary and self._is_idle_at_leader(node):
+        if self.sim.config.avoids_primary and self.router is None and self._is_idle_at_leader(node):
             node = self._presumed_primary[pending.shard] = self._any_node(pending.shard, node)
-        connection = self._connections.get(node)
+        machine = self.router or self.sim.machines[node]
+        connection = self._connections.get(machine.id)
         if connection is None or not connection.open:
-            connection = self._connections[node] = Connection(
-                self, self.sim.machines[node], self.sim.settlement
-            )
+            connection = self._connections[machine.id] = Connection(self, machine, self.sim.settlement)
         pending.moved = None
         connection.send(pending)
 
@@ -431,7 +431,7 @@ class SimClient:
 
     def _timed_out(self, pending: Pending) -> None:
         if not pending.done:
-            node = self._presumed_primary.get(pending.shard)
+            node = self._presumed_primary.get(pending.shard) if self.router is None else self.router.id
             self._finish(pending, Result.DOUBT if pending.sent else Result.FAIL)
             connection = self._connections.get(node) if node is not None else None
             if connection is not None and connection.open:
@@ -495,7 +495,7 @@ class Driver:
         *,
         probe: bool = False,
     ) -> None:
-        self._client = client
+        self.client = client
         self._workload = workload
         self._mean_us = 1_000_000 / ops_per_second
         self._depth = depth
@@ -512,22 +512,22 @@ class Driver:
     @property
     def busy(self) -> bool:
         """Whether an operation is outstanding."""
-        return self._client.outstanding > 0
+        return self.client.outstanding > 0
 
     def _later(self) -> None:
-        delay = self._client.rng.expovariate(1.0) * self._mean_us
-        self._client.sim.world.after(int(delay), self._work)
+        delay = self.client.rng.expovariate(1.0) * self._mean_us
+        self.client.sim.world.after(int(delay), self._work)
 
     def _work(self) -> None:
         if not self._running:
             return
-        sim = self._client.sim
-        if self._client.outstanding < self._depth and (self._probe or sim.may_begin()):
+        sim = self.client.sim
+        if self.client.outstanding < self._depth and (self._probe or sim.may_begin()):
             self.issue(self._workload.draw())
         self._later()
 
     def issue(self, request: Request, *, final: bool = False) -> Op:
-        sim = self._client.sim
-        op = sim.begin(self._client.number, self._workload.kind, request, final)
-        self._client.submit(op, request.shard, request.data, request.replies)
+        sim = self.client.sim
+        op = sim.begin(self.client.number, self._workload.kind, request, final)
+        self.client.submit(op, request.shard, request.data, request.replies)
         return op

@@ -18,6 +18,7 @@ from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject, Watcher
+from azimuth.cluster.sim.machine.router import ROUTER, RouterProcess
 from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.sim.workloads.kinds import find_tags
@@ -80,6 +81,15 @@ class SimCluster(Environment):
             names_in_any_order=self.config.names_in_any_order,
         )
         return Machine(self, spec, clock, disk, self.subject, self.safety or Watcher(), self.machines)
+
+    def start_router(self) -> RouterProcess:
+        """Start a router on a further machine, which is not among `machines`."""
+        machine = self._make_machine(self.all_specs[0])
+        machine.id = ROUTER
+        process = machine.process = RouterProcess(machine)
+        if self.settlement is not None:
+            self.settlement.has_router = True
+        return process
 
     def _deliver(self, sender: NodeId, to: NodeId, message: object) -> None:
         process = self.machines[to].process

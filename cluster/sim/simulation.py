@@ -129,6 +129,15 @@ class Simulation(SimCluster):
             self._fail_liveness("no primary on every shard after starting with nothing broken")
         if self.setup.users:
             self._create_users()
+        if self.config.router and self.is_azimuth:
+            self._connect_through_router()
+
+    def _connect_through_router(self) -> None:
+        process = self.start_router()
+        if not self.go(BOOT_US, lambda: process.router.has_contact):
+            self._fail_liveness("the router reached no node although nothing was broken")
+        for driver in self.drivers:
+            driver.client.router = process.machine
 
     def _create_users(self) -> None:
         """Create the test users through the first shard's primary, and retry until every node knows them."""

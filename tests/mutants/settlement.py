@@ -6,7 +6,10 @@ LEDGER, LEDGER_C = "cluster/shard/ledger.py", "cluster/native/c/ledger.c"
 LANE, FORWARD_C = "cluster/front/settlement/forwarding_lane.py", "cluster/native/c/forward.c"
 SEARCH = "cluster/node/settlement/record_search.py"
 SIMULATED = "tests/sim/test_settlement.py::"
-RECORDS_TEST = SIMULATED + "test_records_directly_precede_their_effects"
+LEDGER_TESTS = "tests/native/test_ledger.py::"
+RUNNING_TEST = LEDGER_TESTS + "test_entry_cannot_end_while_a_command_runs_on_another_lane"
+PROBE_TEST = LEDGER_TESTS + "test_entry_ends_beside_a_blocked_pop_only_after_a_probe"
+DIVIDED_TEST = LEDGER_TESTS + "test_commands_that_may_span_the_end_of_an_entry_are_in_doubt"
 READ_TEST = SIMULATED + "test_write_waits_for_a_read_that_could_not_be_sent_again"
 WATCH_TEST = "tests/node/test_settlement.py::test_watched_transaction_is_never_sent_again"
 
@@ -16,42 +19,42 @@ MUTANTS = (
         file=LEDGER,
         old="if not (self._running or self._blocked):",
         new="if not self._blocked:",
-        test=RECORDS_TEST,
+        test=RUNNING_TEST,
     ),
     Mutant(
         why="an entry ends while numbered commands run in C",
         file=LEDGER_C,
         old="if (ledger->running == 0 && ledger->blocked == 0)",
         new="if (ledger->blocked == 0)",
-        test=RECORDS_TEST,
+        test=RUNNING_TEST,
     ),
     Mutant(
         why="an entry ends without a probe for blocked pops",
         file=LEDGER,
         old="if not (self._running or self._blocked):",
         new="if not self._running:",
-        test=RECORDS_TEST,
+        test=PROBE_TEST,
     ),
     Mutant(
         why="an entry ends without a probe for blocked pops in C",
         file=LEDGER_C,
         old="if (ledger->running == 0 && ledger->blocked == 0)",
         new="if (ledger->running == 0)",
-        test=RECORDS_TEST,
+        test=PROBE_TEST,
     ),
     Mutant(
         why="a divided entry keeps the replies",
         file=LEDGER,
         old="is_whole = record.end <= end",
         new="is_whole = True",
-        test=RECORDS_TEST,
+        test=DIVIDED_TEST,
     ),
     Mutant(
         why="a divided entry keeps the replies in C",
         file=LEDGER_C,
         old="record.size = RECORD_IN_DOUBT;",
         new="(void)record;",
-        test=RECORDS_TEST,
+        test=DIVIDED_TEST,
     ),
     Mutant(
         why="a record counts although the entry with its effects was lost",
@@ -86,6 +89,13 @@ MUTANTS = (
         file="cluster/node/clients/forwarding.py",
         old="has_expired = bound is not None and bound.is_bound_before(term)",
         new="has_expired = False",
+        test=SIMULATED + "test_write_is_settled_if_its_primary_loses_power_and_is_elected_again",
+    ),
+    Mutant(
+        why="a router keeps a connection to an earlier term of its primary",
+        file="cluster/router/primary_connections.py",
+        old=" or lane.is_bound_before(primary.term)",
+        new="",
         test=SIMULATED + "test_write_is_settled_if_its_primary_loses_power_and_is_elected_again",
     ),
     Mutant(

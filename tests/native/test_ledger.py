@@ -89,6 +89,23 @@ def outcomes_before(both: BothLedgers, end: int) -> list[bytes | Marker]:
     return [outcome for _, outcome in decode_records(both.take_records(end))]
 
 
+def test_entry_cannot_end_while_a_command_runs_on_another_lane() -> None:
+    both = BothLedgers()
+    both.maybe_start(1, 0, 0)
+    assert both.on_boundary(10) == 0
+    both.finish(CommandId(b"k" * 16, 1), b":1\r\n", 20)
+    assert both.reference.cut == 20
+
+
+def test_entry_ends_beside_a_blocked_pop_only_after_a_probe() -> None:
+    both = BothLedgers()
+    both.maybe_start(0, 1, 0)
+    assert both.on_boundary(10) == 0
+    assert both.maybe_begin_probe()
+    both.end_probe(True)
+    assert both.reference.cut == 10
+
+
 def test_commands_that_may_span_the_end_of_an_entry_are_in_doubt() -> None:
     both = BothLedgers()
     finish_all(both, [b":1\r\n", b":2\r\n"])

@@ -91,6 +91,7 @@ def plain_stage(kind: str = "counter", **settings) -> Stage:
 def connect_through_follower(stage: Stage) -> tuple[ScriptClient, Machine, Machine, Machine]:
     """Return a client whose connection is bound, its node, the primary, and the third node."""
     primary, client = stage.primary(), stage.client()
+    client.router = stage.sim.drivers[0].client.router
     follower, other = stage.others(primary)
     stage.go(100 * MS)
     (kind,) = stage.sim.workloads
@@ -105,8 +106,18 @@ def drop_replies(primary: Machine) -> None:
 
 
 @paths
-def test_write_is_settled_if_its_primary_loses_power_and_is_elected_again(is_native) -> None:
-    stage = plain_stage(native=is_native)
+def test_clients_of_a_router_get_every_reply(is_native) -> None:
+    fault = PlannedFault(400 * MS, "power_cut", LEADER, 250 * MS)
+    outcome = Simulation(busy_followers(fault, is_native=is_native, router=True, users=True)).run()
+    assert outcome.violations == []
+    assert {"settlement_recorded", "settlement_absent"} & outcome.marks.keys()
+    assert not [op for op in outcome.history if op.client < 12 and op.result is Result.DOUBT]
+
+
+@paths
+@pytest.mark.parametrize("has_router", [False, True])
+def test_write_is_settled_if_its_primary_loses_power_and_is_elected_again(has_router, is_native) -> None:
+    stage = plain_stage(native=is_native, router=has_router)
 
     def script() -> None:
         client, follower, primary, other = connect_through_follower(stage)

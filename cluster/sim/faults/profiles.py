@@ -357,8 +357,8 @@ def add_pipelines(rng: random.Random, config: SimConfig) -> SimConfig:
 def interrupt_forwarding(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` as a plain cluster whose primary fails repeatedly while followers forward commands.
 
-    The clients stay at followers, and wait long enough for their commands to be settled. Commits are slow, so
-    that most faults find commands in flight. Half of the runs keep their other faults.
+    The clients stay at followers or use a router, and wait long enough for their commands to be settled.
+    Commits are slow, so that most faults find commands in flight. Half of the runs keep their other faults.
     """
     leader_faults = ("kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links")
     faults = []
@@ -375,7 +375,8 @@ def interrupt_forwarding(rng: random.Random, config: SimConfig) -> SimConfig:
         unavailable_wait_us=1_000_000, split_percent=rng.choice((0.0, 30.0)),
         sync_max_us=rng.choice((2_000, 20_000, 40_000)), snapshot_bytes=rng.choice((0, 1_000, 4_000)),
     )  # fmt: skip
-    return _with(config, [*faults, *(kept if rng.random() < 0.5 else ())])
+    config = _with(config, [*faults, *(kept if rng.random() < 0.5 else ())])
+    return replace(config, router=rng.random() < 0.4)
 
 
 FAULT_PROFILES: dict[str, FaultProfile] = {

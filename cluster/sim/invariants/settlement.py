@@ -1,4 +1,4 @@
-"""Invariant 20: a client of a plain cluster does not notice a failover if its own node survives.
+"""Invariant 20: a client of a plain cluster does not notice a failover if its node or router survives.
 
 The node must not disconnect such a client, give it an error for an outage, or leave it without a reply,
 unless a `Limit` has applied since the client sent its command. The check does not ask the node for its
@@ -17,12 +17,15 @@ from typing import Final
 
 import hiredis
 
+from azimuth.cluster.front.commands.routes import COMMANDS, ROUTES
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
+from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.shard.ledger import CommandId
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
+from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Op, Violation
@@ -36,6 +39,7 @@ PAUSE_US_MIN: Final = 100_000  # of a node's clock, between two samples
 STALL_US_MIN: Final = 200_000  # without a commit, after which a primary does not count as reachable
 FORK_US_MAX: Final = 50_000  # a command that is sent this long after a fork does not span its offset
 IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its effect
+WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a slow handshake
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
 _FAREWELL: Final = re.compile(rb"-[0-9a-f]{64}\r\n")
 _ANY_CLIENT: Final = ""
@@ -47,6 +51,7 @@ class Limit(Enum):
     OWN_PRIMARY = "own_primary"  # the client's node has stopped being the primary, so it did not forward
     PAUSED = "paused"  # the client's node was paused, or its clock has jumped
     NO_PRIMARY = "no_primary"  # it could not reach one in time
+    OWN_ENGINE = "own_engine"  # its engine is starting, and some commands such as AUTH wait for that
     RESENDS = "resends"
     UNBOUND = "unbound"  # a member lacks the feature, or the primary has not heard from it yet
     LOST_READ = "lost_read"  # the primary's engine has died, and no write was in flight
@@ -64,6 +69,7 @@ class SettlementCheck:
         self.records = CompletionRecords(sim.trace.marks)
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
+        self.has_router = False
         self._machines = machines
         self._applied_us: dict[tuple[NodeId, str, Limit], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
@@ -98,7 +104,18 @@ class SettlementCheck:
                 self.on_limit(machine.id, _ANY_CLIENT, Limit.PAUSED)
             if not any(self._reaches(machine, primary) for primary in primaries):
                 self._unreachable_us[machine.id] = now_us
+        if self.has_router and not any(map(self._is_known_to_router, primaries)):
+            self._unreachable_us[ROUTER] = now_us
         self.sim.world.after(SAMPLE_US, self._sample)
+
+    def _is_known_to_router(self, primary: Machine) -> bool:
+        """Return whether the router reaches `primary`, and no member that has a later term."""
+        terms = {
+            machine.id: machine.node.raft.term
+            for machine in self._machines.values()
+            if isinstance(machine.node, AzimuthNode)
+        }
+        return primary.id not in self.sim.client_cut and terms[primary.id] == max(terms.values())
 
     def _sample_progress(self, machine: Machine) -> bool:
         """Record a leader's commit index, and return whether `machine` is a primary that executes and commits
@@ -129,6 +146,7 @@ class SettlementCheck:
         since_us = self.sim.world.now - IN_TRANSIT_US_MAX if op is None else op.began_us
         config = self.sim.config
         wait_us = 2_000 * config.raft.election_timeout_max_ms + config.unavailable_wait_us
+        wait_us = PRIMARY_WAIT_US if node == ROUTER else wait_us
         has_waited = self._has_waited(since_us, wait_us) and self._was_unreachable(node, IN_TRANSIT_US_MAX)
         self._judge(node, address, op, "disconnected", since_us, lacks_primary=has_waited and op is not None)
 
@@ -137,9 +155,16 @@ class SettlementCheck:
         if code == "INDOUBT":
             self.on_disconnected(node, address, op)
         elif code in OUTAGE_ERRORS and not self.sim.config.sources:  # a migration refuses writes
-            has_waited = self._has_waited(op.began_us, self.sim.config.unavailable_wait_us)
-            lacks_primary = has_waited and self._was_unreachable(node, self.sim.world.now - op.began_us)
-            self._judge(node, address, op, f"answered {code} to", op.began_us, lacks_primary=lacks_primary)
+            wait_us = PRIMARY_WAIT_US if node == ROUTER else self.sim.config.unavailable_wait_us
+            # Commands share the timeout of an earlier command that waited for a primary.
+            lacks_primary = self._was_unreachable(node, self.sim.world.now - op.began_us + wait_us)
+            running = None if node == ROUTER else self._machines[node].node
+            if isinstance(running, AzimuthNode) and not running.settled:
+                self.on_limit(node, address, Limit.OWN_ENGINE)
+            elif lacks_primary or wait_us < WAIT_US_MIN:
+                # Recorded, because the node closes the connection if AUTH or SELECT fails
+                self.on_limit(node, address, Limit.NO_PRIMARY)
+            self._judge(node, address, op, f"answered {code} to", op.began_us, lacks_primary=False)
 
     def on_timeout(self, node: NodeId, address: str, op: Op) -> None:
         """Check that `node` may still owe the reply to `op`."""
@@ -215,7 +240,9 @@ class _ObservedLink(LinkObserver):
         self._commands.feed(data)
         while (args := self._commands.next()) is not None:
             name = args[0].upper()
-            if not self._key:
+            if name in (ROUTES, COMMANDS):  # a router's poll
+                self._awaited.clear()
+            elif not self._key:
                 self._on_greeting(name, args)
             elif name == SETTLE:
                 query = parse_query(args)

@@ -1,4 +1,4 @@
-"""Connections from a follower of a plain cluster to the leader's client port.
+"""Connections from a follower of a plain cluster, or from a router, to a node's client port.
 
 They behave like TCP: bytes arrive in order and may be split, and a broken link delays them until it is
 repaired. A new leader settles its own clients' commands on a connection to itself, which no network fault
@@ -23,7 +23,10 @@ class _Direction:
 
     def __init__(self, process: SimProcess, sender: NodeId, receiver: NodeId) -> None:
         self._sim, self._rng = process.sim, process.rng
-        self._link = Link() if sender == receiver else process.sim.network.links[sender, receiver]
+        self._link = process.sim.network.links.get((sender, receiver)) or Link()
+        # A router is cut off from a node together with the clients.
+        self._is_beside_clients = process.id not in process.machine.peers
+        self._ends = {sender, receiver}
         self._queue: deque[tuple[int, Callable[[], None]]] = deque()
         self.held_until_us = 0
 
@@ -35,7 +38,8 @@ class _Direction:
             self._sim.world.after(delay_us, self._deliver_first)
 
     def _deliver_first(self) -> None:
-        if self._link.cuts or self._link.clogs or self._sim.world.now < self.held_until_us:
+        is_cut = self._link.cuts or (self._is_beside_clients and self._ends & self._sim.client_cut)
+        if is_cut or self._link.clogs or self._sim.world.now < self.held_until_us:
             self._sim.world.after(RETRANSMIT_US, self._deliver_first)
             return
         _, deliver = self._queue.popleft()
