@@ -175,7 +175,8 @@ class LeaderFront:
                     due = 0
                     last.on_reply(line)
                     break
-                if is_last or line.startswith(_UNKNOWN):  # it does not lead, or lacks this node's hello
+                # It does not lead, lacks this node's hello, or is starting and cannot check a login yet.
+                if is_last or line.startswith((_UNKNOWN, b"-LOADING ")):
                     lane.close()
                     end()
                     return
