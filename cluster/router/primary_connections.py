@@ -155,6 +155,8 @@ class PrimaryConnections:
     def _must_leave(self, link: Link) -> bool:
         """Update the link's deadline, and return whether to leave it now."""
         primary, lane, now_us = self._routes.primaries.get(link.shard), link.lane, self._host.now_us()
+        if primary is not None and lane.is_bound_before(primary.term):
+            lane.front.is_former_leader = True  # a node that has lost power has not closed its connections
         if primary is None:
             link.leave_at_us = link.leave_at_us or now_us + self._primary_wait_us
         elif primary.node == link.primary.node and not (

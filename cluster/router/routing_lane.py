@@ -128,6 +128,11 @@ class RoutingLane(ClientLane):
     def submit_local(self, receiver: Receiver, data: bytes) -> None:
         self._add(Request(receiver, b"", reply=data))
 
+    def set_protocol(self, protocol: int) -> None:
+        for link in self._links.values():
+            link.lane.protocol = protocol  # for the commands that it sends again
+        super().set_protocol(protocol)
+
     def log_in(self, user: bytes, password: bytes) -> None:
         """Close the connections, so that new ones log in with the session's new credentials."""
         for link in list(self._links.values()):

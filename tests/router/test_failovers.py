@@ -83,3 +83,36 @@ def test_write_stays_in_doubt_if_no_primary_follows(world, fault, accepts_indoub
         getattr(world, fault)(node)
     world.run_until(lambda: client.closed or bool(client.replies), 10 * SECOND)
     assert list(map(text_code, client.replies)) == ["INDOUBT"] * accepts_indoubt
+
+
+def test_connection_to_an_earlier_term_of_the_same_primary_is_given_up(world, monkeypatch):
+    key = "a" if world.plain else key_of(world, FIRST)
+    router, primary = WorldRouter(world), world.primary()
+    worker = router.client()
+    worker.send("BLPOP", key, 0)
+    world.run(SECOND // 10)
+    for session in primary.node.clients.sessions.values():
+        if session.pipeline.binding is not None:  # as after a power cut, the router gets no sign of its end
+            transport = session.output._transport
+            transport.write = transport.close = transport.abort = lambda *data: None
+    with monkeypatch.context() as unnoticed:
+        unnoticed.setattr(router.router.routes, "add_report", lambda address, report: None)
+        primary.node.transfer(None)
+        successor = world.primary(but=primary.id)
+        world.run(SECOND)
+        successor.node.transfer(primary.id)
+        assert world.primary(but=successor.id) is primary
+    assert router.client().call("RPUSH", key, "x") == 1
+    world.run(3 * SECOND)
+    assert worker.replies == [[key.encode(), b"x"]]
+
+
+def test_command_is_sent_again_in_the_protocol_that_was_chosen_after_a_watch(world):
+    key = "a" if world.plain else key_of(world, FIRST)
+    client = WorldRouter(world).client()
+    client.pipeline(("WATCH", key), ("HELLO", 3), ("UNWATCH",))
+    world.run(SECOND // 10)
+    client.raw = b""
+    world.pause(world.primary().id)
+    client.pipeline(("INCR", key), ("GET", f"{{{key}}}none"))
+    assert client.raw == b":1\r\n_\r\n"
