@@ -159,9 +159,7 @@ class PrimaryConnections:
             lane.front.is_former_leader = True  # a node that has lost power has not closed its connections
         if primary is None:
             link.leave_at_us = link.leave_at_us or now_us + self._primary_wait_us
-        elif primary.node == link.primary.node and not (
-            lane.front.is_former_leader or lane.is_bound_before(primary.term)
-        ):
+        elif primary.node == link.primary.node and not lane.front.is_former_leader:
             link.leave_at_us = None
         else:
             lane.front.is_former_leader = True

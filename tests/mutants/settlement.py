@@ -94,8 +94,8 @@ MUTANTS = (
     Mutant(
         why="a router keeps a connection to an earlier term of its primary",
         file="cluster/router/primary_connections.py",
-        old=" or lane.is_bound_before(primary.term)",
-        new="",
+        old="lane.is_bound_before(primary.term)",
+        new="False",
         test=SIMULATED + "test_write_is_settled_if_its_primary_loses_power_and_is_elected_again",
     ),
     Mutant(
