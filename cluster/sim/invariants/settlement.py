@@ -49,6 +49,7 @@ class Limit(Enum):
     """A case in which the manual does not promise that a command is settled."""
 
     OWN_PRIMARY = "own_primary"  # the client's node has stopped being the primary, so it did not forward
+    REMOVED = "removed"  # the client's node was replaced, and dismisses its clients
     PAUSED = "paused"  # the client's node was paused, or its clock has jumped
     NO_PRIMARY = "no_primary"  # it could not reach one in time
     OWN_ENGINE = "own_engine"  # its engine is starting, and some commands such as AUTH wait for that
@@ -197,6 +198,9 @@ class SettlementCheck:
 
     def _limit_since(self, node: NodeId, address: str, since_us: int) -> Limit | None:
         """Return a limit that has applied to a client at or after the time `since_us`, or None."""
+        running = None if node == ROUTER else self._machines[node].node
+        if isinstance(running, AzimuthNode) and running.was_removed:
+            return Limit.REMOVED
         for at_us, actor, event, fields in reversed(self.sim.trace.noted):
             if at_us < since_us:
                 break
