@@ -187,6 +187,10 @@ class AzimuthNode:
             self.inner.on_handshake(sender, peer.handshake)
 
     @property
+    def was_removed(self) -> bool:
+        return self.inner.roster.was_removed
+
+    @property
     def lacks_handshakes(self) -> bool:
         """Whether the handshake of a member has not arrived since this node started."""
         return any(
