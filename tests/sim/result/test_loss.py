@@ -39,7 +39,8 @@ def test_loss_is_found_or_the_run_is_not_verified_when_clients_write_on(kind, fa
 
 @pytest.mark.parametrize("kind", sorted(TRANSIENT_WORKLOADS))
 def test_values_that_are_overwritten_or_consumed_do_not_suffice_as_evidence(kind):
-    run = simulate(step(500, "kill", "az-a", for_ms=200), kinds=[kind]).observations
+    # Long enough for clients that wait for the dead node until their timeout.
+    run = simulate(step(500, "kill", "az-a", for_ms=200), ms=2200, kinds=[kind]).observations
     assert evaluate(run).held
     assert {op.workload for op in run.history if run.is_probe(op) and not op.final} >= {"chain"}
     run.history = [op for op in run.history if op.workload == kind]
