@@ -50,6 +50,7 @@ class Limit(Enum):
 
     OWN_PRIMARY = "own_primary"  # the client's node has stopped being the primary, so it did not forward
     REMOVED = "removed"  # the client's node was replaced, and dismisses its clients
+    NEW_NODE = "new_node"  # it has started empty, and disconnects its clients when it learns of the users
     PAUSED = "paused"  # the client's node was paused, or its clock has jumped
     NO_PRIMARY = "no_primary"  # it could not reach one in time
     OWN_ENGINE = "own_engine"  # its engine is starting, and some commands such as AUTH wait for that
@@ -201,6 +202,8 @@ class SettlementCheck:
         running = None if node == ROUTER else self._machines[node].node
         if isinstance(running, AzimuthNode) and running.was_removed:
             return Limit.REMOVED
+        if isinstance(running, AzimuthNode) and running.may_lack_users and self.sim.config.users:
+            return Limit.NEW_NODE
         for at_us, actor, event, fields in reversed(self.sim.trace.noted):
             if at_us < since_us:
                 break

@@ -191,6 +191,11 @@ class AzimuthNode:
         return self.inner.roster.was_removed
 
     @property
+    def may_lack_users(self) -> bool:
+        """Whether the node has not applied its leader's log since it started."""
+        return not self.inner.users.has_caught_up
+
+    @property
     def lacks_handshakes(self) -> bool:
         """Whether the handshake of a member has not arrived since this node started."""
         return any(
