@@ -4,6 +4,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Literal
 
 import pytest
 from playwright.sync_api import Browser, Error, Page, expect, sync_playwright
@@ -31,8 +32,8 @@ def chromium() -> Iterator[Browser]:
 
 
 @contextmanager
-def opened(browser: Browser, url: str, width: int = 1600, height: int = 1000) -> Iterator[Page]:
-    """Open `url` and yield the page. Fails if the page logs an error.
+def blank_page(browser: Browser, width: int = 1600, height: int = 1000) -> Iterator[Page]:
+    """Yield a new, empty page. Fails if the page logs an error.
 
     Network change errors are ignored. Parallel tests add and remove network interfaces, which makes Chromium
     abort its downloads, and the page must recover from that.
@@ -48,17 +49,25 @@ def opened(browser: Browser, url: str, width: int = 1600, height: int = 1000) ->
     page.on("pageerror", lambda error: on_error(str(error)))
     page.on("console", lambda said: on_error(said.text) if said.type == "error" else None)
     try:
-        go(page, url)
         yield page
         assert complaints == [], complaints
     finally:
         page.close()
 
 
-def go(page: Page, url: str) -> None:
+@contextmanager
+def opened(browser: Browser, url: str, width: int = 1600, height: int = 1000) -> Iterator[Page]:
+    """Open `url` in a `blank_page` and yield the page."""
+    with blank_page(browser, width, height) as page:
+        go(page, url)
+        yield page
+
+
+def go(page: Page, url: str, until: Literal["commit", "load"] = "load") -> None:
+    """Navigate to `url`, and retry if a network change aborts the download."""
     while True:
         try:
-            page.goto(url)
+            page.goto(url, wait_until=until)
             return
         except Error as error:
             if not DROPPED.search(error.message):

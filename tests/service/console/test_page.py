@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, expect
 
-from tests.service.console.browser import chromium, in_browser, opened
+from tests.service.console.browser import blank_page, chromium, go, in_browser, opened
 from tests.service.console.samples import Samples, cluster, events, everything, listed, serve_samples
 from tests.support.waiting import wait_until
 
@@ -39,14 +39,26 @@ def test_lost_writes_are_shown_prominently(browser: Browser) -> None:
 
 
 @pytest.mark.nightly
-def test_page_reloads_after_a_failed_file_download(browser: Browser) -> None:
-    with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
-        for file in ("plot.js", "uPlot.esm.js", "panels.css"):
-            page.route(f"**/{file}", lambda route: route.abort("internetdisconnected"), times=1)
-            page.reload(wait_until="commit")  # the page's own reload may come before the load event
-            expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
-            expect(page.locator("canvas")).to_have_count(3)
-            expect(page.locator(".top")).to_have_css("display", "flex")
+@pytest.mark.parametrize("file", ["plot.js", "uPlot.esm.js", "panels.css"])
+def test_page_reloads_after_a_failed_file_download(browser: Browser, file: str) -> None:
+    requests = []
+
+    def fail_first_request(route):
+        requests.append(route.request.url)
+        if len(requests) == 1:
+            route.abort("internetdisconnected")
+        else:
+            route.continue_()
+
+    # The test navigates only once, because a later navigation could be aborted by the page's own reload.
+    with serve_samples(Samples()) as samples, blank_page(browser) as page:
+        page.route(f"**/{file}", fail_first_request)
+        with page.expect_response(f"**/{file}"):
+            go(page, samples.url, until="commit")
+        expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
+        expect(page.locator("canvas")).to_have_count(3)
+        expect(page.locator(".top")).to_have_css("display", "flex")
+        assert len(requests) > 1
 
 
 def test_charts_are_read_by_keyboard_and_follow_the_colour_scheme(browser: Browser) -> None:
