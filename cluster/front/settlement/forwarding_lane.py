@@ -174,9 +174,11 @@ class ForwardingLane(PushingLane):
         if self._is_lost:
             return
         if self.bound is not None and reply == self.front.returned_reply:
+            self._deliver_ungated()  # or the session would count the earlier replies as lost
             for request in self._in_flight:
                 request.since = None
-            self._on_connection_lost()
+            if not self.closed:
+                self._on_connection_lost()
         elif reply[0] == _PUSH or self._awaits_login or not self._in_flight:
             super()._take_reply(reply)
         else:
