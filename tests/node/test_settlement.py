@@ -440,3 +440,29 @@ def test_write_stays_in_doubt_if_its_lane_is_lost_and_the_engine_has_run_it(monk
     world.run(3 * SECOND)
     assert client.closed and not client.replies
     assert world.client(others[0]).call("INCR", "n") == 2
+
+
+def test_replies_that_arrive_together_with_the_end_of_the_binding_are_delivered():
+    world, primary, others = started()
+    client, written = connected(world, others[0]), []
+    (bound,) = (one for one in primary.node.clients.sessions.values() if one.pipeline.binding is not None)
+    transport = bound.output._transport
+    write, transport.write = transport.write, written.append
+    send_all(client, ("INCR", "a"), ("SELECT", 1), ("INCR", "a"))
+    world.run(50_000)
+    transport.write = lambda data: write(b"".join(written) + data)
+    primary.node.on_died("killed by the test")
+    assert await_replies(world, client, 3) == [1, b"OK", 1]
+
+
+def test_pipeline_has_no_effect_after_its_first_command_gets_loading():
+    world, primary, others = started()
+    client = connected(world, others[0])
+    world.crash(primary.id)
+    world.pause(others[1].id)
+    world.run(SECOND // 10)
+    send_all(client, *[("INCR", "a")] * 3)
+    world.run_until(lambda: bool(client.replies))
+    world.resume(others[1].id)
+    assert list(map(text_code, await_replies(world, client, 3))) == ["LOADING"] * 3
+    assert client.call("INCR", "a") == 1

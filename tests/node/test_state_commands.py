@@ -93,7 +93,8 @@ def test_exec_returns_null_after_a_refused_watch(where: str) -> None:
     client = world.client(follower if where == "follower" else primary)
     client.call("GET", "n")
     got = unavailable_for_first_reply(client, primary, "WATCH n", "MULTI", "INCR n", "EXEC", "GET n")
-    assert got == ["CLUSTERDOWN" if where == "sharded" else "LOADING", b"OK", b"QUEUED", None, None]
+    rest = "LOADING" if where == "leader" else None  # there, the later commands would have to wait too
+    assert got == ["CLUSTERDOWN" if where == "sharded" else "LOADING", b"OK", b"QUEUED", rest, rest]
     assert pipeline(client, "MULTI", "INCR n", "EXEC")[-1] == [1]
 
 
@@ -151,7 +152,8 @@ def test_commands_behind_a_failed_state_change_are_refused(command: str, where: 
     client = world.client(member)
     got = unavailable_for_first_reply(client, member, command, "INCR n")
     if "SETNAME" in command:  # no later command depends on the name
-        assert got == ["LOADING", 1] and not client.closed
+        assert got == ["LOADING", "LOADING"] and not client.closed
+        assert pipeline(client, "INCR n") == [1]
     else:
         assert got == ["LOADING", "LOADING"] and client.closed
         assert world.client(primary).call("GET", "n") is None

@@ -81,6 +81,7 @@ class Pipeline:
         self._host = host
         self._output = output
         self._wait_until_us: int | None = None  # the timeout of the command that waits for a primary
+        self._has_input_timed_out = False  # the commands that are already received do not wait
         self._work_in_turn = 0
         self._is_dismissed = False  # the node is stopping: close after the next reply
 
@@ -93,6 +94,7 @@ class Pipeline:
 
     def feed(self, data: bytes) -> None:
         """Add input from the client, and dispatch its commands unless the pipeline is stalled."""
+        self._has_input_timed_out &= bool(self.commands.buffered)
         self.commands.feed(data)
         if self.stall is None:
             self.run()
@@ -206,6 +208,10 @@ class Pipeline:
         try:
             self.handler.dispatch(limit_effects(command))
         except ReplyError as error:
+            # A standalone client or a router sends its whole pipeline again after these errors. So the
+            # commands behind this one must fail too, instead of waiting until they can run.
+            repeats_pipeline = not self._host.cluster_enabled or self.binding is not None
+            self._has_input_timed_out |= repeats_pipeline and isinstance(error, ClusterDown | Loading)
             self.handler.reject(error, command)
 
     def take_turn(self) -> None:
@@ -249,6 +255,7 @@ class Pipeline:
 
     def on_replies(self, data: bytes, count: int) -> None:
         """Send the replies to the `count` oldest commands in flight, and resume if they were the last."""
+        self._has_input_timed_out = False
         self.replies.complete(data, count)
         if self.stall is not None and not self.replies:
             self.on_drained()
@@ -266,14 +273,15 @@ class Pipeline:
     def wait_for_primary(self, command: Command) -> None:
         """Hold `command` until the shard has a primary. Raises ClusterDown or Loading if the wait has timed
         out; the command has then not been executed."""
-        so_far_us = self._wait_until_us
-        self._wait_until_us = self._host.wait_deadline_us(so_far_us)
-        if so_far_us == self._wait_until_us <= self._host.now_us():
-            self.handler.on_wait_timeout(command)
-            # Standalone clients understand LOADING: the command was not executed and can be retried.
-            error = ClusterDown if self._host.cluster_enabled else Loading
-            raise error("The shard has no serving primary")
-        self.hold(command, Stall.UNAVAILABLE)
+        host, so_far_us = self._host, self._wait_until_us
+        self._wait_until_us = host.wait_deadline_us(so_far_us)
+        if not (self._has_input_timed_out or so_far_us == self._wait_until_us <= host.now_us()):
+            self.hold(command, Stall.UNAVAILABLE)
+            return
+        self.handler.on_wait_timeout(command)
+        # redis-py repeats a whole pipeline after LOADING, also the commands that other shards have executed.
+        has_shards = host.cluster_enabled or host.server_state.routes_to_shards()
+        raise (ClusterDown if has_shards else Loading)("The shard has no serving primary")
 
     @property
     def has_wait_deadline(self) -> bool:
