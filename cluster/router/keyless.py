@@ -5,12 +5,13 @@ all shards, or is refused. A command that no table here lists is refused, so a n
 shard silently.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.protocol import command_sets
+from azimuth.cluster.front.protocol.channel_patterns import literal_prefix
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 from azimuth.cluster.router import merged_replies
@@ -53,9 +54,10 @@ ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "wait": merged_replies.minimum,
     "waitaof": merged_replies.minimum,
 }
-_NOTIFICATION_PREFIXES: Final = (b"__keyspace@", b"__keyevent@", b"__key*", b"__keyspace*", b"__keyevent*")
+_NOTIFICATION_PREFIXES: Final = (b"__keyspace@", b"__keyevent@")
 _NODE_CURSORS: Final = 10**14  # see front/engine/cursors.py
 _EXACT_PREFIXES: Final = 89  # a cursor with a greater prefix exceeds 2^53
+_ALL_PREFIXES: Final = 89_999  # below 2^63
 _LAYOUTS_MIN: Final = 4  # the number of successive layouts that a cursor tells apart
 
 
@@ -69,8 +71,13 @@ def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> s
     name = spec.full_name
     if name == "ssubscribe":
         return "use SUBSCRIBE and PUBLISH"
-    if name in ("subscribe", "psubscribe") and any(arg.startswith(_NOTIFICATION_PREFIXES) for arg in args):
+    if name == "subscribe" and covers_notifications(args[1:], ()):
         return "each shard notifies only about its own keys, so subscribe at every primary"
+    if name == "psubscribe" and covers_notifications((), args[1:]):
+        return (
+            "it can match keyspace notifications, which each shard sends only about its own keys, so begin "
+            "the pattern with other text, or subscribe at every primary"
+        )
     if name == "client|caching" or (name == "client|tracking" and redirect_at(args)):
         return "use CLIENT TRACKING in RESP3, without REDIRECT, OPTIN and OPTOUT"
     if name.startswith(("eval", "fcall")) and strict_integer(args[2]) == 0:
@@ -80,6 +87,14 @@ def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> s
     if name == "scan" or name in ON_ALL_SHARDS:
         return "a transaction runs on one shard, so send it outside MULTI" if in_transaction else ""
     return "it would describe only one of them, so send it to a node"
+
+
+def covers_notifications(channels: Iterable[bytes], patterns: Iterable[bytes]) -> bool:
+    """Return whether subscriptions to `channels` and `patterns` may receive keyspace notifications."""
+    beginnings = [literal_prefix(pattern) for pattern in patterns]
+    return any(name.startswith(_NOTIFICATION_PREFIXES) for name in (*channels, *beginnings)) or any(
+        prefix.startswith(beginning) for prefix in _NOTIFICATION_PREFIXES for beginning in beginnings
+    )
 
 
 def _runs_on_any_shard(spec: CommandSpec) -> bool:
@@ -106,12 +121,12 @@ class ScanStep:
         cursor, count = strict_integer(args[1]), len(routes.shards)
         if cursor is None or cursor < 0:
             raise Err("invalid cursor")
-        self._first_prefix = 1 + count * (routes.layouts_seen % max(_LAYOUTS_MIN, _EXACT_PREFIXES // count))
-        self._last_prefix = self._first_prefix + count - 1
-        self._prefix, at_node = divmod(cursor, _NODE_CURSORS)
-        if not self._first_prefix <= self._prefix <= self._last_prefix:
-            self._prefix, at_node = self._first_prefix, 0
-        self.shard: ShardId = routes.shards[self._prefix - self._first_prefix]
+        available = _EXACT_PREFIXES if count * _LAYOUTS_MIN <= _EXACT_PREFIXES else _ALL_PREFIXES
+        prefixes = [1 + (routes.shards_seen + place) % available for place in range(count)]
+        prefix, at_node = divmod(cursor, _NODE_CURSORS)
+        place, at_node = (prefixes.index(prefix), at_node) if prefix in prefixes else (0, 0)
+        self._prefixes = prefixes[place:]  # of this shard and the later ones
+        self.shard: ShardId = routes.shards[place]
         self.raw = encode_command([args[0], b"%d" % at_node, *args[2:]])
 
     def for_client(self, reply: bytes) -> bytes:
@@ -119,6 +134,6 @@ class ScanStep:
         if not reply.startswith(b"*2\r\n"):
             return reply
         _, _, at_node, keys = reply.split(b"\r\n", 3)
-        prefix = self._prefix + (at_node == b"0")
-        cursor = 0 if prefix > self._last_prefix else prefix * _NODE_CURSORS + int(at_node)
+        left = self._prefixes[1:] if at_node == b"0" else self._prefixes
+        cursor = left[0] * _NODE_CURSORS + int(at_node) if left else 0
         return b"*2\r\n" + encode_bulk(b"%d" % cursor) + keys

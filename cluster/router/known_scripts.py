@@ -14,7 +14,6 @@ from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command, encode_command
-from azimuth.cluster.front.session.state_commands import is_transient
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 from azimuth.cluster.front.settlement.resumption import Primary
 
@@ -46,7 +45,7 @@ class KnownScripts:
         def on_reply(reply: bytes) -> None:
             if len(self._loads) >= _LOADS_MAX:
                 self._loads.clear()
-            if not is_transient(reply):
+            if not reply.startswith(b"-"):  # another user may have the permission
                 self._loads.add((primary, digest))
 
         receiver = Forwarded(ReplyTo(on_reply), RequestKind.REPEATABLE)

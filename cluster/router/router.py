@@ -32,6 +32,7 @@ from azimuth.cluster.node.clients.pending_logins import PendingLogins
 from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.router.command_filter import CommandFilter
 from azimuth.cluster.router.host import RouterHost, RouterSettings, format_address
+from azimuth.cluster.router.keyless import covers_notifications
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
 from azimuth.cluster.router.monitor import RelayedMonitors
@@ -113,6 +114,7 @@ class Router(HostWithoutEngine):
             count_fallback=lambda client, command: None,
             review_functions=lambda: None,
             is_unavailable=self._is_unavailable,
+            routes_to_shards=lambda: self.table is not None and not self._is_plain,
             search=ForwardedSearch(),
             client_errors=ClientErrors(log, contains=settings.contains_client_errors),
             is_leader=lambda: False,
@@ -124,6 +126,7 @@ class Router(HostWithoutEngine):
         self._unsubscribed: dict[int, Client] = {}  # their subscriptions or BCAST tracking must be renewed
         self._subscribed_at: dict[int, NodeId] = {}  # by session id
         self._known_primaries: dict[ShardId, Primary] = {}
+        self._known_shards: list[ShardId] = []
         self._needs_login: bool | None = None
         self._is_plain = self._is_stopping = False
         self._urgent_until_us = 0
@@ -229,6 +232,8 @@ class Router(HostWithoutEngine):
             self._needs_login = self._poller.needs_login
             self._disconnect_all()  # as a node does when logins are turned on or off
         self._update_native_path()
+        if self.routes.shards != self._known_shards:
+            self._on_shards_changed()
         if self.routes.primaries != self._known_primaries:
             self._on_primaries_changed()
         if self._waiting:
@@ -253,6 +258,18 @@ class Router(HostWithoutEngine):
     def _disconnect_all(self) -> None:
         for session in list(self.sessions.values()):
             session.disconnect()
+
+    def _on_shards_changed(self) -> None:
+        """Disconnect the clients that would silently miss the commands or notifications of a new shard, and
+        move the subscriptions of the others."""
+        self._known_shards = self.routes.shards
+        for session in list(self.sessions.values()):
+            held = session.subscriptions
+            is_notified = held is not None and covers_notifications(held.channels, held.patterns)
+            if is_notified or self.monitors.has(session):
+                session.disconnect()
+            else:
+                call_for(session, self._follow_primaries, session)
 
     def _on_primaries_changed(self) -> None:
         primaries = self.routes.primaries

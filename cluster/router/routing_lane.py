@@ -2,7 +2,7 @@
 
 1. Commands run in the client's order. So only consecutive commands for one shard are in flight together.
 2. A command that a node refuses because of a failover or a slot move is sent again. If a later command for
-   the same slot has run meanwhile, it fails with LOADING instead.
+   the same slot has run meanwhile, it fails with TRYAGAIN instead.
 3. A transaction under WATCH runs only on the connection that watches its keys. Otherwise it returns null.
 
 A shard's lane settles the commands whose connection is lost, except that it leaves reads to this lane. If a
@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
-from azimuth.cluster.errors import Loading
+from azimuth.cluster.errors import ClusterDown, TryAgain
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver
@@ -34,8 +34,9 @@ from azimuth.cluster.types import ShardId, Slot
 RETRY_FIRST_US: Final = 2_000  # doubled up to POLL_US
 _REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)
 _UNWATCH: Final = encode_command([b"UNWATCH"])
-_NO_PRIMARY: Final = Loading("The shard has no serving primary").resp()
-_OVERTAKEN: Final = Loading("Not executed, because a later command for its slot ran during a failover").resp()
+# Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
+_NO_PRIMARY: Final = ClusterDown("The shard has no serving primary").resp()
+_OVERTAKEN: Final = TryAgain("Not executed, because a later command for its slot has already run").resp()
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +97,7 @@ class RoutingLane(ClientLane):
         self._active: Link | None = None  # has all requests in flight
         self._in_flight: deque[Request] = deque()
         self._read_retries = 0  # since the last reply
-        self._runs_alone = False  # nothing may follow the request in flight
+        self._runs_alone = False  # nothing may follow the last request in flight
         self._refused: list[Request] = []  # to be sent again when nothing is in flight
         self._refused_by_slot: dict[Slot | None, list[Request]] = {}
         self._watching: Link | None = None  # has the client's watched keys
@@ -195,6 +196,8 @@ class RoutingLane(ClientLane):
             return False
         link = self._link_to(shard)
         if request.is_watched and (self._is_watch_lost or link is None or link is not self._watching):
+            if self._in_flight:  # UNWATCH may close their link
+                return False
             self._unwatch()
             request.reply = self._null
             return True
@@ -263,7 +266,8 @@ class RoutingLane(ClientLane):
             return
         request, refusal = attempt.request, b"" if attempt.queued is None else attempt.queued.refusal
         self._in_flight.popleft()
-        self._runs_alone, self._read_retries = False, 0
+        self._runs_alone &= bool(self._in_flight)
+        self._read_retries = 0
         is_returned = self._active is not None and reply == self._active.lane.front.returned_reply
         if is_returned or (reply[:1] == b"-" and request.may_be_resent_after(refusal or reply)):
             self._on_refused(request, refusal or reply)
@@ -293,7 +297,9 @@ class RoutingLane(ClientLane):
     def _on_refused(self, request: Request, error: bytes) -> None:
         self._refused.append(request)
         self._refused_by_slot.setdefault(request.slot, []).append(request)
-        if (
+        if error == _NO_PRIMARY and not request.blocks:  # the node's own wait counts too
+            self._waiting_since_us = self._waiting_since_us or self._last_sent_us
+        elif (
             request.blocks
             and not error.startswith(b"-CLUSTERDOWN")
             and self._services.host.now_us() - self._last_sent_us > POLL_US

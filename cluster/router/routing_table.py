@@ -21,6 +21,7 @@ class RoutingTable:
         self.primaries: dict[ShardId, Primary] = {}
         self.shards: list[ShardId] = []  # those that own slots, sorted; empty until a node has reported
         self.layouts_seen = 0  # grows when slots move
+        self.shards_seen = 0  # the sum of the numbers of shards of all earlier layouts
         self.announced: dict[NodeId, Address] = {}  # the last known members
         self._reached_at: dict[NodeId, Address] = {}
         self._commit_indexes: dict[ShardId, int] = {}
@@ -79,5 +80,6 @@ class RoutingTable:
             return  # a node may hear of moved slots before it hears of their new shard
         self._epoch = layout.epoch
         self.layouts_seen += 1
+        self.shards_seen += len(self.shards)
         self.shards = sorted({shard for *_, shard in ranges})
         self._owners = [shard for first, last, shard in ranges for _ in range(first, last + 1)]

@@ -5,14 +5,15 @@ import hashlib
 import pytest
 
 from azimuth.cluster.shard.acl import Access, User
+from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.plain_world import PlainWorld
-from tests.node.sharded_world import with_shards
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
 from tests.router.router_world import SECOND, WorldRouter
 from tests.support.node_world import text_code
 
 
 def set_passwords(world, **passwords):
-    node, rules = world.primary().node, {"app": "~* &* +@all", "reader": "~* +get"}
+    node, rules = world.primary().node, {"app": "~* &* +@all", "reader": "~* +get", "caller": "~* +evalsha"}
     users = {
         name: User(name, rules[name], (hashlib.sha256(password.encode()).hexdigest(),))
         for name, password in passwords.items()
@@ -59,3 +60,17 @@ def test_login_is_repeated_at_the_next_primary(world):
     world.crash(world.primary().id)
     world.run(SECOND // 10)
     assert client.call("INCR", "b") == 2
+
+
+def test_user_who_may_not_load_scripts_does_not_prevent_loading_for_others(monkeypatch):
+    world, script = with_shards(2), b"return redis.call('INCR', KEYS[1]) -- logins"
+    monkeypatch.setitem(SCRIPTS, script, lambda call, keys, args: call([b"INCR", keys[0]]))
+    set_passwords(world, app="secret", caller="other")
+    router, call = WorldRouter(world), ("EVALSHA", hashlib.sha1(script).hexdigest(), 1)
+    app, first, second = router.client(), key_of(world, FIRST), key_of(world, SECOND_SHARD)
+    assert app.pipeline(("AUTH", "app", "secret"), ("EVAL", script, 1, first)) == [b"OK", 1]
+    assert codes(router.client().pipeline(("AUTH", "caller", "other"), (*call, second))) == [
+        b"OK",
+        "NOSCRIPT",
+    ]
+    assert app.call(*call, second) == 1

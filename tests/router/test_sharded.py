@@ -4,10 +4,12 @@ import hashlib
 
 import pytest
 
+from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.router.keyless import covers_notifications
 from azimuth.cluster.sim.model.scripts import SCRIPTS
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move, with_shards
 from tests.router.router_world import SECOND, WorldRouter
-from tests.support.node_world import text, text_code
+from tests.support.node_world import World, text, text_code
 
 
 @pytest.fixture
@@ -144,4 +146,62 @@ def test_other_shards_serve_while_one_has_no_primary(world, keys):
         world.crash(node.id)
     world.run(SECOND // 10)
     replies = client.pipeline(("INCR", keys[1]), ("INCR", keys[0]), ("DBSIZE",))
-    assert [text_code(replies[0]), replies[1], text_code(replies[2])] == ["LOADING", 1, "LOADING"]
+    assert [text_code(replies[0]), replies[1], text_code(replies[2])] == ["CLUSTERDOWN", 1, "CLUSTERDOWN"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "expected"),
+    [(b"*", True), (b"__key?????@0__:set", True), (b"__keyspace@0__:user*", True), (b"__keys:*", False)],
+)
+def test_patterns_that_can_match_keyspace_notifications_are_recognised(pattern, expected):
+    assert covers_notifications([], [b"news.*", pattern]) == expected
+
+
+def test_pipeline_keeps_its_order_if_it_waits_longer_than_a_node_holds_a_command(monkeypatch):
+    monkeypatch.setattr(World, "native", False)  # C would not ask for the route
+    world = with_shards(2)
+    client, node = WorldRouter(world).client(), world.primary().node
+    with monkeypatch.context() as paused:
+        paused.setattr(node.clients, "route", lambda *args, **options: Route.WAIT)
+        client.send_all(*[("INCR", key_of(world, FIRST))] * 3)
+        world.run(3 * SECOND // 2)
+        assert client.replies == []
+    node.clients.retry_waiting()
+    world.run(SECOND)
+    assert client.replies == [1, 2, 3]
+
+
+def test_wait_at_a_node_counts_toward_the_routers_timeout(monkeypatch):
+    monkeypatch.setattr(World, "native", False)
+    world = with_shards(2)
+    client = WorldRouter(world).client()
+    monkeypatch.setattr(world.primary().node.clients, "route", lambda *args, **options: Route.WAIT)
+    client.send_all(*[("INCR", key_of(world, FIRST))] * 3)
+    world.run(9 * SECOND // 2)
+    assert list(map(text_code, client.replies)) == ["CLUSTERDOWN"] * 3
+
+
+def test_watch_behind_a_write_in_one_pipeline_guards_only_its_transaction(router, keys):
+    a, _ = keys
+    client, transaction = router.client(), (("MULTI",), ("INCR", a), ("EXEC",))
+    assert client.pipeline(("SET", a, 0), ("WATCH", a), *transaction)[-1] == [1]
+    assert client.pipeline(("SET", a, 5), *transaction)[-1] == [6]
+
+
+def test_write_in_flight_is_settled_before_a_transaction_with_a_lost_watch_ends(world, router, keys):
+    a, _ = keys
+    client = router.client()
+    client.call("WATCH", a)
+    first = world.primary().id
+    world.crash(first)
+    second = world.primary(but=first).id
+    world.start(first)
+    world.run(SECOND)
+    client.pipeline(("WATCH", f"{{{a}}}other"))
+    client.replies.clear()
+    world.crash(second)
+    client.send("INCR", a)
+    world.run(5_000)
+    client.send_all(("MULTI",), ("INCR", a), ("EXEC",))
+    world.run(3 * SECOND)
+    assert client.replies == [1, b"OK", b"QUEUED", None]

@@ -77,6 +77,10 @@ class Subscriptions:
         return self._name_bytes + NAME_OVERHEAD_BYTES * self.count + self._splitter.buffered
 
     @property
+    def channels(self) -> list[bytes]:
+        return list(self._names[0])
+
+    @property
     def patterns(self) -> list[bytes]:
         return list(self._names[1])
 

@@ -15,8 +15,8 @@ def matches(pattern: bytes, channel: bytes) -> bool:
     """Return whether `pattern` matches `channel`, as in Valkey. `fnmatch` has another syntax for sets and
     escapes."""
     if not channel or len(pattern) > PATTERN_BYTES_MAX:
-        return pattern == channel and (not channel or _literal_prefix(pattern) == pattern)
-    prefix = _literal_prefix(pattern)
+        return pattern == channel and (not channel or literal_prefix(pattern) == pattern)
+    prefix = literal_prefix(pattern)
     if prefix == pattern:
         return pattern == channel
     if not channel.startswith(prefix) or len(channel) > CHANNEL_BYTES_MAX:
@@ -24,7 +24,8 @@ def matches(pattern: bytes, channel: bytes) -> bool:
     return re.fullmatch(_as_regex(pattern), channel, re.S) is not None
 
 
-def _literal_prefix(pattern: bytes) -> bytes:
+def literal_prefix(pattern: bytes) -> bytes:
+    """Return the part of `pattern` before its first special character."""
     found = _LITERAL_PREFIX.match(pattern)
     assert found is not None
     return found[0]
