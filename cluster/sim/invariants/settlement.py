@@ -21,6 +21,7 @@ from azimuth.cluster.front.commands.routes import COMMANDS, ROUTES
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
+from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import CommandId
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
 from azimuth.cluster.sim.kernel.environment import Environment
@@ -76,6 +77,7 @@ class SettlementCheck:
         self._applied_us: dict[tuple[NodeId, str, Limit], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
         self._unreachable_us: dict[NodeId, int] = {}  # the last time at which a node could reach no primary
+        self._polled_from_us: dict[NodeId, int] = {}  # when the router has given up a poll that a cut lost
         self._clocks: dict[NodeId, int] = {}
         self._commits: dict[NodeId, tuple[int, int]] = {}  # a leader's commit index, and since when it waits
         self._sample()
@@ -106,6 +108,7 @@ class SettlementCheck:
                 self.on_limit(machine.id, _ANY_CLIENT, Limit.PAUSED)
             if not any(self._reaches(machine, primary) for primary in primaries):
                 self._unreachable_us[machine.id] = now_us
+        self._polled_from_us |= dict.fromkeys(self.sim.client_cut, now_us + SILENCE_US + RECONNECT_US)
         if self.has_router and not any(map(self._is_known_to_router, primaries)):
             self._unreachable_us[ROUTER] = now_us
         self.sim.world.after(SAMPLE_US, self._sample)
@@ -117,7 +120,8 @@ class SettlementCheck:
             for machine in self._machines.values()
             if isinstance(machine.node, AzimuthNode)
         }
-        return primary.id not in self.sim.client_cut and terms[primary.id] == max(terms.values())
+        is_polled = self.sim.world.now >= self._polled_from_us.get(primary.id, 0)
+        return is_polled and terms[primary.id] == max(terms.values())
 
     def _sample_progress(self, machine: Machine) -> bool:
         """Record a leader's commit index, and return whether `machine` is a primary that executes and commits
