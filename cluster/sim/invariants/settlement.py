@@ -101,17 +101,21 @@ class SettlementCheck:
         now_us = self.sim.world.now
         primaries = [machine for machine in self._machines.values() if self._sample_progress(machine)]
         for machine in self._machines.values():
-            clock_us = machine.clock.now_us()
-            has_jumped = clock_us - self._clocks.get(machine.id, clock_us) >= PAUSE_US_MIN
-            self._clocks[machine.id] = clock_us
-            if has_jumped or (machine.process is not None and machine.process.paused):
-                self.on_limit(machine.id, _ANY_CLIENT, Limit.PAUSED)
+            self._sample_pause(machine)
             if not any(self._reaches(machine, primary) for primary in primaries):
                 self._unreachable_us[machine.id] = now_us
         self._polled_from_us |= dict.fromkeys(self.sim.client_cut, now_us + SILENCE_US + RECONNECT_US)
         if self.has_router and not any(map(self._is_known_to_router, primaries)):
             self._unreachable_us[ROUTER] = now_us
         self.sim.world.after(SAMPLE_US, self._sample)
+
+    def _sample_pause(self, machine: Machine) -> None:
+        """Record the limit PAUSED if `machine` is paused, or its clock has jumped since the last sample."""
+        clock_us = machine.clock.now_us()
+        has_jumped = clock_us - self._clocks.get(machine.id, clock_us) >= PAUSE_US_MIN
+        self._clocks[machine.id] = clock_us
+        if has_jumped or (machine.process is not None and machine.process.paused):
+            self.on_limit(machine.id, _ANY_CLIENT, Limit.PAUSED)
 
     def _is_known_to_router(self, primary: Machine) -> bool:
         """Return whether the router reaches `primary`, and no member that has a later term."""
@@ -204,6 +208,8 @@ class SettlementCheck:
     def _limit_since(self, node: NodeId, address: str, since_us: int) -> Limit | None:
         """Return a limit that has applied to a client at or after the time `since_us`, or None."""
         running = None if node == ROUTER else self._machines[node].node
+        if running is not None:
+            self._sample_pause(self._machines[node])  # a jump ends timeouts before the next sample
         if isinstance(running, AzimuthNode) and running.was_removed:
             return Limit.REMOVED
         if isinstance(running, AzimuthNode) and running.may_lack_users and self.sim.config.users:
