@@ -46,7 +46,6 @@ class SimCluster(Environment):
         self.node_at = {f"{node.host}:{node.port}": node.id for node in self.all_specs}
         self.shards = [shard.id for shard in self.topology.shards]
         self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
-        self.history: list[Op] = []
         self.answered_by: dict[int, NodeId] = {}  # by operation number
         self.setup = Setup(
             users=config.users and self.is_azimuth,

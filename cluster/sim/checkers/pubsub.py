@@ -5,13 +5,15 @@
 As in Redis, pub/sub delivers at most once, so there are only three checks:
 
 1. No subscriber receives a message that was never published, failed, or was published only later.
-2. No subscriber receives a message twice.
+2. No subscriber receives a message twice, unless a forwarder has sent it again: a primary delivers a message
+   before it is committed.
 3. Messages published one after the other are received in that order. This does not hold for broadcasts,
    because messages published at different nodes take different paths.
 
 A message whose publication is in doubt may be received. Cost: O(n log n) for each subscriber.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 
 from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
@@ -48,6 +50,7 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
         findings.invalid_reply(op)
         return
     known: dict[str, Op] = {}
+    repeats: Counter[str] = Counter()
     latest: Op | None = None  # the latest-starting publication received so far
     for value in received:
         source = published.get(value) if isinstance(value, str) else None
@@ -59,8 +62,10 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
             continue
         assert isinstance(value, str)
         if value in known:
-            text = f"#{op.number} heard {shown(value)} of #{source.number} twice"
-            findings.add(DOUBLE_APPLY, text, source, op)
+            repeats[value] += 1
+            if repeats[value] > source.resends:
+                text = f"#{op.number} heard {shown(value)} of #{source.number} twice"
+                findings.add(DOUBLE_APPLY, text, source, op)
             continue
         known[value] = source
         if not ordered:

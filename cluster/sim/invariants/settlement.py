@@ -93,6 +93,13 @@ class SettlementCheck:
     def on_connection_ended(self, node: NodeId, address: str) -> None:
         self._lost_us.setdefault((node, address), []).append(self.sim.world.now)
 
+    def on_message_resent(self, message: str) -> None:
+        """Count a resend in the operation that has published `message`."""
+        for op in reversed(self.sim.history):
+            if (op.command, op.argument) == ("PUBLISH", message):
+                op.resends += 1
+                return
+
     def on_forked(self, process: SimProcess) -> None:
         if isinstance(process.node, AzimuthNode) and process.node.serves:
             self.forked_us[process.id, process.node.raft.term] = self.sim.world.now
@@ -276,6 +283,8 @@ class _ObservedLink(LinkObserver):
         self._transaction = block if block[0][0].upper() == b"MULTI" and name != b"EXEC" else []
         if self._number:
             self._marks["settlement_resent"] += self._is_temporary
+            if self._is_temporary and name in (b"PUBLISH", b"SPUBLISH"):
+                self._check.on_message_resent(args[2].decode())
             self._check.records.on_sent(CommandId(self._key, self._number), block)
             self._numbered[self._number] = self._world.now, self._is_watching or name == b"BLPOP"
             self._number = 0

@@ -16,7 +16,7 @@ from azimuth.cluster.sim.kernel.network import LinkFaults, Network
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.kernel.trace import Sink, Trace
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
-from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.types import Az, NodeId, ShardId
 
 BUG = "bug"
@@ -66,6 +66,7 @@ class Environment:
         self._raft_configs = {node.id: self._make_raft_config(node) for node in all_nodes}
         self.client_cut: set[NodeId] = set()
         self.newest_engine = MODEL_VERSION  # newest engine version that any machine has had
+        self.history: list[Op] = []
         self.violations: list[Violation] = []
         self.accepting = False
         self.lulls = 0  # number of active faults that keep clients from starting operations

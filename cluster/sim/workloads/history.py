@@ -74,6 +74,7 @@ class Op:
     result: Result = Result.DOUBT
     reply: object = None
     final: bool = False  # a read after all faults have ended; a write missing from it is lost
+    resends: int = 0  # of a PUBLISH, by a forwarder that has found it uncommitted
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.sim.workloads.history import ABORTED_READ, DOUBLE_APPLY, LOST_WRITE, ORDER, STALE_READ
-from tests.sim.checkers.support import Found, found
+from tests.sim.checkers.support import Found, findings, found, story
 
 GOOD: dict[str, tuple[str, str]] = {
     "a job goes to one worker": (
@@ -227,3 +227,10 @@ def test_invalid_queue_script_or_message_history_is_reported(
 )
 def test_malformed_reply_or_command_is_reported(workload: str, text: str) -> None:
     assert len(found(workload, text)) == 1
+
+
+@pytest.mark.parametrize(("heard", "expected"), [("a a", []), ("a a a", [(DOUBLE_APPLY, (1, 0))])])
+def test_message_may_arrive_once_more_for_each_resend(heard: str, expected: Found) -> None:
+    history = story("message", f"0-9 LISTEN = [{heard}]\n1-2 PUBLISH a = 1")
+    history[1].resends = 1
+    assert findings(history) == expected
