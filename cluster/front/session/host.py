@@ -360,7 +360,7 @@ class SharedServerState:
     review_functions: Callable[[], None]  # called after a transaction has changed functions
     # Whether this node of a plain cluster has long been without a leader (node/clients/availability.py).
     is_unavailable: Callable[[], bool]
-    routes_to_shards: Callable[[], bool] = lambda: False  # whether this is a router of a sharded cluster
+    routes_to_shards: Callable[[], bool]  # whether this is a router of a sharded cluster
     sentinel_view: Callable[[], SentinelView] | None = None  # None: the node is not a Sentinel
     search: SearchService | None = None
     settlement: Settlement | None = None  # None in a router

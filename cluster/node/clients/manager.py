@@ -169,6 +169,7 @@ class Clients(Part):
             is_unblocking=self._is_unblocking,
             review_functions=lambda: context.functions.review(),
             is_unavailable=self._availability.is_unavailable,
+            routes_to_shards=lambda: False,
             sentinel_view=None if self._sentinel is None else self._sentinel.view,
             count_fallback=self._count_fallback,
             search=search,

@@ -81,6 +81,7 @@ class AsyncFront:
             count_fallback=lambda client, command: None,
             review_functions=lambda: None,
             is_unavailable=lambda: False,
+            routes_to_shards=lambda: False,
             is_leader=lambda: False,
         )
         self.errors = Counter[str]()
