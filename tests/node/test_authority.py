@@ -87,7 +87,14 @@ def test_change_that_waits_for_a_primary_is_checked_with_the_newest_users(in_tra
     client = logged_in(world, replica, "former")
     if in_transaction:
         outcomes(client, "MULTI", "CONFIG SET hz 50")
-    world.at(world.now + SECOND, world.heal)
+    deliver, entries_from_us = world.deliver, world.now + SECOND // 2
+
+    def deliver_entries_late(sender, to, message) -> None:  # so that the primary's confirmation comes first
+        if world.now >= entries_from_us or not getattr(message, "entries", None):
+            deliver(sender, to, message)
+
+    world.deliver = deliver_entries_late
+    world.at(world.now + SECOND // 10, world.heal)
     assert outcomes(client, "EXEC" if in_transaction else "CONFIG SET hz 50") == [
         "EXECABORT" if in_transaction else "NOPERM"
     ]
