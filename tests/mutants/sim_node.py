@@ -55,4 +55,11 @@ MUTANTS = (
         new="return self.is_lost",
         test=regression(43),
     ),
+    Mutant(
+        why="commands behind a refused SELECT or AUTH run in the old state",
+        file="cluster/front/session/dispatcher.py",
+        old="        elif name in STATE_COMMANDS:\n",
+        new="        elif False:\n",
+        test=regression(43),
+    ),
 )
