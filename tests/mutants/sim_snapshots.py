@@ -41,12 +41,12 @@ MUTANTS = (
         test=regression(19),
     ),
     Mutant(
-        why="a snapshot is marked in the log before the entries that have overtaken it are written",
+        why="a snapshot is kept before the stream has read the entries that have overtaken it",
         file="cluster/shard/snapshot/manager.py",
         old="        elif snapshot.index <= self._replica.stream.index:",
         new="        elif True:",
         test=regression(19),
-        not_swept="both must come in one turn: one seed in thousands",
+        not_swept="the node also delays the snapshot's WAL record, which hides the effect",
     ),
     Mutant(
         why="an installation that was interrupted is not finished",

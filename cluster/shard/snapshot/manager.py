@@ -734,7 +734,7 @@ class ShardSnapshots:
             if snapshot == self._copy:
                 self._count_success()
             self._keep(snapshot)  # a copy, or the log caught up meanwhile
-        else:  # Wait: the snapshot's mark would reach the disk before the entries and reset the log.
+        else:  # Wait: a kept snapshot allows compaction of entries that the stream has not read yet.
             self._host.call_later(APPLIED_POLL_US, partial(self.on_received, snapshot))
 
 

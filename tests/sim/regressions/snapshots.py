@@ -383,7 +383,10 @@ def overtaken() -> list[str]:
 
 @played_on(make_stage)
 def overtaken_in_the_same_turn(stage: Stage) -> None:
-    """Complete a snapshot transfer in the turn in which the entries arrive, before they are written."""
+    """Complete a snapshot transfer in the turn in which the entries arrive, before they are written.
+
+    A kept snapshot allows compaction, so it must not be kept before the stream has read those entries.
+    """
     stage.acked(stage.rpush())
     stage.settle()
     leader = stage.primary()
@@ -398,6 +401,9 @@ def overtaken_in_the_same_turn(stage: Stage) -> None:
             received.append(received[0])
             snapshots.on_received = on_received
             on_received(received[0])
+            stream_index = stage.replica(victim).stream.index
+            stage.expect(stream_index < received[0].index, "test setup failed: the stream has the entries")
+            stage.expect(received[0] not in snapshots.kept, "a snapshot ahead of the stream is kept")
 
     raft.step, snapshots.on_received = step_then_receive, received.append
     stage.acked(stage.rpush(leader))
