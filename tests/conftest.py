@@ -15,7 +15,7 @@ import pytest
 import uvloop
 from hypothesis import HealthCheck, settings
 
-from azimuth.cluster.control.local import up
+from azimuth.cluster.control.local import port_range
 from azimuth.cluster.control.slowness import VARIABLE, measured, slowness
 from tests.support.client_errors import client_errors_file, no_contained_errors  # noqa: F401
 
@@ -54,11 +54,12 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def _take_own_ports(config: pytest.Config) -> None:
-    """Give each xdist worker its own range of ports for clusters. Otherwise one worker could take the ports
-    of another's node that is starting or stopped."""
+    """Give each xdist worker, with the processes that it starts, its own range of ports for clusters.
+    Otherwise one worker could take the ports of another's node that is starting or stopped."""
     if worker := getattr(config, "workerinput", None):
-        ranges = up.ports_apart(worker["workercount"])
-        up.BASE_PORTS = ranges[int(worker["workerid"].removeprefix("gw")) % len(ranges)]
+        ranges = port_range.ports_apart(worker["workercount"])
+        own = ranges[int(worker["workerid"].removeprefix("gw")) % len(ranges)]
+        os.environ[port_range.VARIABLE] = port_range.format_port_range(own)
 
 
 def _configure_hypothesis(*, has_seed: bool) -> None:

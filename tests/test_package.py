@@ -21,7 +21,7 @@ ROOT = Path(__file__).resolve().parent.parent
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
-    if not name.startswith(("AZIMUTH_", "PYTHON", "PYTEST_")) or name == "AZIMUTH_SLOWNESS"
+    if not name.startswith(("AZIMUTH_", "PYTHON", "PYTEST_")) or name in ("AZIMUTH_SLOWNESS", "AZIMUTH_PORTS")
 } | {"CFLAGS": "-g0"}  # debug information only slows the build
 
 

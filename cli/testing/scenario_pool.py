@@ -13,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from queue import SimpleQueue
 from typing import Any, Final
 
+from azimuth.cluster.control.local.port_range import format_port_range, ports_apart
 from azimuth.cluster.control.local.processes import uninterrupted
-from azimuth.cluster.control.local.up import ports_apart
 
 COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.main", "scenario", "run")
 
@@ -55,7 +55,7 @@ class LivePool:
 
     def _run_one(self, words: Sequence[str]) -> dict[str, Any] | str:
         ports = self._ports.get()
-        argv = [*COMMAND, *words, "--json", "--ports", f"{ports.start}-{ports.stop - 1}"]
+        argv = [*COMMAND, *words, "--json", "--ports", format_port_range(ports)]
         try:
             with self._lock:
                 if self._closed:

@@ -66,10 +66,12 @@ class RunSettings:
 def parse_ports(context: click.Context, option: click.Parameter, value: str | None) -> range | None:
     if value is None:
         return None
-    first, _, last = value.partition("-")
-    if not (first.isdecimal() and last.isdecimal() and 0 < int(first) < int(last) < 1 << 16):
-        raise click.BadParameter(f"{one_line(value)} is not FIRST-LAST")
-    return range(int(first), int(last) + 1)
+    from azimuth.cluster.control.local.port_range import parse_port_range
+
+    try:
+        return parse_port_range(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 netns_option = click.option(
@@ -344,7 +346,6 @@ def write_history(path: Path | None, run: "Observations") -> None:
 
 
 def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSettings) -> dict[str, Any]:
-    from azimuth.cluster.control.local.up import BASE_PORTS
     from azimuth.cluster.live.app.application import UserApplication
     from azimuth.cluster.live.scenario_run import LiveRun
 
@@ -359,7 +360,7 @@ def run_live(scenario: Scenario, seed: int, durability: "Durability", how: RunSe
         None if app.app is None else UserApplication(app.app, app.check, app.timeout_s, router=app.router)
     )
     live = LiveRun(
-        scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or BASE_PORTS,
+        scenario, seed=seed, durability=durability, netns=how.netns, keep=keep, ports=how.ports or (),
         application=application,
     )  # fmt: skip
     title = scenario.name if durability == "journal" else f"{scenario.name} ({durability})"

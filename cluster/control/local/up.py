@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from azimuth.cluster.az.regions import Region, Regions, default_replicas
-from azimuth.cluster.az.topology import PEER_PORT_OFFSET, Topology, plan_topology
+from azimuth.cluster.az.topology import Topology, plan_topology
 from azimuth.cluster.control.local.launcher import SERVE_S, Launcher, LaunchError, Progress, ShardLost
 from azimuth.cluster.control.local.new_cluster import removed_on_error
+from azimuth.cluster.control.local.port_range import EPHEMERAL_PORT_LEAST, client_port_range
 from azimuth.cluster.control.local.ports import check_ports_free, once_released, port_is_free
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.modules import await_modules, lacking_modules
@@ -25,7 +26,6 @@ from azimuth.cluster.control.slowness import given, with_scaled_timeouts
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import (
-    BUS_PORT_OFFSET,
     KEYS,
     TLS_NAME,
     ClusterConfig,
@@ -56,10 +56,6 @@ DEFAULT_SHARDS = 3
 DEFAULT_REPLICAS = 2
 DEFAULT_AZS = ("az-a", "az-b", "az-c")
 DEFAULT_PORT = 7001
-BASE_PORT_LEAST = 10_000
-# Linux assigns ports from here up to outgoing connections; other systems start higher
-EPHEMERAL_PORT_LEAST = 32_768
-BASE_PORTS = range(BASE_PORT_LEAST, EPHEMERAL_PORT_LEAST - PEER_PORT_OFFSET)
 NEW_KEY_FILE = "file"
 ELECTION_TIMEOUT_MS_LEAST = 30  # Raft's clock ticks every 10 ms
 SEEDED_SERVE_S = 3600.0  # engines load all data first
@@ -430,11 +426,11 @@ def free_base_port(
     """Find a free range of ports for a new cluster of this size, and return the first client port.
 
     The range suits both a durable and an asynchronous cluster. The client ports are chosen from `within`,
-    by default from `BASE_PORTS`.
+    by default from `client_port_range()`.
     Ephemeral ports are avoided, because an outgoing connection could take the port of a stopped node. Raises
     ConfigError if no range is found.
     """
-    chance, within = random.Random(), within or BASE_PORTS
+    chance, within = random.Random(), within or client_port_range()
     for _ in range(100):
         port = chance.choice(within)
         topology = plan_topology(
@@ -446,17 +442,6 @@ def free_base_port(
         if fits and max(ports) < EPHEMERAL_PORT_LEAST and all(port_is_free(host, port) for port in ports):
             return port
     raise ConfigError("no free range of ports found")
-
-
-def ports_apart(clusters: int) -> list[range]:
-    """Return `clusters` disjoint port ranges, one for each of several clusters that run at the same time.
-
-    Checking for free ports is not enough to keep clusters apart, because the ports of stopped nodes look
-    free.
-    """
-    width = BUS_PORT_OFFSET // clusters
-    first = BASE_PORT_LEAST
-    return [range(first + number * width, first + (number + 1) * width) for number in range(clusters)]
 
 
 def down(launcher: Launcher, wipe: bool = False) -> list[NodeId]:

@@ -23,6 +23,7 @@ from azimuth.cli.commands import cli
 from azimuth.cluster.control import certificates
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError, tail
+from azimuth.cluster.control.local.port_range import ports_apart
 from azimuth.cluster.control.local.ports import once_released, port_is_free
 from azimuth.cluster.control.local.processes import family, is_alive
 from azimuth.cluster.control.local.status import collect
@@ -32,7 +33,6 @@ from azimuth.cluster.control.local.up import (
     down,
     free_base_port,
     plan,
-    ports_apart,
     up,
 )
 from azimuth.cluster.control.operations.shards import _check_databases, add_shard, remove_shard
@@ -548,6 +548,7 @@ def test_parallel_clusters_get_disjoint_ports_even_when_stopped(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("azimuth.cluster.control.local.up.port_is_free", lambda host, port: True)
+    monkeypatch.delenv("AZIMUTH_PORTS", raising=False)
     taken: set[int] = set()
     for within in ports_apart(32):
         base = free_base_port(16, 5, AZS, within)  # the largest cluster that a scenario may have
