@@ -7,7 +7,6 @@ PUBSUB, MULTIPLEX = "cluster/native/c/pubsub.c", "cluster/native/c/multiplex.c"
 REPLICA_TESTS, FORWARD_TESTS = "tests/native/test_replica_reads.py::", "tests/native/test_forwarding.py::"
 PUBSUB_TESTS, MULTIPLEX_TESTS = "tests/native/test_pubsub.py::", "tests/native/test_multiplex.py::"
 LOST_WRITE_TEST = FORWARD_TESTS + "test_write_whose_reply_is_lost_gets_the_recorded_one"
-BUSY_CLIENT_TEST = FORWARD_TESTS + "test_busy_client_leaves_the_former_leader_without_an_error"
 
 MUTANTS = (
     Mutant(
@@ -39,11 +38,11 @@ MUTANTS = (
         test=FORWARD_TESTS + "test_new_leader_does_not_run_a_command_ahead_of_one_at_the_former_leader",
     ),
     Mutant(
-        why="a busy client keeps sending commands to a former leader",
+        why="a client keeps sending commands to a former leader",
         file=FORWARD,
         old=" && upstream->leader == front->upstreams.leader",
         new="",
-        test=BUSY_CLIENT_TEST,
+        test=FORWARD_TESTS + "test_no_further_command_is_sent_to_a_leader_that_has_gone_silent",
     ),
     Mutant(
         why="C forwards a command while Python awaits a reply on the same connection",

@@ -237,6 +237,22 @@ def test_new_leader_does_not_run_a_command_ahead_of_one_at_the_former_leader(wor
     assert client.call("LRANGE", "q", 0, -1) == [b"first", b"second"]
 
 
+def test_no_further_command_is_sent_to_a_leader_that_has_gone_silent(world, leader, follower, client):
+    (at_leader,) = leader.node.clients.sessions.values()
+    received = []
+    at_leader.receive = received.append
+    pipeline(client, "RPUSH q first")
+    world.run_until(lambda: bool(received))
+    world.crash(next(one for one in world.followers() if one is not follower).id)  # no election can succeed
+    world.pause(leader.id)
+    world.run_until(lambda: follower.node.raft.leader is None)
+    client.send("RPUSH", "q", "second")
+    world.run(50_000)
+    world.resume(leader.id)
+    world.run(1_000)
+    assert b"first" in b"".join(received) and b"second" not in b"".join(received)
+
+
 def test_stopping_follower_closes_a_connection_together_with_its_next_reply(follower, client) -> None:
     client.call("INCR", "n")
     follower.node.clients.dismiss_all()
