@@ -44,6 +44,16 @@ def test_the_exit_is_reported(start, command, code, ending):
     assert (end.code, end.timed_out, end.describe()) == (code, False, ending)
 
 
+def test_the_exit_is_awaited_where_python_has_no_waitid(start, tmp_path, monkeypatch):
+    monkeypatch.delattr("os.waitid", raising=False)
+    program = start("echo $$ > pids; until [ -e stop ]; do sleep 0.01; done; exit 3")
+    wait_for_pids(tmp_path / "pids", 1)
+    assert program.is_running
+    (tmp_path / "stop").touch()
+    end = program.finish(DEADLINE_S)
+    assert (end.code, end.timed_out) == (3, False)
+
+
 def test_binary_output_becomes_printable_text(start):
     end = start(r"printf '\033[31mred\033[0m\r\n\033]0;x\007\000\377é'; echo err >&2").finish(DEADLINE_S)
     assert end.output == "red\n\\x1b]0;x\\x07\\x00\\xfféerr\n"
