@@ -25,15 +25,17 @@ from azimuth.cli.testing.run_options import (
     check_writable,
     history_option,
     repeat,
+    replicas_option,
     scenario_option,
     seed_type,
+    shards_option,
     spinner,
     subjects_option,
 )
 from azimuth.cli.testing.scenario import find, load, reference_to
 from azimuth.cluster.errors import one_line
 from azimuth.cluster.runtime.system.text_files import read_text
-from azimuth.cluster.sim.scenario.schema import Scenario
+from azimuth.cluster.sim.scenario.schema import NO_OVERRIDE, Scenario, SizeOverride
 
 if TYPE_CHECKING:
     from azimuth.cluster.sim.kernel.config import SimConfig
@@ -118,6 +120,8 @@ class Done:
 @sim_group.command()
 @click.option("--seed", type=seed_type, help="The seed of the run.  [default with a scenario: 1]")
 @scenario_option
+@shards_option
+@replicas_option
 @click.option(
     "--replay",
     type=GivenPath(dir_okay=False),
@@ -138,6 +142,8 @@ def run(
     context: click.Context,
     seed: int | None,
     scenario: str | None,
+    shards: int | None,
+    replicas: int | None,
     replay: Path | None,
     subjects: tuple[str, ...],
     trace: bool,
@@ -156,11 +162,12 @@ def run(
         azimuth sim run --seed 42
         azimuth sim run --seed 42 --trace | grep became_leader
         azimuth sim run --scenario az_loss --subject azimuth --subject async
+        azimuth sim run --scenario az_loss --shards 16
         azimuth sim run --replay small.json
         azimuth sim run --scenario az_loss --report out
         azimuth sim run --seed 42 --json | jq .verdict
     """
-    wanted = read_wanted(seed, scenario, replay)
+    wanted = read_wanted(seed, scenario, replay, SizeOverride(shards, replicas))
     chosen = tuple(dict.fromkeys(subjects)) or (wanted.subject,)
     if history is not None and len(chosen) > 1:
         raise click.UsageError("--history takes one run: give only one --subject")
@@ -193,8 +200,10 @@ def run(
         context.exit(EXIT_FAILED)
 
 
-def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> RunChoice:
+def read_wanted(seed: int | None, scenario: str | None, replay: Path | None, size: SizeOverride) -> RunChoice:
     """Return the simulation that `--seed`, `--scenario` or `--replay` selects."""
+    if size != NO_OVERRIDE and scenario is None:
+        raise click.UsageError("--shards and --replicas change a scenario: give --scenario NAME too")
     if replay is not None:
         if seed is not None or scenario is not None:
             raise click.UsageError("--replay cannot be used with --seed or --scenario")
@@ -205,7 +214,9 @@ def read_wanted(seed: int | None, scenario: str | None, replay: Path | None) -> 
     if scenario is not None:
         seed = SCENARIO_SEED if seed is None else seed
         path = find(scenario)
-        return RunChoice(seed, load(path), options=called(seed, scenario), file=path)
+        return RunChoice(
+            seed, load(path, size), options=(*size.arguments(), *called(seed, scenario)), file=path
+        )
     if seed is None:
         raise click.UsageError("which run? Give --seed N, --scenario NAME or --replay FILE")
     return RunChoice(seed, options=called(seed, None))
@@ -234,6 +245,7 @@ def write_report(wanted: RunChoice, done: dict[str, Done], directory: Path, cons
     if wanted.scenario is not None and wanted.file is not None and wanted.file.is_file():
         for row in rows.values():
             row["file"] = reference_to(wanted.file)
+            row["size_options"] = wanted.scenario.size_override.arguments()
     name = "seed" if wanted.scenario is None else wanted.scenario.name
     make_report_directory(directory)
     page = write_reports(rows if len(rows) > 1 else next(iter(rows.values())), directory, name, wanted.seed)

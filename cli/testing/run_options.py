@@ -17,6 +17,7 @@ from rich.text import Text
 
 from azimuth.cli.options import GivenPath
 from azimuth.cli.output import stderr_console
+from azimuth.cluster.az.topology import REPLICAS_MAX, SHARDS_MAX
 from azimuth.cluster.errors import ConfigError, one_line
 from azimuth.cluster.sim.scenario.schema import Subject
 from azimuth.cluster.sim.workloads.history import Violation
@@ -54,6 +55,14 @@ seeds_option = click.option(
 )
 scenario_option = click.option(
     "--scenario", metavar="NAME_OR_FILE", help="Run this scenario instead of random faults."
+)
+shards_option = click.option(
+    "--shards", type=click.IntRange(1, SHARDS_MAX), help="Use this many shards instead of the scenario's."
+)
+replicas_option = click.option(
+    "--replicas",
+    type=click.IntRange(0, REPLICAS_MAX),
+    help="Use this many replicas for each shard instead of the scenario's.",
 )
 subject_option = click.option(
     "--subject",

@@ -23,7 +23,15 @@ from azimuth.cli.output import make_console, print_json, two_columns
 from azimuth.cluster.errors import ConfigError, one_line, shown
 from azimuth.cluster.runtime.system.text_files import read_text
 from azimuth.cluster.sim.scenario.parser import parse_scenario
-from azimuth.cluster.sim.scenario.schema import ACTIONS, Expect, Scenario, Step, times_of
+from azimuth.cluster.sim.scenario.schema import (
+    ACTIONS,
+    NO_OVERRIDE,
+    Expect,
+    Scenario,
+    SizeOverride,
+    Step,
+    times_of,
+)
 
 BESIDE_PACKAGE: Final = Path(__file__).resolve().parents[2] / "scenarios"
 FILE_BYTES_MAX: Final = 64 << 10  # the largest bundled scenario has 4 kB
@@ -91,10 +99,16 @@ def read_scenario_text(path: Path) -> str:
     return read_text(path, FILE_BYTES_MAX, "scenario")
 
 
-def load(path: Path) -> Scenario:
+def load(path: Path, size: SizeOverride = NO_OVERRIDE) -> Scenario:
     """Read and parse a scenario file. Raises ConfigError, with one line that starts with the path, if it is
-    invalid."""
-    return parse_scenario(read_scenario_text(path), str(path))
+    invalid, or if its steps do not fit a cluster of the given `size`."""
+    text = read_scenario_text(path)
+    try:
+        return parse_scenario(text, str(path), size)
+    except ConfigError as error:
+        if size == NO_OVERRIDE:
+            raise
+        raise ConfigError(f"{error} (with {' '.join(size.arguments())})") from None
 
 
 def load_all(paths: Sequence[Path]) -> list[Found]:

@@ -21,11 +21,19 @@ from rich.progress import BarColumn, Progress, TimeElapsedColumn
 from azimuth.cli.options import GivenPath, json_option
 from azimuth.cli.output import make_console, print_json, stderr_console, text_column
 from azimuth.cli.testing.app_options import AppSettings, app_options
-from azimuth.cli.testing.run_options import SCENARIO_SEED, NumberRange, history_option, seed_type, write_lines
+from azimuth.cli.testing.run_options import (
+    SCENARIO_SEED,
+    NumberRange,
+    history_option,
+    replicas_option,
+    seed_type,
+    shards_option,
+    write_lines,
+)
 from azimuth.cli.testing.scenario import EXIT_FAILED, find, known_files, load, reference_to, scenario_group
 from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
 from azimuth.cluster.sim.result.verdict import loss_text, stale_text
-from azimuth.cluster.sim.scenario.schema import Scenario
+from azimuth.cluster.sim.scenario.schema import Scenario, SizeOverride
 
 if TYPE_CHECKING:
     from azimuth.cluster.live.scenario_run import LiveRun, View
@@ -45,6 +53,7 @@ LEFT_TO_REPORT: Final = frozenset(
         "digests",
         "cluster",
         "steps",
+        "size_options",
     }
 )
 
@@ -109,6 +118,8 @@ report_option = click.option(
     type=click.Choice(["async"]),
     help="Also run the scenario on asynchronous replication, and compare.",
 )
+@shards_option
+@replicas_option
 @app_options
 @report_option
 @click.option(
@@ -138,7 +149,8 @@ report_option = click.option(
 def run(
     context: click.Context, /, names: tuple[str, ...], everything: bool, on: str, seed: int,
     compare: str | None, report: Path | None, junit: Path | None, history: Path | None, netns: bool,
-    times: int, jobs: int, ports: range | None, as_json: bool, **app_values: Any,
+    times: int, jobs: int, ports: range | None, as_json: bool, shards: int | None, replicas: int | None,
+    **app_values: Any,
 ) -> None:  # fmt: skip
     """Run scenarios: break a cluster as the files say, and check what its clients saw.
 
@@ -154,6 +166,7 @@ def run(
         azimuth scenario run az_loss
         azimuth scenario run az_loss --app 'node app.js' --check 'node verify.js' --junit junit.xml
         azimuth scenario run scenarios/az_loss.toml --on sim --seed 7
+        azimuth scenario run az_loss --on sim --shards 16 --replicas 1
         azimuth scenario run az_loss --compare async --report out/
         azimuth scenario run --all --json
         azimuth scenario run --all --times 20 --jobs 2
@@ -171,9 +184,14 @@ def run(
     if history is not None and (compare or len(paths) * times > 1):
         raise click.UsageError("--history takes one run: give one scenario, without --times and --compare")
     app = app.with_checked_modules()
-    scenarios = [(path, app.applied_to(load(path))) for path in paths]
+    if app.plain and shards not in (None, 1):
+        raise click.UsageError("--plain has one shard: leave out --shards")
+    size = SizeOverride(shards, replicas)
+    scenarios = [(path, app.applied_to(load(path, size))) for path in paths]
     if on == "sim":
-        refuse_live_options(paths[0], range(seed, seed + times), compare=compare, netns=netns, jobs=jobs)
+        refuse_live_options(
+            paths[0], range(seed, seed + times), size, compare=compare, netns=netns, jobs=jobs
+        )
     else:
         check_all(scenarios, netns=netns, compare=compare)
     make_report_directory(report)
@@ -194,14 +212,19 @@ def run(
         context.exit(EXIT_FAILED)
 
 
-def refuse_live_options(path: Path, seeds: range, *, compare: str | None, netns: bool, jobs: int) -> None:
+def refuse_live_options(
+    path: Path, seeds: range, size: SizeOverride, *, compare: str | None, netns: bool, jobs: int
+) -> None:
     """Raise UsageError, with the `azimuth sim` command to use instead, if an option needs real processes."""
     if netns or compare:
         words = ["azimuth", "sim", "run", "--scenario", reference_to(path), "--seed", str(seeds.start)]
+        words += size.arguments()
         words += ["--subject", "azimuth", "--subject", compare] if compare else []
         raise click.UsageError(
             f"--netns and --compare are for --on live; in the simulator, run `{shlex.join(words)}`"
         )
+    if jobs > 1 and size.arguments():  # a sweep takes its size from the file
+        raise click.UsageError("--jobs is for --on live; leave it out")
     if jobs > 1:
         words = ["azimuth", "sim", "sweep", "--scenario", reference_to(path)]
         words += ["--seeds", f"{seeds.start}..{seeds.stop}", "--jobs", str(jobs)]
@@ -263,6 +286,7 @@ def arguments_for(each: Run, how: RunSettings) -> list[str]:
     """Build the command line arguments for a child `azimuth scenario run` process that runs one scenario with
     one seed."""
     words = [reference_to(each.path), "--on", how.on, "--seed", str(each.seed)]
+    words += each.scenario.size_override.arguments()
     words += ["--compare", how.compare] if how.compare is not None else []
     words += ["--netns"] if how.netns else []
     words += how.app.arguments()
@@ -322,6 +346,7 @@ def run_one(each: Run, how: RunSettings) -> dict[str, Any]:
     for result in results_of(row):
         result["command"] = command if is_repeatable else None
         result["file"] = reference_to(each.path) if is_repeatable else None
+        result["size_options"] = scenario.size_override.arguments()
     if how.report is not None:
         write_reports(row, how.report, scenario.name, seed)
     if not how.quiet:

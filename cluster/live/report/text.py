@@ -264,4 +264,4 @@ def repeat_commands(result: Result) -> Iterator[tuple[str, str]]:
         seed = first.get("seed")
         if seed is not None:
             again = f"azimuth scenario run {shlex.quote(str(scenario))} --on sim --seed {seed}"
-            yield "Run the same file in the simulator", again
+            yield "Run the same file in the simulator", " ".join([again, *first.get("size_options", ())])

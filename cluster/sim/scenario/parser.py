@@ -13,22 +13,27 @@ from dataclasses import fields
 from typing import get_args
 
 from azimuth.cluster.az.regions import default_replicas, read_regions
-from azimuth.cluster.az.topology import NODE_ID_PATTERN, NodeSpec, Topology, check_placement
+from azimuth.cluster.az.topology import (
+    NODE_ID_PATTERN,
+    REPLICAS_MAX,
+    SHARDS_MAX,
+    NodeSpec,
+    Topology,
+    check_placement,
+)
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, ROUND_TRIP_MS_MAX, RaftConfig
 from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
-    AZS_MAX,
     CLIENTS_MAX,
     CONDITIONS,
     DURATION_MS_MAX,
     ENDS,
     KEYS_MAX,
+    NO_OVERRIDE,
     OPS_PER_SECOND_MAX,
     REGION_TARGETS,
     REPEAT_MAX,
-    REPLICAS_MAX,
-    SHARDS_MAX,
     SMALL_CLIENTS_MAX,
     SMALL_OPS_PER_KEY_MAX,
     TARGETS,
@@ -42,6 +47,7 @@ from azimuth.cluster.sim.scenario.schema import (
     OptionSpec,
     ReadMode,
     Scenario,
+    SizeOverride,
     Step,
     Subject,
     SubjectExpect,
@@ -56,8 +62,9 @@ from azimuth.cluster.strict_toml import Table, read_toml
 from azimuth.cluster.types import Az, ShardId
 
 
-def parse_scenario(text: str, file: str) -> Scenario:
+def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Scenario:
     """Parse the text of a scenario file. `file` appears in errors, and its base name names the scenario.
+    `size` replaces the file's numbers of shards and replicas before the steps' targets are checked.
 
     Raises ConfigError with one line, `FILE:LINE: what is wrong and what is allowed`, if the text is invalid.
     """
@@ -66,7 +73,7 @@ def parse_scenario(text: str, file: str) -> Scenario:
     title, story = _prose(root, "title"), _prose(root, "story")
     duration_ms = root.number("duration_ms", 1_000, DURATION_MS_MAX)
     subjects = _read_subjects(root)
-    cluster, topology = _read_cluster(root.table("cluster"))
+    cluster, topology = _read_cluster(root.table("cluster"), size)
     raft = _read_raft(root.table("raft"), cluster.round_trip_ms)
     workloads = _read_workloads(root.tables("workloads"), duration_ms)
     if not workloads:
@@ -83,7 +90,7 @@ def parse_scenario(text: str, file: str) -> Scenario:
     name = file.replace("\\", "/").rpartition("/")[2].removesuffix(".toml")
     return Scenario(
         name, title, story, duration_ms, cluster, raft, workloads, steps, expect, subjects,
-        states_timeouts=bool(root.table("raft").values),
+        states_timeouts=bool(root.table("raft").values), size_override=size,
     )  # fmt: skip
 
 
@@ -105,7 +112,7 @@ def _read_subjects(root: Table) -> tuple[Subject, ...]:
     return tuple(subjects)
 
 
-def _read_cluster(table: Table) -> tuple[ClusterPart, Topology]:
+def _read_cluster(table: Table, size: SizeOverride) -> tuple[ClusterPart, Topology]:
     table.only(
         "shards", "replicas", "azs", "read_mode", "regions", "preferred_region", "round_trip_ms",
         "primaries_return_after_s",
@@ -113,8 +120,6 @@ def _read_cluster(table: Table) -> tuple[ClusterPart, Topology]:
     default, regions = ClusterPart(), read_regions(table)
     azs = table.take_list("azs", str, [str(az) for az in dict.fromkeys(regions.azs) or default.azs])
     azs_key = "regions" if regions and "azs" not in table else "azs"
-    if len(azs) > AZS_MAX:
-        table.fail(f"must be at most {AZS_MAX}" + (" zones" if regions else ""), azs_key)
     for index, az in enumerate(azs):
         if az in TARGETS.keys() - REGION_TARGETS or NODE_ID_PATTERN.fullmatch(az):
             table.fail(f"{shown(az)} is a reserved target name; rename the AZ", azs_key, index)
@@ -122,11 +127,13 @@ def _read_cluster(table: Table) -> tuple[ClusterPart, Topology]:
         table.fail("is the delay between regions, and there is no [cluster.regions]", "round_trip_ms")
     read_modes: tuple[ReadMode, ...] = get_args(ReadMode)
     return_key = "primaries_return_after_s"
+    shards = table.number("shards", 1, SHARDS_MAX, default.shards)
+    replicas = table.number(
+        "replicas", 0, REPLICAS_MAX, default_replicas(regions) if regions else default.replicas
+    )
     part = ClusterPart(
-        shards=table.number("shards", 1, SHARDS_MAX, default.shards),
-        replicas=table.number(
-            "replicas", 0, REPLICAS_MAX, default_replicas(regions) if regions else default.replicas
-        ),
+        shards=shards if size.shards is None else size.shards,
+        replicas=replicas if size.replicas is None else size.replicas,
         azs=tuple(Az(az) for az in azs),
         read_mode=table.word("read_mode", read_modes, default.read_mode),
         regions=regions,

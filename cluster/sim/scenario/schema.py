@@ -29,7 +29,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, get_args
 
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
-from azimuth.cluster.az.topology import Topology, plan_topology
+from azimuth.cluster.az.topology import REPLICAS_MAX, Topology, plan_topology
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, RaftConfig
 from azimuth.cluster.sim.workloads.base import Setup
 from azimuth.cluster.types import Az
@@ -116,9 +116,6 @@ Action = Literal[
 ]
 
 DURATION_MS_MAX: Final = 600_000
-SHARDS_MAX: Final = 16  # more shards would test nothing new
-REPLICAS_MAX: Final = 5
-AZS_MAX: Final = 7
 CLIENTS_MAX: Final = 64  # per workload
 OPS_PER_SECOND_MAX: Final = 10_000
 KEYS_MAX: Final = 10_000
@@ -155,6 +152,22 @@ class ClusterPart:
             base_port=_BASE_PORT,
             regions=self.regions,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class SizeOverride:
+    """The values of `--shards` and `--replicas`, which replace those of a file. None keeps the file's."""
+
+    shards: int | None = None
+    replicas: int | None = None
+
+    def arguments(self) -> list[str]:
+        """Return the command line options that select this size."""
+        given = {"--shards": self.shards, "--replicas": self.replicas}
+        return [word for name, count in given.items() if count is not None for word in (name, str(count))]
+
+
+NO_OVERRIDE: Final = SizeOverride()
 
 
 @dataclass(frozen=True, slots=True)
@@ -294,6 +307,7 @@ class Scenario:
     subjects: tuple[Subject, ...] = ("azimuth",)
     setup: Setup = field(default_factory=Setup)  # drawn by `azimuth chaos`; not in files
     states_timeouts: bool = False  # the file sets a timeout in `[raft]`, so a live run must not scale `raft`
+    size_override: SizeOverride = NO_OVERRIDE  # `cluster` already includes it
 
 
 # -- targets, conditions, actions and workloads --
