@@ -67,6 +67,22 @@ nav:
       - reference/configuration.md
       - reference/scenario-files.md
       - reference/module-limits.md
+      - reference/errors.md
+      - reference/clients.md
+      - reference/exactly-once.md
+      - reference/router.md
+      - reference/plain.md
+      - reference/modules.md
+      - reference/service-api.md
+      - reference/operations.md
+      - reference/settings.md
+      - reference/hosts.md
+      - reference/kubernetes.md
+      - reference/log-archive.md
+      - reference/followers.md
+      - reference/consistency.md
+      - reference/metrics.md
+      - reference/security.md
       - reference/protocol.md
       - reference/performance.md
   - Internals:

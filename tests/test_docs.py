@@ -197,7 +197,7 @@ def reply_errors() -> dict[str, Outcome]:
 
 
 def test_every_error_is_listed_with_its_outcome() -> None:
-    rows = table_rows(text_of("docs/use/errors.md"), "Replies")
+    rows = table_rows(text_of("docs/reference/errors.md"), "Replies")
     documented = {re.findall(r"`(\w+)", row[0])[0]: row[1] for row in rows if "`" in row[0]}
     words = {Outcome.DEFINITE: "definite", Outcome.INDEFINITE: "in doubt"}
     for code, outcome in reply_errors().items():
@@ -229,7 +229,7 @@ def test_exit_codes_are_those_of_the_node() -> None:
 
 def test_documented_timeouts_are_valid_and_start_with_the_defaults() -> None:
     times = RaftConfig()
-    rows = table_rows(text_of("docs/operate/hosts.md"), "Slow networks")
+    rows = table_rows(text_of("docs/reference/hosts.md"), "Slow networks")
     default = [
         f"{times.election_timeout_min_ms}, {times.election_timeout_max_ms}",
         f"{times.heartbeat_ms}",

@@ -12,7 +12,7 @@ from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.nightly  # installs ioredis
 
-MANUAL = Path(__file__).parents[2] / "docs/use/connect.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/clients.md"
 
 
 def test_documented_setting_stops_ioredis_from_resending_a_write(tmp_path: Path) -> None:

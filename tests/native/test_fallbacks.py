@@ -82,6 +82,6 @@ def test_every_handoff_reason_has_a_fallback_reason() -> None:
 
 
 def test_every_reason_is_documented() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "operate" / "metrics.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "reference" / "metrics.md").read_text()
     section = page.partition("## The native path")[2].partition("\n## ")[0]
     assert re.findall(r"(?m)^\| `(\w+)` \|", section) == list(FallbackReason)

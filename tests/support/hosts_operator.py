@@ -15,7 +15,7 @@ from azimuth.cluster.live.faults.netns import NetnsNetwork
 from azimuth.cluster.types import Az
 from tests.deploy.remote import install_tools, make_host
 
-MANUAL = Path(__file__).parents[2] / "docs" / "operate" / "hosts.md"
+PAGES = [Path(__file__).parents[2] / "docs" / part / "hosts.md" for part in ("operate", "reference")]
 EXAMPLE_ADDRESS = re.compile(r"\b\d+\.\d+\.\d+\.\d+\b(/\d+)?")
 
 
@@ -23,7 +23,8 @@ def sections() -> dict[str, list[str]]:
     """Return the shell commands of each section of the manual that has any, in order. A loop, and lines that
     use a variable, stay together as one command."""
     found = {}
-    for section in MANUAL.read_text(encoding="utf-8").split("\n## ")[1:]:
+    text = "".join(page.read_text(encoding="utf-8") for page in PAGES)
+    for section in text.split("\n## ")[1:]:
         blocks = re.findall(r"^```\n(.*?)^```$", section, re.M | re.S)
         if commands := [command for block in blocks for command in _commands(block)]:
             found[section.partition("\n")[0]] = commands

@@ -34,7 +34,7 @@ def check_immutable_values(
     if changes:
         raise ConfigError(
             f"these values cannot be changed after the installation: {', '.join(changes)}. "
-            "Set them back, and see 'Values that cannot be changed' in docs/operate/kubernetes.md"
+            "Set them back, and see 'Values that cannot be changed' in docs/reference/kubernetes.md"
         )
 
 

@@ -2,7 +2,7 @@
 
 Each scrape polls all nodes in parallel. A node that does not answer has `azimuth_node_up 0`. Names and units
 follow Prometheus' conventions: seconds, bytes, and `_total` for counters, which never fall while the exporter
-runs (counters.py). docs/operate/metrics.md lists the metrics. MemoryDB's metrics are exported too
+runs (counters.py). docs/reference/metrics.md lists the metrics. MemoryDB's metrics are exported too
 (memorydb_metrics.py).
 """
 

@@ -120,7 +120,7 @@ def test_every_metric_is_documented() -> None:
     counters = {figure.source: 1 for figure in NODE} | dict.fromkeys(("replies_waited", "wal_batches"), 1)
     answer = node_status(serving="primary", engine_pid=1, counters=counters)
     info = INFO + "".join(f"{figure.source}:1\r\n" for figure in ENGINE).encode()
-    explained = (Path(__file__).parents[3] / "docs" / "operate" / "metrics.md").read_text()
+    explained = (Path(__file__).parents[3] / "docs" / "reference" / "metrics.md").read_text()
     for name, _ in exported({FIRST: answer}, {FIRST: info}):
         assert f"`{name.removesuffix('_sum').removesuffix('_count')}`" in explained
 
@@ -217,7 +217,7 @@ def test_old_node_has_no_command_metrics_rather_than_zeros() -> None:
 
 
 def test_every_memorydb_metric_is_documented() -> None:
-    explained = (Path(__file__).parents[3] / "docs" / "operate" / "metrics.md").read_text()
+    explained = (Path(__file__).parents[3] / "docs" / "reference" / "metrics.md").read_text()
     assert [metric.name for metric in METRICS if f"`{metric.name}`" not in explained] == []
 
 

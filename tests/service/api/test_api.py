@@ -60,7 +60,7 @@ def test_every_operation_answers_in_the_shapes_of_the_model(
 
 
 def test_operation_table_in_the_docs_matches_the_code() -> None:
-    text = (ROOT / "docs/use/service.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/reference/service-api.md").read_text(encoding="utf-8")
     told = dict(re.findall(r"^\| `([A-Z]\w+)` \| (real|recorded|refused) \|", text, re.M))
     assert told == {name: each.effect for name, each in OPERATIONS.items()}
     assert sorted(told) == sorted(service_model().operation_names)
