@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from azimuth.cluster.front.commands.config import TIMEOUT
+from azimuth.cluster.front.commands.config import MAXMEMORY, POLICY, TIMEOUT
 from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_memory import ShardMemory
@@ -26,6 +26,11 @@ class Parameters:
     @property
     def facts(self) -> Mapping[str, str]:
         return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
+
+    @property
+    def overridden(self) -> Mapping[str, str]:
+        limits = self.memory.shown_limits
+        return {} if limits is None else {MAXMEMORY: str(limits[0]), POLICY: limits[1]}
 
     def read(self, defaults: Mapping[str, str], fixed: Mapping[str, str]) -> None:
         """Define the parameters: `defaults` are those that users may change, and `fixed` the read-only

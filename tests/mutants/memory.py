@@ -8,8 +8,8 @@ MUTANTS = (
     Mutant(
         why="a promotion evicts existing data down to the automatic limit",
         file="cluster/runtime/memory/engine.py",
-        old='self._send("0", None)',
-        new="pass",
+        old="if is_lower and self._is_primary and self._evicts():",
+        new="if False:",
         test=f"{_TESTS}::test_existing_data_above_the_budget_survive_replay_and_promotion",
     ),
     Mutant(

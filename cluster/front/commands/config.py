@@ -16,6 +16,9 @@ from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 
 TIMEOUT: Final = "timeout"  # for idle clients; the node applies it, since the engine sees only lanes
+MAXMEMORY: Final = "maxmemory"
+POLICY: Final = "maxmemory-policy"
+NO_EVICTION: Final = "noeviction"
 VALUE_CHARS_MAX: Final = 200  # every node stores the value
 _ALIASES: Final = {
     "commandlog-execution-slower-than": "slowlog-log-slower-than",
@@ -42,6 +45,12 @@ class Parameters(Protocol):
     def facts(self) -> Mapping[str, str]:
         """The settings that the node manages itself. CONFIG GET reports these values instead of the
         engine's."""
+        ...
+
+    @property
+    def overridden(self) -> Mapping[str, str]:
+        """The parameters for which the engine has a temporary value, with the value that CONFIG GET
+        reports."""
         ...
 
     def say(self, values: Mapping[str, str]) -> None:
@@ -77,6 +86,8 @@ def shown(reply: bytes, parameters: Parameters) -> bytes:
         name = _name(word)
         if name in parameters.facts:
             return head + encode_bulk(parameters.facts[name].encode())
+        if name in parameters.overridden:
+            return head + encode_bulk(parameters.overridden[name].encode())
         if name in LOG_LENGTHS.values() and name in parameters.values:
             return head + encode_bulk(parameters.values[name].encode())
         return head + value if name in parameters.values else b""
@@ -104,6 +115,14 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
         for word, _ in pairs
         if not errors and _name(word) not in parameters.facts
     ]
+    if (
+        engine_pairs
+        and requested.get(POLICY, NO_EVICTION).lower() != NO_EVICTION
+        and MAXMEMORY not in requested
+    ):
+        # The engine may have a tiny limit to refuse writes, at which the new policy would evict all keys. The
+        # node sends the effective limit again afterwards (runtime/memory/engine.py).
+        engine_pairs.append((MAXMEMORY.encode(), b"0"))
 
     def on_reply(reply: bytes) -> bytes:
         if reply != _OK:

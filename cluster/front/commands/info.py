@@ -223,7 +223,13 @@ def as_node(
 
 
 def with_facts(facts: Mapping[str, object], reply: bytes) -> bytes:
-    return change_text(reply, partial(_FIELD.sub, partial(_field, facts)))
+    return change_text(reply, partial(with_fields, facts))
+
+
+def with_fields(facts: Mapping[str, object], text: bytes) -> bytes:
+    """Return the `text` of an INFO reply, in which the fields that `facts` names have their value from
+    there."""
+    return _FIELD.sub(partial(_field, facts), text)
 
 
 def _all_errors(errors: Mapping[str, int], found: re.Match[bytes]) -> bytes:

@@ -382,7 +382,7 @@ class Clients(Part):
 
     def facts(self) -> Mapping[str, object]:
         self.turns.expect(len(self.sessions) * INFO_BYTES_PER_SESSION)
-        return self.info.now() | self.psync.info_fields()
+        return self.info.now() | self.psync.info_fields() | self.parameters.memory.info_fields()
 
     def _memory_check(self) -> HostAnswer | None:
         has_limit = self.is_primary and self.parameters.values.get("maxmemory", "0") != "0"

@@ -26,8 +26,10 @@ NODE_PROCESS_BYTES: Final = 256 * MB  # reserved for each node's own process, up
 DATA_FRACTION: Final = 2 / 3  # of an engine's memory; the rest is for allocator, buffers and copy-on-write
 COMMAND_BYTES: Final = 96 * MB  # for the largest value that one command can create, and for buffers
 CEILING_FRACTION: Final = 0.9  # a replica may need a little more than its primary for the same command
+HEAP_PER_DATA_BYTE: Final = CEILING_FRACTION / DATA_FRACTION
 MAXMEMORY_BYTES_MIN: Final = 16 * MB  # the replication backlog alone counts with 10 MB
 REFRESH_S: Final = 5.0
+EXPIRY_S: Final = 3 * REFRESH_S  # for the fragmentation that a member has reported
 
 
 class MemoryBudget(NamedTuple):
@@ -36,6 +38,7 @@ class MemoryBudget(NamedTuple):
     maxmemory: int  # from here on, writes are refused or keys evicted
     ceiling: int  # the most that one engine can allocate while the shard's other engines here do the same
     limited_by: str  # where `maxmemory` comes from, for the log
+    heap_bytes_max: int = UNLIMITED_BYTES  # the most that the heap may take while all engines here are full
 
 
 def memory_budget(
@@ -58,7 +61,10 @@ def memory_budget(
         budgets.append(MemoryBudget(int(data), int(rlimit_room * CEILING_FRACTION), "rlimit"))
     tightest = min(budgets)
     maxmemory = max(tightest.maxmemory // MB * MB, MAXMEMORY_BYTES_MIN)
-    return MemoryBudget(maxmemory, min(budget.ceiling for budget in budgets), tightest.limited_by)
+    ceiling = min(budget.ceiling for budget in budgets)
+    heap_bytes_max = min(budget.heap_bytes_max for budget in budgets)
+    heap_bytes_max = max(min(heap_bytes_max, ceiling), int(maxmemory * HEAP_PER_DATA_BYTE))
+    return MemoryBudget(maxmemory, ceiling, tightest.limited_by, heap_bytes_max)
 
 
 def _pool_budget(
@@ -75,6 +81,7 @@ def _pool_budget(
         int(for_engines / copies * DATA_FRACTION),
         int(for_engines / engines_of_shard * CEILING_FRACTION),
         pool.name,
+        int(for_engines / copies * CEILING_FRACTION),
     )
 
 
@@ -91,12 +98,14 @@ def _is_loopback(host: str) -> bool:
 
 class NodeMemory:
     """The amount of memory that one node's engine may use, recomputed as the system's limits and the
-    cluster's topology change."""
+    cluster's topology change. Other parts of the node use `refuse_writes` to stop the data from growing."""
 
     def __init__(self, node: NodeSpec, topology: Callable[[], Topology]) -> None:
         self._node = node
         self._topology = topology
-        self._shard = ShardMemory()
+        self.shard = ShardMemory()
+        self.write_refusal = ""  # why writes that add data are refused, whatever the memory allows
+        self.on_change: Callable[[], None] = lambda: None  # set by the present engine's `EngineMemory`
         self._rlimit_room: int | None = None
         self.problem = ""  # for `azimuth status`, while the primary refuses writes
         self._refresh()
@@ -104,14 +113,31 @@ class NodeMemory:
     def start(self, shard: ShardMemory, loop: asyncio.AbstractEventLoop) -> None:
         """Start recomputing this node's memory budget every REFRESH_S. The `shard` object exchanges budgets
         with the shard's other nodes."""
-        self._shard = shard
+        self.shard = shard
         shard.own_bytes = self._own.maxmemory
+        shard.on_fragmentation_reported.add(lambda: self.on_change())
 
         def refresh() -> None:
             self._refresh()
             loop.call_later(REFRESH_S, refresh)
 
+        def expire() -> None:
+            shard.expire_fragmentation()
+            loop.call_later(EXPIRY_S, expire)
+
         loop.call_later(REFRESH_S, refresh)
+        loop.call_later(EXPIRY_S, expire)
+
+    def refuse_writes(self, reason: str) -> None:
+        """Make this node refuse commands that add data with OOM whenever it is primary, or end that if
+        `reason` is "".
+
+        Reads and deletions go on, and no key is evicted. This holds with every `maxmemory` and policy, and
+        for later engine processes too. The caller reports the reason to the operator.
+        """
+        if reason != self.write_refusal:
+            self.write_refusal = reason
+            self.on_change()
 
     def set_rlimit_room(self, size: int | None) -> None:
         """Record how many bytes a new engine may allocate under its rlimits, and recompute the memory budget.
@@ -124,13 +150,22 @@ class NodeMemory:
 
     def _refresh(self) -> None:
         self._own = memory_budget(self._node, self._topology().nodes, memory_pools(), self._rlimit_room)
-        self._shard.report(self._own.maxmemory)
+        self.shard.report(self._own.maxmemory)
 
     def budget(self) -> MemoryBudget:
         """Return this node's memory budget, with `maxmemory` lowered to the smallest value that any member of
         the shard has reported."""
-        members: list[NodeId] = [node.id for node in self._topology().nodes if node.shard == self._node.shard]
-        smallest = self._shard.smallest_reported(members)
+        smallest = self.shard.smallest_reported(self._members())
         if smallest is None or smallest[0] >= self._own.maxmemory:
             return self._own
         return self._own._replace(maxmemory=smallest[0], limited_by=f"member {smallest[1]}")
+
+    def fragmented_member(self) -> tuple[int, NodeId] | None:
+        """Return the lowest limit that fragmentation imposes on a member of the shard, including this node,
+        as (bytes, member). Returns None if no member has such a limit."""
+        size = self.shard.own_fragmented_bytes
+        own = None if size is None else (size, self._node.id)
+        return min(filter(None, (own, self.shard.most_fragmented(self._members()))), default=None)
+
+    def _members(self) -> list[NodeId]:
+        return [node.id for node in self._topology().nodes if node.shard == self._node.shard]

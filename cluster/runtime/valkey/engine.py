@@ -72,6 +72,8 @@ class ValkeyEngine(EngineState):
             self.unconfirmed_parameters.add(name)
             if self._incarnation is not None:
                 self._incarnation.send_setting(name)
+        if engine_knows and self._incarnation is not None:
+            self._incarnation.resend_memory_limits()
 
     def use_modules(self, names: Collection[str]) -> None:
         """Load the installed modules with these `names` into the running process, and into every later

@@ -24,7 +24,8 @@ import hiredis
 
 from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.front.commands.config import engine_value
+from azimuth.cluster.front.commands.config import MAXMEMORY, POLICY, engine_value
+from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.runtime.memory.engine import EngineMemory
@@ -232,8 +233,18 @@ class EngineInstance:
                 engine.memory, pid, lambda name: engine.parameters[name], self._call_unchecked, self.log
             )
             self._memory.update()
+            self._check_heap()
         if engine.nice:
             self._later(PRESSURE_CHECK_S, self._end_under_pressure)
+
+    def _check_heap(self) -> None:
+        assert self._memory is not None
+        self._later(self._memory.check_heap(), self._check_heap)
+
+    def resend_memory_limits(self) -> None:
+        """Send the effective memory limits again, because a client's CONFIG SET may have replaced them."""
+        if self._memory is not None and self.state is not State.OVER:
+            self._memory.resend()
 
     def _end_under_pressure(self) -> None:
         """Kill this engine if the host or cgroup is nearly out of memory; otherwise schedule the next check.
@@ -276,7 +287,7 @@ class EngineInstance:
             else:
                 self._note_answer(name, value, str(reply))
 
-        if name == "maxmemory" and self._memory is not None:
+        if name in (MAXMEMORY, POLICY) and self._memory is not None and self.state is not State.OVER:
             self._memory.update()
             self._call_unchecked(on_reply, "PING")  # answered after the CONFIG SET of that update
         else:
@@ -298,7 +309,7 @@ class EngineInstance:
         """Return the value of setting `name` to send with CONFIG SET. A `maxmemory` of "auto" is returned as
         "0", because `EngineMemory` computes and sends the real limit."""
         value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
-        return "0" if (name, value) == ("maxmemory", AUTO) else value
+        return "0" if (name, value) == (MAXMEMORY, AUTO) else value
 
     def _call_unchecked(self, on_reply: Callable[[object], None], /, *words: bytes | str | int) -> None:
         """Send a command if the engine is connected. `on_reply` also receives error replies."""
@@ -720,8 +731,16 @@ class EngineInstance:
 
     def ask_info(self, on_info: Callable[[bytes], None]) -> None:
         """Pass the reply to INFO ALL to `on_info`, or b"" while a script keeps the engine busy."""
+
+        def on_reply(reply: object) -> None:
+            memory = self.engine.memory
+            if not isinstance(reply, bytes):
+                on_info(b"")
+            else:
+                on_info(reply if memory is None else with_fields(memory.shard.info_fields(), reply))
+
         if self._admin is not None:
-            self._admin.call(lambda reply: on_info(reply if isinstance(reply, bytes) else b""), "INFO", "all")
+            self._admin.call(on_reply, "INFO", "all")
 
     def ask_slow_log(self, on_entries: Callable[[list[Any]], None]) -> None:
         """Pass all slow log entries to `on_entries`, or [] while a script keeps the engine busy."""
@@ -900,6 +919,8 @@ class EngineInstance:
             return
         self.state = State.OVER
         self.process.end()
+        if self._memory is not None:
+            self._memory.close()
         for lane in list(self._lanes):
             lane.close()
         for connection in (self._admin, self._tap, *self._feed_conns):

@@ -196,6 +196,12 @@ def _parse_number(text: str, *, with_unit: bool) -> int | None:
     return int(match[1]) * _UNITS[match[2]]
 
 
+def size_in_bytes(value: str) -> int:
+    """Return the bytes of a size that the engine accepts, such as "100mb". Like the engine, this reads a unit
+    without digits as 0."""
+    return _parse_number(value, with_unit=True) or 0
+
+
 def without_effect(values: Mapping[str, str]) -> dict[str, str]:
     """Return the reason for each parameter in `values` that has no effect. `values` must hold all parameters
     that are set."""

@@ -10,9 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cluster.front.commands import config
+from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.memory.node import MB, MemoryBudget, NodeMemory
 from azimuth.cluster.runtime.valkey import process
+from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.runtime.valkey.parameters import complete, for_engine
 from tests.support.engine_driver import (
     Client,
@@ -33,10 +36,10 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc and p
 class FixedMemory(NodeMemory):
     """A node whose budget the test chooses."""
 
-    def __init__(self, ceiling: int = 1 << 40) -> None:
+    def __init__(self, ceiling: int = 1 << 40, maxmemory: int = LIMIT) -> None:
         topology = make_topology()
         super().__init__(topology.nodes[0], lambda: topology)
-        self.fixed = MemoryBudget(LIMIT, ceiling, "the test")
+        self.fixed = MemoryBudget(maxmemory, ceiling, "the test", ceiling)
 
     def budget(self) -> MemoryBudget:
         return self.fixed
@@ -122,6 +125,111 @@ async def test_an_evicting_primary_is_full_only_if_no_key_can_be_evicted(make_va
     await until(lambda: memory.problem)
     engine.set_parameters({**engine.parameters, "maxmemory-policy": "allkeys-lru"})
     await until(lambda: not memory.problem)
+
+
+@pytest.mark.parametrize("limit", ["auto", "0", "500mb"])
+async def test_a_refusal_of_writes_evicts_nothing_and_lets_reads_and_deletions_go_on(
+    make_valkey: Maker, limit: str
+) -> None:
+    memory = FixedMemory()
+    engine, _, client = await new_primary(
+        make_valkey, **options(memory, maxmemory=limit, maxmemory_policy="allkeys-lru")
+    )
+    await write_megabytes(client, 4)
+    memory.refuse_writes("the disk is nearly full")
+    await until_maxmemory(client, lambda size: size == 1)
+    engine.set_parameters({**engine.parameters, "maxmemory-policy": "allkeys-random"})
+    await until(lambda: not engine.unconfirmed_parameters)
+    assert await write_megabytes(client, 1) == ["OOM"]
+    assert (await client.call("DEL", "new0"), await client.call("DBSIZE")) == (1, 3)
+    info = asyncio.get_running_loop().create_future()
+    engine.ask_info(info.set_result)
+    shown = parse_info(await info)
+    expected = {"auto": LIMIT, "0": 0, "500mb": 500 * MB}[limit]
+    assert (int(shown["maxmemory"]), shown["maxmemory_policy"]) == (expected, "allkeys-random")
+    memory.refuse_writes("")
+    await until_maxmemory(client, lambda size: size == expected)
+    assert await write_megabytes(client, 1) == ["OK"]
+    assert (await client.call("CONFIG", "GET", "maxmemory-policy"))[1] == b"allkeys-random"
+
+
+async def test_a_clients_new_policy_evicts_nothing_while_writes_are_refused(make_valkey: Maker) -> None:
+    memory, parameters = FixedMemory(), Parameters(None)
+    engine, _, client = await new_primary(make_valkey, **options(memory))
+    parameters.read(engine.parameters, {})
+    parameters.on_change.add(lambda values, knows: engine.set_parameters(values, engine_knows=knows))
+    await write_megabytes(client, 4)
+    memory.refuse_writes("the disk is nearly full")
+    await until_maxmemory(client, lambda size: size == 1)
+    raw, on_reply = config.for_engine([b"CONFIG", b"SET", b"maxmemory-policy", b"allkeys-lru"], parameters)
+    assert await client.call(*raw.split(b"\r\n")[2::2]) == b"OK"
+    assert await client.call("DBSIZE") == 4
+    on_reply(b"+OK\r\n")
+    await until_maxmemory(client, lambda size: size == 1)
+    assert (await write_megabytes(client, 1), await client.call("DBSIZE")) == (["OOM"], 4)
+
+
+async def fill(client: Client, prefix: str, size: int, total_bytes: int) -> int:
+    """Write values of `size` bytes until the engine refuses one or `total_bytes` are written, and return
+    their number."""
+    script = (
+        "for i = ARGV[1], ARGV[1] + ARGV[2] - 1 do redis.call('SETRANGE', ARGV[3] .. i, ARGV[4], 'x') end"
+    )
+    step = 200_000 // size
+    for count in range(0, total_bytes // size, step):
+        if (reply := await client.call("EVAL", script, 0, count, step, prefix, size)) is not None:
+            assert "OOM" in str(reply)
+            break
+    return count
+
+
+async def fragment(client: Client) -> int:
+    """Fill the engine with small values, delete three of every four, and return how many are left."""
+    count = await fill(client, "small", 4000, 60 * MB)
+    script = "for i = 0, ARGV[1] - 1 do if i % 4 > 0 then redis.call('DEL', 'small' .. i) end end"
+    await client.call("EVAL", script, 0, count)
+    return await client.call("DBSIZE")
+
+
+@on_linux
+async def test_a_fragmented_primary_refuses_writes_and_recovers_after_deletions(make_valkey: Maker) -> None:
+    memory = FixedMemory(ceiling=108 * MB, maxmemory=80 * MB)
+    engine, _, client = await new_primary(make_valkey, **options(memory))
+    left = await fragment(client)
+    await until(lambda: memory.shard.shown_limits)
+    while "fragmentation on 0001-001" not in memory.problem:
+        await fill(client, f"large{await client.call('DBSIZE')}-", 30_000, 100 * MB)
+    assert await write_megabytes(client, 1) == ["OOM"] and await client.call("DBSIZE") > left
+    assert await client.call("FLUSHALL", "SYNC") == b"OK"
+    await until(lambda: not memory.problem and memory.fragmented_member() is None)
+    while await fill(client, "again", 30_000, 60 * MB) < 60 * MB // 30_000 - 10:
+        await client.call("PING")
+    assert engine.deaths == 0
+
+
+@on_linux
+async def test_a_fragmented_cache_evicts_keys_and_survives(make_valkey: Maker) -> None:
+    memory = FixedMemory(ceiling=108 * MB, maxmemory=80 * MB)
+    engine, _, client = await new_primary(make_valkey, **options(memory, maxmemory_policy="allkeys-random"))
+    await fragment(client)
+    await until(lambda: memory.shard.shown_limits)
+    for number in range(100):
+        assert await fill(client, f"large{number}-", 30_000, MB) > 20
+        await asyncio.sleep(0.01)  # the node measures 20 times a second
+    assert memory.fragmented_member() is not None and engine.deaths == 0
+
+
+async def test_a_primary_applies_the_limit_of_a_fragmented_replica(make_valkey: Maker) -> None:
+    memory = FixedMemory(maxmemory=100 * MB)
+    _, _, client = await new_primary(make_valkey, **options(memory))
+    memory.shard.on_gossip("0001-002", b"%d %d" % (100 * MB, LIMIT))
+    await until_maxmemory(client, lambda size: size == LIMIT)
+    assert (await write_megabytes(client, 30))[-1] == "OOM"
+    await until(lambda: "restart 0001-002" in memory.problem)
+    memory.shard.expire_fragmentation()
+    assert memory.fragmented_member() == (LIMIT, "0001-002")
+    memory.shard.expire_fragmentation()  # the replica has stopped
+    await until_maxmemory(client, lambda size: size == 100 * MB)
 
 
 @on_linux
