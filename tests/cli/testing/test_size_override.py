@@ -22,14 +22,13 @@ def scenario_file(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_run_has_the_given_size_and_so_do_the_commands_that_repeat_it(command):
-    done = azimuth(*command, "--shards", "4", "--replicas", "1", "--report", "out")
+    done = azimuth(*command, "--shards", "4", "--replicas", "4", "--report", "out")
     assert done.returncode == 0, done.stderr
     report = json.loads(Path("out/two.json").read_text(encoding="utf-8"))
-    nodes = report["cluster"]["nodes"]
-    assert (len(nodes), sum(node["journal_only"] for node in nodes)) == (12, 4)
-    assert "--shards 4 --replicas 1" in report["command"]
+    assert [len(shard["nodes"]) for shard in report["cluster"]["shards"]] == [5] * 4
+    assert "--shards 4 --replicas 4" in report["command"]
     assert shlex.split(report["command"])[:3] == ["azimuth", *command[:2]]
-    assert "--on sim --seed 1 --shards 4 --replicas 1" in Path("out/two.html").read_text(encoding="utf-8")
+    assert "--on sim --seed 1 --shards 4 --replicas 4" in Path("out/two.html").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("command", COMMANDS)

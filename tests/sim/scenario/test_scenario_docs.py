@@ -201,7 +201,17 @@ def as_toml(value: Any) -> str:
         (
             Scenario,
             "## The file",
-            {"name", "cluster", "raft", "workloads", "steps", "expect", "setup", "states_timeouts"},
+            {
+                "name",
+                "cluster",
+                "raft",
+                "workloads",
+                "steps",
+                "expect",
+                "setup",
+                "states_timeouts",
+                "size_override",
+            },
         ),
         (ClusterPart, "`[cluster]` is laid out", set()),
         (Expect, "## Expectations", {"subjects"}),
