@@ -19,12 +19,14 @@ from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject
 from azimuth.cluster.sim.observe import observe
 from azimuth.cluster.sim.outcome import Outcome
+from azimuth.cluster.sim.probes import Probes
 from azimuth.cluster.sim.result.observations import Observations
 from azimuth.cluster.sim.result.verdict import StepOutcome
 from azimuth.cluster.sim.scenario import schema as files
 from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Progress, Undo, nothing
 from azimuth.cluster.sim.scenario.steps import StepRunner, is_minority
 from azimuth.cluster.sim.simulation import Simulation
+from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000
@@ -70,7 +72,7 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
 
 def _workloads_of(scenario: files.Scenario) -> tuple[WorkloadConfig, ...]:
     """Return the file's workloads. If they check writes, but only such that are overwritten or consumed, add
-    probe clients whose writes reveal every loss, as a live run always has."""
+    `chain` clients whose writes reveal every loss, as a live run always has."""
     shards, kinds = scenario.cluster.shards, {work.kind for work in scenario.workloads}
     workloads = [
         WorkloadConfig(work.kind, work.clients, work.ops_per_second, max(1, work.keys // shards))
@@ -87,12 +89,18 @@ class ScenarioSimulation(Simulation):
     ) -> None:
         super().__init__(config_of(scenario, seed), subject=subject, sink=sink)
         self.scenario = scenario
-        self._steps = StepRunner(SimScene(self), scenario.steps, scenario.cluster)
+        self._probes = Probes(self)
+        self._steps = StepRunner(SimScene(self, self._probes), scenario.steps, scenario.cluster)
         self._step_outcomes: list[StepOutcome] = []
+
+    def on_acknowledged(self, op: Op, shard: ShardId) -> None:
+        super().on_acknowledged(op, shard)
+        self._probes.on_acknowledged(op, shard)
 
     def _safety_phase(self) -> None:
         self.trace.phase(f"scenario {self.scenario.name}")
         self._steps.start()
+        self._probes.start()
         super()._safety_phase()
         self._step_outcomes = self._steps.outcomes()  # before healing lets an operation go on
 
@@ -103,14 +111,17 @@ class ScenarioSimulation(Simulation):
     def _observe(self) -> Observations:
         run = observe(self, self.scenario, self._work_began, self._work_ended or self.world.now)
         run.steps, run.step_outcomes = self._steps.done, self._step_outcomes or self._steps.outcomes()
+        run.probe_writes_us = {shard: probe.acked_us for shard, probe in self._probes.writers.items()}
+        run.probe_reads_us = {shard: probe.acked_us for shard, probe in self._probes.readers.items()}
         return run
 
 
 class SimScene:
     """The simulator's implementation of `Scene`, the cluster on which scenario steps act."""
 
-    def __init__(self, sim: Simulation) -> None:
+    def __init__(self, sim: Simulation, probes: Probes) -> None:
         self._sim = sim
+        self._probes = probes
         self.chance = sim.fault_rng
         self.is_azimuth = sim.is_azimuth
 
@@ -126,6 +137,7 @@ class SimScene:
         return self._sim.world.now
 
     def after(self, delay_us: int, callback: Callable[[], None]) -> None:
+        self._probes.expect_step(delay_us)
         self._sim.world.after(delay_us, callback)
 
     def watch(self, look: Callable[[], None]) -> None:

@@ -30,7 +30,6 @@ from azimuth.cluster.sim.workloads.history import (
     TORN,
     Result,
     Violation,
-    is_write,
 )
 
 EXPECTATION: Final = "expectation"  # violation kind: a limit of the file was exceeded
@@ -93,7 +92,7 @@ def _measure(run: Observations, coverage: Coverage) -> RunResult:
         stale_reads=sum(each.kind == STALE_READ for each in run.violations),
         linearizable=not any(each.kind in _OF_HISTORY for each in run.violations),
         longest_outage_ms=figures.longest_outage_ms(run),
-        longest_write_gap_ms=figures.gaps(run, [op for op in worked if is_write(op)])["max"],
+        longest_write_gap_ms=figures.write_gaps(run)["max"],
         latency_p99_ms=figures.latency(worked)["p99"],
         failovers=figures.failovers(run),
         ops_per_second_during_faults=figures.throughput(run)["during"],

@@ -2,10 +2,10 @@
 
 * **write gap**: the time between two consecutive acknowledged writes of a shard. One gap is reported for each
   fault that hit a primary: the longest that spans the fault or begins within three seconds after it. A
-  shard's longest gap of the whole run is added if it is longer than all of those. The rate of writes limits
-  the resolution. The read gap is defined likewise.
+  shard's longest gap of the whole run is added if it is longer than all of those. Probe clients keep a shard
+  from being idle for more than about 100 ms. The read gap is defined likewise.
 * **outage**: a time in which clients waited for a shard, and it acknowledged nothing. Unlike a gap, it does
-  not include idle time, nor the timeouts of clients that still wait for a replaced primary.
+  not include the timeouts of clients that still wait for a replaced primary.
 * **planned failover**: how long a shard held back writes during each planned failover.
 * **throughput**: the workloads' acknowledgements per second before the first fault, while a fault is active,
   and after the last.
@@ -14,43 +14,55 @@
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import ceil, inf
 from typing import Any, Final
 
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
 from azimuth.cluster.sim.result.observations import Observations
-from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result, waits_for_others
+from azimuth.cluster.sim.workloads.history import NEVER_US, Op, Result, is_read, is_write, waits_for_others
 from azimuth.cluster.types import NodeId, ShardId
 
 GAP_AFTER_US: Final = 3_000_000
-CLIENT_TIMEOUT_US: Final = 2_000_000  # covers a timeout and a retry of the workloads' clients
 RATE_US_MIN: Final = 200_000  # a shorter period has no throughput
 RECOVERED_SHARE: Final = 0.8  # of the throughput before the first fault
 RECOVERY_WINDOW_US: Final = 1_000_000
 
 Period = tuple[int, int]  # from, until
+ProbeTimes = Mapping[ShardId, Sequence[int]]
 
 
-def gaps(run: Observations, ops: Sequence[Op]) -> dict[str, Any]:
-    """Return the gaps between the acknowledgements of `ops`, with their p50, p99 and maximum in ms."""
-    acks = _ack_times(run, ops)
+def write_gaps(run: Observations) -> dict[str, Any]:
+    """Return the gaps between acknowledged writes, with their p50, p99 and maximum in ms."""
+    return _gaps(run, [op for op in run.worked if is_write(op)], run.probe_writes_us)
+
+
+def read_gaps(run: Observations) -> dict[str, Any]:
+    """Return the gaps between acknowledged reads, with their p50, p99 and maximum in ms."""
+    return _gaps(run, [op for op in run.worked if is_read(op)], run.probe_reads_us)
+
+
+def _gaps(run: Observations, ops: Sequence[Op], probed: ProbeTimes) -> dict[str, Any]:
+    acks = _ack_times(run, ops, probed)
     each: list[dict[str, Any]] = []
     for at_us, shard in sorted({(done.began_us, shard) for done in run.faults for shard in done.hit}):
         found = longest_gap(acks[shard], at_us, at_us + GAP_AFTER_US)
         if found is not None and (row := _gap(run, shard, *found)) not in each:
             each.append(row)
     longest_ms = max((row["ms"] for row in each), default=-1)
-    for shard in sorted({run.shard_of[op.number] for op in ops if op.number in run.shard_of}):
+    for shard in sorted({run.shard_of[op.number] for op in ops if op.number in run.shard_of}.union(probed)):
         found = longest_gap(acks[shard], run.began_us, run.ended_us)
         if found is not None and (row := _gap(run, shard, *found))["ms"] > longest_ms:
             each.append(row)
     return _spread(each)
 
 
-def _ack_times(run: Observations, ops: Iterable[Op]) -> dict[ShardId, list[int]]:
+def _ack_times(run: Observations, ops: Iterable[Op], *probed: ProbeTimes) -> dict[ShardId, list[int]]:
     """Return for each shard the start of the run, the sorted times of its acknowledgements, and the end."""
     times: dict[ShardId, list[int]] = {shard.id: [] for shard in run.topology.shards}
+    for each in probed:
+        for shard, acked_us in each.items():
+            times[shard] += (at_us for at_us in acked_us if at_us <= run.ended_us)
     for op in ops:
         if op.result is Result.OK and op.number in run.shard_of and op.ended_us <= run.ended_us:
             times[run.shard_of[op.number]].append(op.ended_us)
@@ -64,7 +76,8 @@ def longest_outage_ms(run: Observations) -> int:
     An operation in doubt has no end time, so it counts as waiting until its client's next operation.
     """
     ops = [op for op in run.worked if op.number in run.shard_of and op.began_us < run.ended_us]
-    acks = _ack_times(run, (op for op in ops if op.command != "LISTEN" and op.workload != "broadcast"))
+    answered = (op for op in ops if op.command != "LISTEN" and op.workload != "broadcast")
+    acks = _ack_times(run, answered, run.probe_writes_us, run.probe_reads_us)
     next_us: dict[int, int] = {}  # by client
     longest_us = 0
     for op in reversed(ops):
@@ -86,13 +99,17 @@ def _outage_end_us(run: Observations, shard: ShardId, last_ack_us: int, next_ack
     """Return when a shard served again between two acknowledgements.
 
     That is the start of a new primary if it answered soon afterwards, because clients may still have waited
-    for the old one until their own timeout.
+    for the old one until their own timeout. That does not apply if a fault hit the new primary meanwhile.
     """
     starts = [
         seen.at_us for seen in run.primaries if seen.shard == shard and last_ack_us < seen.at_us < next_ack_us
     ]
-    timeout_us = CLIENT_TIMEOUT_US + FAILOVER_ROUND_TRIPS * run.scenario.raft.round_trip_us
-    is_confirmed = starts and next_ack_us < run.ended_us and next_ack_us - starts[-1] <= timeout_us
+    if not starts or any(
+        shard in done.hit and starts[-1] <= done.began_us < next_ack_us for done in run.faults
+    ):
+        return next_ack_us
+    timeout_us = run.client_timeout_us + FAILOVER_ROUND_TRIPS * run.scenario.raft.round_trip_us
+    is_confirmed = next_ack_us < run.ended_us and next_ack_us - starts[-1] <= timeout_us
     return starts[-1] if is_confirmed else next_ack_us
 
 

@@ -1,6 +1,6 @@
 """The facts that a simulated or live run records. `evaluate` computes the run's result from them alone."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
@@ -75,6 +75,10 @@ class Observations:
     replicas_compared: bool = False  # the run got as far as comparing the replicas' digests
     minority_acked: int = 0  # replies of an isolated minority after its leases had expired
     no_primary_ms: int = 0  # the longest time in which a shard had no primary; known in the simulator
+    # When the simulator's probes were acknowledged. The probes of a live run are in the history instead.
+    probe_writes_us: Mapping[ShardId, Sequence[int]] = field(default_factory=dict)
+    probe_reads_us: Mapping[ShardId, Sequence[int]] = field(default_factory=dict)
+    client_timeout_us: int = 2_000_000  # covers a timeout and a retry of the workloads' clients
     timeouts_scaled_by: float = 1.0  # on a slow machine
     is_real_time: bool = False  # a busy machine may have caused elections
     why_unverifiable: str = ""  # why the history proves nothing, as after a FLUSHALL by a user's program

@@ -1,7 +1,7 @@
 """The record of what each step of a scenario did, and the rules for when a step has no effect."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.sim.result.verdict import StepOutcome, StepStatus
@@ -22,6 +22,12 @@ INSTANT: Final = frozenset({*REPAIRS, *(action for action, spec in ACTIONS.items
 PERSISTENT: Final = frozenset(action for action, spec in ACTIONS.items() if spec.persistent)
 DISTURBING: Final = frozenset(action for action, spec in ACTIONS.items() if spec.disturbs_primary)
 NEEDS_ENGINE: Final = frozenset(action for action, spec in ACTIONS.items() if spec.needs_engine)
+# The repair that the end of a fault's time performs on its nodes, which also ends other steps' faults there.
+UNDONE_BY: Final[Mapping[Action, Action]] = {
+    **{action: "start" for action, spec in ACTIONS.items() if spec.impact == "dead"},
+    "disk_full": "disk_heal",
+    "clock_drift": "clock_drift",
+}
 _DRAWN: Final[frozenset[TargetKind]] = frozenset(
     {"random_node", "random_az", "minority", "majority", "replica"}
 )
@@ -60,6 +66,9 @@ class StepDone:
     why_no_effect: str = ""
     why_missed: str = ""  # it had an effect, but not at the moment that the file asks for
     is_running: bool = False  # an operation that has neither finished nor been undone
+    senders: tuple[NodeId, ...] = ()  # the ends of a cut
+    receivers: tuple[NodeId, ...] = ()
+    repaired: set[NodeId] = field(default_factory=set)  # the nodes on which later steps have ended the fault
 
     @property
     def lasts(self) -> bool:
@@ -105,7 +114,7 @@ def why_no_effect(
 def _drifts(nodes: Sequence[NodeId], fault: StepDone) -> bool:
     """Return whether `fault` still makes the clock of one of `nodes` drift."""
     is_drift = fault.step.action == "clock_drift" and fault.step.options.percent != 0
-    return is_drift and fault.until_us is None and not set(nodes).isdisjoint(fault.nodes)
+    return is_drift and fault.until_us is None and not fault.repaired.issuperset({*nodes} & {*fault.nodes})
 
 
 def _repairs(step: Step, nodes: Sequence[NodeId], fault: StepDone) -> bool:
@@ -114,7 +123,37 @@ def _repairs(step: Step, nodes: Sequence[NodeId], fault: StepDone) -> bool:
         return False
     # The other end of a faulty link may be any node.
     is_on_border = step.action == "heal" and fault.step.action != "cut"
-    return is_on_border or not set(nodes).isdisjoint(fault.nodes)
+    return is_on_border or not fault.repaired.issuperset({*nodes} & {*fault.nodes})
+
+
+def ends_on_its_nodes(action: Action, fault: StepDone) -> bool:
+    """Return whether a step with `action` ends `fault` on the nodes that it acts on."""
+    kind = fault.step.action
+    if fault.until_us is not None:
+        return False
+    spec, kills = ACTIONS[kind], ACTIONS[action].impact == "dead" and action != "drain"
+    return (
+        action == spec.repaired_by
+        or (action == "start" and spec.impact == "dead" and not fault.is_running)
+        or (kills and kind in ("pause", "engine_hang"))
+        or (action, kind) in (("engine_kill", "engine_hang"), ("clock_drift", "clock_drift"))
+    )
+
+
+def is_repaired(fault: StepDone, members: Sequence[NodeId]) -> bool:
+    """Return whether no part of `fault` is left. A link is repaired once one of its two ends is."""
+    inside = set(fault.nodes) - fault.repaired
+    others = set(members) - fault.repaired
+    match fault.step.action:
+        case "cut":
+            senders, receivers = inside.intersection(fault.senders), inside.intersection(fault.receivers)
+        case "isolate" | "slow":
+            senders, receivers = inside, others - inside
+        case "lossy":
+            senders, receivers = inside, others
+        case _:
+            return not inside
+    return not any(sender != receiver for sender in senders for receiver in receivers)
 
 
 def outcome_of(step: Step, repetitions: Sequence[StepDone], times: int) -> StepOutcome:

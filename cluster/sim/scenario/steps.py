@@ -6,7 +6,7 @@ each provide a `Scene` with a clock, a view of the cluster and the actions, and 
 
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
@@ -14,12 +14,14 @@ from azimuth.cluster.sim.result.verdict import StepOutcome
 from azimuth.cluster.sim.scenario.effects import (
     DISTURBING,
     PERSISTENT,
-    REPAIRS,
+    UNDONE_BY,
     Applied,
     NodeState,
     Progress,
     StepDone,
     Undo,
+    ends_on_its_nodes,
+    is_repaired,
     outcome_of,
     why_no_effect,
 )
@@ -227,8 +229,9 @@ class StepRunner:
     def _end(self, done: StepDone, undo: Undo) -> None:
         if self._scene.is_open:
             undo()
-            done.until_us = done.until_us or self._scene.now_us()
-            done.is_running = False
+            self._mark_over(done)
+            if done.step.action in UNDONE_BY:
+                self._repair(UNDONE_BY[done.step.action], done.nodes, self.done)
 
     def _act(self, step: Step, repetition: int) -> tuple[StepDone, Applied]:
         if step.action == "transfer":
@@ -240,6 +243,7 @@ class StepRunner:
             senders = self._resolve(step.options.link_from, 0)
             receivers = self._resolve(step.options.link_to, 0)
             done = self._record(step, [*senders, *receivers])
+            done.senders, done.receivers = tuple(senders), tuple(receivers)
             return done, Applied(self._scene.cut(step, senders, receivers))
         nodes = self._find(step.target, repetition) if step.target is not None else self._all()
         return self._record(step, nodes), self._scene.act(step, nodes)
@@ -320,14 +324,24 @@ class StepRunner:
     def _end_earlier(self, done: StepDone) -> None:
         """Record the end of the earlier steps that `done` has repaired or superseded."""
         step = done.step
-        for earlier in self.done[:-1]:
-            is_covered = not done.nodes or set(earlier.nodes) <= set(done.nodes)
-            is_repaired = earlier.step.action in REPAIRS.get(step.action, ()) and is_covered
-            is_superseded = (
-                earlier.step.action == step.action == "replicas" and earlier.step.target == step.target
-            )
-            if earlier.until_us is None and (is_repaired or is_superseded):
-                earlier.until_us, earlier.is_running = self._scene.now_us(), False
+        earlier = [*takewhile(lambda each: each is not done, self.done)]
+        self._repair(step.action, done.nodes if step.target is not None else self._all(), earlier)
+        for each in earlier:
+            if each.step.action == step.action == "replicas" and each.step.target == step.target:
+                self._mark_over(each)
+        if step.action == "clock_drift" and not step.options.percent:
+            self._mark_over(done)
+
+    def _repair(self, action: Action, nodes: Sequence[NodeId], faults: Sequence[StepDone]) -> None:
+        """Record that `action` has acted on `nodes`, and end those of `faults` whose last part that was."""
+        for fault in faults:
+            if ends_on_its_nodes(action, fault):
+                fault.repaired.update(nodes)
+                if is_repaired(fault, self._all()):
+                    self._mark_over(fault)
+
+    def _mark_over(self, done: StepDone) -> None:
+        done.until_us, done.is_running = done.until_us or self._scene.now_us(), False
 
     # -- targets ---------------------------------------------------------------------------------------
 

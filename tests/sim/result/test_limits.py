@@ -49,9 +49,22 @@ def test_time_limits_grow_with_scaled_timeouts_and_say_so(hung_engine):
     assert result.held and any("scaled by 3" in check.what for check in result.checks)
 
 
-def test_idle_time_is_a_write_gap_but_no_outage():
-    result = simulate(rate=3, ms=4000).result
-    assert result.longest_outage_ms < 50 < 400 < result.longest_write_gap_ms
+def test_idle_time_is_neither_a_write_gap_nor_an_outage():
+    result = simulate(rate=1, ms=3000).result
+    assert result.longest_outage_ms < 50 and result.longest_write_gap_ms < 150
+
+
+@pytest.mark.parametrize("action", ["power_cut", "pause"])
+def test_gap_and_outage_end_with_the_failover_although_the_clients_wait_for_lost_nodes(action):
+    outcome = simulate(step(300, action, "az-a"), rate=6, ms=2000, cluster={"shards": 4})
+    result, without_primary_ms = outcome.result, max(outcome.outages_ms)
+    assert without_primary_ms <= result.longest_outage_ms <= without_primary_ms + 80
+    assert without_primary_ms <= result.longest_write_gap_ms <= without_primary_ms + 80
+
+
+def test_primary_that_clients_cannot_reach_has_a_write_gap():
+    cut_off = step(300, "isolate", "az-a", clients=True, for_ms=100)
+    assert simulate(cut_off, rate=1, ms=1000).result.longest_write_gap_ms >= 100
 
 
 def test_failovers_are_counted_and_limited():

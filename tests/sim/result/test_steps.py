@@ -66,6 +66,33 @@ def test_every_action_can_be_done(action):
     assert {each.status for each in result.steps} == {"done"}
 
 
+@pytest.mark.parametrize(
+    ("fault", "first", "last"),
+    [
+        (step(100, "kill", "all"), [("start", "az-a"), ("start", "az-b")], step(600, "start", "az-c")),
+        (step(100, "pause", "all"), [("resume", "az-a"), ("resume", "az-b")], step(600, "resume", "az-c")),
+        (step(100, "isolate", "az-a"), [("heal", "az-b")], step(600, "heal", "az-c")),
+        (step(100, "cut", **{"from": "az-a", "to": "az-b"}), [], step(600, "heal", "az-b")),
+        (step(100, "lossy", "all", drop_percent=5), [("heal", "az-a")], step(600, "heal", "az-b")),
+        (
+            step(100, "disk_slow", "all", delay_ms=5),
+            [("disk_heal", "az-a"), ("disk_heal", "az-b")],
+            step(600, "disk_heal", "az-c"),
+        ),
+        (step(100, "restart", "az-b", down_ms=800), [], step(600, "start", "all")),
+        (step(100, "kill", "az-b"), [], step(500, "restart", "all", down_ms=100)),
+        (step(100, "pause", "az-b"), [], step(600, "restart", "az-b", down_ms=100)),
+        (step(100, "engine_hang", "az-b"), [], step(600, "engine_kill", "az-b")),
+        (step(100, "clock_drift", "az-b", percent=5), [], step(600, "clock_drift", "all", percent=0)),
+    ],
+    ids=lambda value: value["action"] if isinstance(value, dict) else "",
+)
+def test_fault_is_over_when_its_last_part_is_repaired(fault, first, last):
+    run = simulate(fault, *(step(300, *each) for each in first), last, ms=1000, rate=10).observations
+    assert run.at_ms(run.steps[0].until_us) == 600
+    assert not run.fault_lasts()
+
+
 def test_optional_step_may_do_nothing_unless_no_step_has_an_effect():
     idle = step(500, "resume", "az-a", optional=True)
     assert simulate(KILL_B, idle).result.held
