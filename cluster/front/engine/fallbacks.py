@@ -1,7 +1,7 @@
 """Counts the client commands that Python handles instead of the native path, by reason.
 
-The counts appear in INFO and in the metric `azimuth_native_fallbacks_total`. docs/reference/metrics.md explains
-the reasons to operators.
+The counts appear in INFO and in the metric `azimuth_native_fallbacks_total`. docs/reference/metrics.md
+explains the reasons to operators.
 """
 
 from collections import Counter
