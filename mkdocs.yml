@@ -83,6 +83,8 @@ nav:
       - reference/consistency.md
       - reference/metrics.md
       - reference/security.md
+      - reference/regions.md
+      - reference/migration.md
       - reference/protocol.md
       - reference/performance.md
   - Internals:
