@@ -52,6 +52,15 @@ class ServiceError(ConfigError):
         self.is_transient = is_transient
 
 
+class NewerFormat(ConfigError):
+    """Intact data that a newer release has written. They are never treated as damaged: nothing is repaired,
+    moved or deleted. `finding` says what this release does not know."""
+
+    def __init__(self, finding: str) -> None:
+        super().__init__(f"{finding}: a newer release of Azimuth wrote this, so upgrade to that release")
+        self.finding = finding
+
+
 class EngineError(AzimuthError):
     """The engine is missing, too old, or behaves unlike a Redis engine."""
 

@@ -10,7 +10,7 @@ Snapshots do not keep records. A feature whose state must outlast log compaction
 
 from collections.abc import Callable
 
-from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import Envelope, decode_envelope
@@ -40,11 +40,8 @@ class LogRecords:
         return index
 
     def on_committed(self, entry: Entry) -> None:
-        """Apply a committed RECORD entry. Raises WalFailed, which stops the node, if its tag is unknown."""
+        """Apply a committed RECORD entry. Raises NewerFormat, which stops the node, for an unknown tag."""
         tag, body = decode_envelope(entry.payload)
         if tag not in self._handlers:
-            raise WalFailed(
-                f"log entry {entry.index} needs the feature {tag!r}, which this version lacks: "
-                "upgrade this node"
-            )
+            raise NewerFormat(f"log entry {entry.index} needs the feature {tag!r}")
         self._handlers[tag](body)

@@ -181,7 +181,7 @@ class Bootstrap:
             return
         self._logged = is_lost, missing
         if is_lost:
-            self._node.events.error("all_logs_lost", see="`azimuth shard accept-loss --help`")
+            self._node.events.error("all_logs_lost", see="docs/operate/lost-shard.md")
         elif missing:
             self._node.events.info("bootstrap_waiting", voters=missing)
 

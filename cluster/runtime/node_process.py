@@ -34,6 +34,7 @@ from azimuth.cluster.errors import (
     ConfigError,
     EngineError,
     Err,
+    NewerFormat,
     WalCorrupt,
     WalFailed,
 )
@@ -93,6 +94,7 @@ from azimuth.cluster.runtime.system.process_setup import (
     BOOTTIME,
     EXIT_BUG,
     EXIT_DISK,
+    EXIT_USAGE,
     JsonLog,
     leave_no_core,
     now_us,
@@ -718,6 +720,9 @@ class NodeProcess:
             return
         if isinstance(error, WalFailed):
             self._on_disk_failed(error)
+        if isinstance(error, NewerFormat):
+            self.log.error("newer_format", reason=str(error))
+            self._die(EXIT_USAGE)
         if isinstance(error, WalCorrupt):  # the next start handles the corrupt WAL
             self.log.error("log_lost", reason=str(error))
             self._die(EXIT_BUG)

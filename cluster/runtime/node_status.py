@@ -76,6 +76,7 @@ class NodeStatus:
     bootstrap_lacks_seed: bool
     bootstrap_unanswered: int  # voters that it has not reached
     founder_id: int | None
+    has_set_aside_log: bool | None  # whether it has a `wal.bad`; None from releases up to 0.4.0
 
     # Engine
     applied_offset: int
@@ -153,6 +154,7 @@ class NodeStatus:
             bootstrap_lacks_seed=bool(counters.get("bootstrap_lacks_seed")),
             bootstrap_unanswered=counters.get("bootstrap_unanswered", 0),
             founder_id=counters.get("founder_id"),
+            has_set_aside_log=None if (has_log := counters.get("has_set_aside_log")) is None else has_log > 0,
             applied_offset=reply.applied_offset,
             engine_version=reply.engine_version,
             engine_pid=reply.engine_pid,

@@ -27,6 +27,8 @@ from typing import Any, Final, NamedTuple
 import google_crc32c
 import msgpack
 
+from azimuth.cluster.errors import NewerFormat
+
 FORMAT_VERSION: Final = 1
 NO_VERSION: Final = -1  # of a setting that was never changed
 HISTORY_MAX: Final = 32  # values that a node remembers for each setting in its files
@@ -163,6 +165,16 @@ class LocalSettings:
     def encode(self, cluster_id: str) -> bytes:
         body: bytes = msgpack.packb([cluster_id, self.record.encode(), sorted(self.history.items())])
         return _checksum(body) + body
+
+
+def check_local_format(data: bytes) -> None:
+    """Raise NewerFormat if a node's settings file has a valid checksum, but cannot be decoded."""
+    if len(data) > _CRC_BYTES and data[:_CRC_BYTES] == _checksum(data[_CRC_BYTES:]):
+        try:
+            _, record, _ = msgpack.unpackb(data[_CRC_BYTES:])
+            decode_record(record)
+        except _MALFORMED as error:
+            raise NewerFormat(f"the settings have an unknown format ({error})") from None
 
 
 def decode_local(data: bytes, cluster_id: str) -> LocalSettings:

@@ -17,6 +17,7 @@ from typing import Final
 
 import google_crc32c
 
+from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.wal.encryption import ENCRYPTION_OVERHEAD_BYTES, WRAPPED_BYTES, Altered, Cipher, FileKeys
 from azimuth.cluster.wal.format import Directory, File
 
@@ -49,6 +50,17 @@ def has_other_key(head: bytes, keys: FileKeys) -> bool:
     except Altered:
         return bool(mark == MARK and google_crc32c.value(head[:-8]) == crc)
     return False
+
+
+def check_file_format(head: bytes) -> None:
+    """Raise NewerFormat if `head`, the first HEAD_BYTES of a file, is an intact encryption header of a format
+    that this release does not know."""
+    if len(head) != HEAD_BYTES:
+        return
+    mark, version, block_bytes, _, crc = _HEAD.unpack(head)
+    is_intact = mark == MARK and google_crc32c.value(head[:-8]) == crc
+    if is_intact and (version, block_bytes) != (_FORMAT, BLOCK_BYTES):
+        raise NewerFormat(f"the file is encrypted in format {version}/{block_bytes}")
 
 
 class EncryptedFile:

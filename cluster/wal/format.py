@@ -23,6 +23,8 @@ embedded in a value, is invalid. `batch` is the offset at which the record's bat
 | ENTRY + EntryKind | the entry's | the entry's; replaces any entry at that index and all later ones (3.5) |
 | SYNC_MARKER | 0 | none; proves that everything before it was durable |
 
+A record with a valid crc and an unknown kind or payload is from a newer release, and raises `NewerFormat`.
+
 **Encryption** (format 2). The payload of every record except the segment's header is encrypted
 (encryption.py), with the record's other fields as associated data. The header holds the segment's wrapped
 key. Everything else is as in format 1. The crc covers the bytes on disk, so torn and corrupt records are
@@ -35,7 +37,7 @@ from typing import NamedTuple, Protocol
 
 import google_crc32c
 
-from azimuth.cluster.errors import ConfigError, WalCorrupt
+from azimuth.cluster.errors import ConfigError, NewerFormat, WalCorrupt
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import (
@@ -67,6 +69,7 @@ SEGMENT_PAYLOAD = struct.Struct("<IIQ")  # version, number, size; in format 2 th
 _CONTEXT = struct.Struct("<IIQQ")
 BASE_PAYLOAD = struct.Struct("<IQ")  # number and end of the segment before
 DROPS_ALL = b"\x01"  # payload of a SNAPSHOT that was installed
+_HAS_VOTE = b"\x01"  # precedes the node id in the payload of a HARD_STATE
 _PADDING = [bytes(n) for n in range(8)]
 HEADER_SEED = google_crc32c.value(b"azimuth wal segment")
 ENTRY_KINDS = {KIND_ENTRY + kind: kind for kind in EntryKind}
@@ -230,7 +233,7 @@ class RecordCodec(NamedTuple):
 
 
 def encode_vote(vote: NodeId | None) -> bytes:
-    return b"" if vote is None else b"\x01" + vote.encode()
+    return b"" if vote is None else _HAS_VOTE + vote.encode()
 
 
 def decode_vote(payload: bytes) -> NodeId | None:
@@ -257,16 +260,35 @@ class SegmentHeader(NamedTuple):
 
 def decode_header(name: str, data: bytes) -> SegmentHeader:
     """Decode the header at the start of `data`, read from the segment file `name`. Raises WalCorrupt if it is
-    damaged, and ConfigError for an unknown format."""
+    damaged, and NewerFormat if it is intact and has an unknown format."""
     header = decode_record(HEADER_SEED, data, 0, 0)
-    if header is None or header.kind != KIND_SEGMENT or len(header.payload) < SEGMENT_PAYLOAD.size:
+    if header is None:
         raise WalCorrupt(f"{name} at 0: the segment's header is damaged")
+    if header.kind != KIND_SEGMENT or len(header.payload) < SEGMENT_PAYLOAD.size:
+        raise NewerFormat(f"{name} has an unknown kind of header")
     version, number, size = SEGMENT_PAYLOAD.unpack_from(header.payload)
     if version not in (UNENCRYPTED_VERSION, ENCRYPTED_VERSION):
-        raise ConfigError(f"{name} has log format {version}, this program writes {ENCRYPTED_VERSION}")
+        raise NewerFormat(f"{name} has log format {version}, this program writes {ENCRYPTED_VERSION}")
     begin = SEGMENT_PAYLOAD.size + (WRAPPED_BYTES if version == ENCRYPTED_VERSION else 0)
     key, identity = header.payload[SEGMENT_PAYLOAD.size : begin], header.payload[begin:]
     return SegmentHeader(version, number, size, key, identity.decode(errors="replace"))
+
+
+def check_known(number: int, record: Record) -> None:
+    """Raise NewerFormat if the decrypted `record` of segment `number` has a kind, or a payload for its kind,
+    that this release does not know. Its checksum is valid, so damage cannot explain that."""
+    kind, payload = record.kind, record.payload
+    if kind in ENTRY_KINDS:
+        return
+    is_known = {
+        KIND_BASE: len(payload) == BASE_PAYLOAD.size,
+        KIND_HARD_STATE: payload[:1] in (b"", _HAS_VOTE),
+        KIND_SYNC_MARKER: not payload,
+        KIND_SNAPSHOT: payload in (b"", DROPS_ALL),
+    }.get(kind)
+    if not is_known:
+        unknown = "is unknown" if is_known is None else "has an unknown payload"
+        raise NewerFormat(f"{segment_name(number)} at {record.position}: record kind {kind} {unknown}")
 
 
 def codec_of(identity: str, header: SegmentHeader, keys: FileKeys | None) -> RecordCodec:
@@ -311,13 +333,18 @@ def used_bytes(data: bytes) -> int:
     return 0
 
 
-def segment_numbers(directory: Directory) -> list[int]:
-    """Return the numbers of the existing segments, ascending. Raises WalCorrupt if there is a gap."""
-    numbers = sorted(
+def existing_segments(directory: Directory) -> list[int]:
+    """Return the numbers of the existing segments, ascending. They may have gaps."""
+    return sorted(
         int(name[:8])
         for name in directory.list()
         if len(name) == 12 and name.endswith(".wal") and name[:8].isdigit()
     )
+
+
+def segment_numbers(directory: Directory) -> list[int]:
+    """Return the numbers of the existing segments, ascending. Raises WalCorrupt if there is a gap."""
+    numbers = existing_segments(directory)
     for expected, number in enumerate(numbers, start=numbers[0] if numbers else 1):
         if number != expected:
             raise WalCorrupt(f"{segment_name(expected)} is missing from the log")

@@ -19,7 +19,8 @@ marker; only a batch that starts right after the marker is accepted.
 idle keeps that window short. A single log cannot detect a device that loses whole synced batches at its end.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
@@ -31,6 +32,7 @@ from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import (
     BASE_PAYLOAD,
     DROPS_ALL,
+    ENCRYPTED_VERSION,
     ENTRY_KINDS,
     KIND_BASE,
     KIND_ENTRY,
@@ -42,16 +44,20 @@ from azimuth.cluster.wal.format import (
     Directory,
     Record,
     RecordCodec,
+    check_known,
     codec_of,
     corrupt,
     decode_header,
     decode_record,
     decode_vote,
+    existing_segments,
     header_bytes,
     segment_name,
     used_bytes,
 )
 from azimuth.cluster.wal.index import LogPositions
+
+EntryCheck = Callable[[Entry], None]  # raises NewerFormat if a newer release has written the payload
 
 
 @dataclass(slots=True)
@@ -74,14 +80,22 @@ class Recovered:
     cut_bytes: int
     previous_end: int  # where the previous segment ended
     has_state: bool  # `segment` has the hard state and snapshot mark, so earlier ones can be deleted
+    has_voted: bool  # a hard state in the remaining segments holds a vote
 
 
 class Recovery:
     """A read-only pass over all segments that validates them and rebuilds the log's state."""
 
     def __init__(
-        self, directory: Directory, identity: str, recent: RecentEntries | None, keys: FileKeys | None = None
+        self,
+        directory: Directory,
+        identity: str,
+        recent: RecentEntries | None,
+        keys: FileKeys | None = None,
+        check_entry: EntryCheck | None = None,
     ) -> None:
+        self._check_entry = check_entry
+        self._has_voted = False
         self._directory = directory
         self._identity = identity
         self._keys = keys
@@ -95,7 +109,8 @@ class Recovery:
 
     def run(self, numbers: Sequence[int]) -> Recovered:
         """Replay the segments `numbers`, which must be consecutive, and return the log's state. Raises
-        WalCorrupt if the log is damaged, and ConfigError if its identity, format or encryption is wrong."""
+        WalCorrupt if the log is damaged, NewerFormat if a newer release has written it, and ConfigError if
+        its identity or encryption is wrong."""
         self._first, last = numbers[0], numbers[-1]
         data, size, codec = self._load(last)
         spare: int | None = None
@@ -189,6 +204,7 @@ class Recovery:
             previous_end=previous_end,
             has_state=KIND_HARD_STATE in kinds_seen
             and (self._snapshot is None or KIND_SNAPSHOT in kinds_seen),
+            has_voted=self._has_voted,
         )
 
     def _check_torn_write(
@@ -206,6 +222,7 @@ class Recovery:
             at = data.find(MARK, at + 1)
 
     def _apply(self, number: int, record: Record, *, is_first: bool) -> None:
+        _check_format(number, record, self._check_entry)
         if is_first != (record.kind == KIND_BASE):
             raise corrupt(number, record.position, "a segment's first record must be a BASE record")
         kind = ENTRY_KINDS.get(record.kind)
@@ -215,12 +232,11 @@ class Recovery:
             if record.term < self._hard_state.term:
                 raise corrupt(number, record.position, "the term decreases")
             self._hard_state = HardState(Term(record.term), decode_vote(record.payload))
+            self._has_voted |= self._hard_state.vote is not None
         elif record.kind == KIND_BASE:
             self._check_base(number, record)
         elif record.kind == KIND_SNAPSHOT:
             self._apply_snapshot(number, record)
-        elif record.kind != KIND_SYNC_MARKER:
-            raise corrupt(number, record.position, f"record kind {record.kind} is unknown to this version")
 
     def _apply_entry(self, number: int, record: Record) -> None:
         positions, index, last = self._positions, record.entry_index, self._positions.last_index
@@ -252,8 +268,6 @@ class Recovery:
 
     def _apply_snapshot(self, number: int, record: Record) -> None:
         mark = SnapshotMark(Index(record.entry_index), Term(record.term))
-        if record.payload not in (b"", DROPS_ALL):
-            raise corrupt(number, record.position, "a kind of snapshot unknown to this version")
         if self._snapshot is not None and mark.index < self._snapshot.index:
             raise corrupt(number, record.position, "the snapshot index decreases")
         if record.payload == DROPS_ALL:
@@ -274,3 +288,36 @@ class Recovery:
         here = (number - 1, self._previous_end, last, self._positions.term(last))
         if (before, previous_end, record.entry_index, record.term) != here:
             raise corrupt(number, record.position, "the segment before it does not end where this one says")
+
+
+def check_record_formats(
+    directory: Directory, identity: str, keys: FileKeys | None, check_entry: EntryCheck | None = None
+) -> None:
+    """Raise NewerFormat if any intact record in `directory` is from a newer release.
+
+    `Recovery` stops at the first record that breaks a rule of this release, which a newer release may have
+    changed. This function skips damage and ignores those rules, so call it before a log is declared corrupt.
+    """
+    for number in existing_segments(directory):
+        with closing(directory.open(segment_name(number))) as file:
+            data = file.read(0, file.size())
+        try:
+            header = decode_header(segment_name(number), data)
+            if header.version == ENCRYPTED_VERSION and keys is None:
+                continue
+            codec = codec_of(identity, header, keys if header.version == ENCRYPTED_VERSION else None)
+        except WalCorrupt:
+            continue
+        position = data.find(MARK)
+        while position >= 0:
+            record = decode_record(codec.seed, data, position, position)
+            if record is not None:
+                with suppress(WalCorrupt):
+                    _check_format(number, codec.opened(record), check_entry)
+            position = data.find(MARK, position + 1 if record is None else record.end)
+
+
+def _check_format(number: int, record: Record, check_entry: EntryCheck | None) -> None:
+    check_known(number, record)
+    if check_entry is not None and (kind := ENTRY_KINDS.get(record.kind)) is not None:
+        check_entry(Entry(Index(record.entry_index), Term(record.term), kind, record.payload))

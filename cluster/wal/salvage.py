@@ -8,6 +8,7 @@ also have replaced earlier entries, so the caller must check that the entries it
 from array import array
 from bisect import bisect_left
 from collections.abc import Callable
+from contextlib import suppress
 
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.raft.messages import Entry
@@ -22,6 +23,7 @@ from azimuth.cluster.wal.format import (
     MARK,
     Record,
     RecordCodec,
+    check_known,
     codec_of,
     corrupt,
     decode_header,
@@ -48,8 +50,8 @@ class SalvagedLog:
         self._indexes, self._segments, self._positions = array("Q"), array("I"), array("I")
 
     def scan(self, number: int) -> None:
-        """Add the entries of the next segment. Raises ConfigError if its format is unknown, or if it is
-        encrypted and there are no keys."""
+        """Add the entries of the next segment. Raises NewerFormat if a newer release has written it, and
+        ConfigError if it is encrypted and there are no keys."""
         name, data = segment_name(number), self._segment(number)
         try:
             header = decode_header(name, data)
@@ -68,6 +70,9 @@ class SalvagedLog:
                     self.damage.append(f"{name} at {position}: a record is incomplete or damaged")
                 position, is_intact = data.find(MARK, position + 1), False
                 continue
+            if record.kind not in ENTRY_KINDS:
+                with suppress(WalCorrupt):
+                    check_known(number, codec.opened(record))
             batch = position if record.batch == position else batch
             # A record of a batch whose start is missing may be left over from a torn write that was
             # overwritten later. It must not replace newer entries.

@@ -15,6 +15,7 @@ from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 from azimuth.cluster.wal.index import LogPositions
 from azimuth.cluster.wal.reader import WalReader
+from azimuth.cluster.wal.recovery import EntryCheck
 from azimuth.cluster.wal.writer import WalWriter, Written
 
 
@@ -29,9 +30,10 @@ class DurableLog:
         segment_bytes: int,
         cache_bytes: int,
         keys: FileKeys | None = None,
+        check_entry: EntryCheck | None = None,
     ) -> None:
         self._recent = RecentEntries(cache_bytes)
-        self.writer = WalWriter.open(directory, identity, segment_bytes, self._recent, keys)
+        self.writer = WalWriter.open(directory, identity, segment_bytes, self._recent, keys, check_entry)
         found = self.writer.recovered
         self.hard_state = found.hard_state
         self._snapshot = found.snapshot

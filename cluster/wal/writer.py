@@ -53,7 +53,7 @@ from azimuth.cluster.wal.format import (
     up_to_page,
 )
 from azimuth.cluster.wal.index import LogPositions
-from azimuth.cluster.wal.recovery import Recovered, Recovery
+from azimuth.cluster.wal.recovery import EntryCheck, Recovered, Recovery
 
 _ZERO_STEP_BYTES = 256 << 10  # about half a millisecond of disk time
 _ZERO_AHEAD_BYTES = 1 << 20
@@ -149,22 +149,26 @@ class WalWriter:
         segment_bytes: int,
         recent: RecentEntries | None = None,
         keys: FileKeys | None = None,
+        check_entry: EntryCheck | None = None,
     ) -> "WalWriter":
         """Open or create the log, run recovery, and make the recovered state durable.
 
         The newest entries are left in `recent`. `keys` is required for an encrypted log. Raises WalCorrupt,
-        or ConfigError if the log has another identity or does not match the encryption setting.
+        NewerFormat, or ConfigError if the log has another identity or does not match the encryption setting.
+        No file has been changed then.
         """
         assert SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX
         assert header_bytes(identity, keys) <= SEGMENT_BYTES_MIN
+        numbers = segment_numbers(directory)
+        recovery = Recovery(directory, identity, recent, keys, check_entry)
+        found = recovery.run(numbers) if numbers else None
         for name in sorted(directory.list()):
             if name.endswith(".tmp"):  # an unfinished segment, which was never used
                 directory.unlink(name)
-        numbers = segment_numbers(directory)
-        if not numbers:
+        if found is None:
             create_segment(directory, identity, 1, segment_bytes, keys)
             numbers = [1]
-        found = Recovery(directory, identity, recent, keys).run(numbers)
+            found = recovery.run(numbers)
         writer = cls(directory, identity, segment_bytes, found, keys)
         writer._settle(found)
         for number in numbers:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node import legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.raft.messages import Membership
@@ -158,7 +158,7 @@ def test_downgraded_node_stops_at_a_record_that_it_cannot_apply() -> None:
     world, leader, follower = started()
     world.crash(follower.id)
     index = leader.node.records.maybe_propose(RECORD)
-    with pytest.raises(WalFailed, match=f"entry {index} needs the feature 'confirmations'.*upgrade"):
+    with pytest.raises(NewerFormat, match=f"entry {index} needs the feature 'confirmations'.*upgrade"):
         world.restart(follower, ALL_FEATURES - {TAG})
     assert follower.node.replica.stream.index < index
 

@@ -27,6 +27,7 @@ from azimuth.cluster.types import NodeId
 
 Answers = Mapping[NodeId, NodeStatus]
 FORM_TIMEOUT_S = 60.0
+_SALVAGE = "save its data with `azimuth snapshot salvage NAME`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,11 +112,14 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
         return None
     silent = ", ".join(node for node in voters if node not in answers)
     way_out = f"restore a snapshot, or start it empty with `azimuth shard accept-loss {shard.id}`"
+    if any(answers[node].has_set_aside_log is None for node in voters if node in answers):
+        way_out = f"if a node has a wal.bad, upgrade the nodes or {_SALVAGE}; else {way_out}"
     if silent:
         text = f"shard {shard.id} waits for {silent}: its other nodes have no log, and need every voter"
         return FormationProblem(text, is_loss=False)
     if BootstrapPhase.LOST in phases and phases <= NOT_STARTED:
-        return FormationProblem(f"shard {shard.id} lost all its disks: {way_out}", is_loss=True)
+        text = _describe_set_aside_logs(shard, answers) or f"shard {shard.id} lost all its disks: {way_out}"
+        return FormationProblem(text, is_loss=True)
     if all(answers[node].bootstrap_lacks_seed for node in voters):
         return FormationProblem(f"no node of shard {shard.id} has the restored data: {way_out}", is_loss=True)
     if cut_off := ", ".join(node for node in voters if answers[node].bootstrap_unanswered):
@@ -127,12 +131,22 @@ def why_not_formed(shard: ShardSpec, answers: Answers) -> FormationProblem | Non
     return FormationProblem(f"shard {shard.id} is forming", is_loss=False)
 
 
+def _describe_set_aside_logs(shard: ShardSpec, answers: Answers) -> str:
+    """Return the advice for a `shard` without a usable log whose nodes have set logs aside, or "" if none
+    has."""
+    holders = ", ".join(node for node in _voters(shard) if answers[node].has_set_aside_log)
+    return holders and (
+        f"shard {shard.id} has no usable log, but a damaged or outdated one is in wal.bad of {holders}: "
+        f"{_SALVAGE}, and restore that into a new cluster (docs/operate/lost-shard.md)"
+    )
+
+
 def accept_loss(directory: ClusterDirectory, shard_id: str, on_progress: Progress) -> bool:
     """Let a shard that lost all its disks serve again without data.
 
     Returns True once the empty shard has a primary. If the shard had already restarted empty by itself, only
     clears the warning in `azimuth status` and returns False. Raises ConfigError if a voter does not answer or
-    still has a log, and LaunchError if no primary is elected.
+    still has a log, even one that was set aside, and LaunchError if no primary is elected.
     """
     shard = next((one for one in directory.topology.shards if one.id == shard_id), None)
     if shard is None:
@@ -167,6 +181,8 @@ def _check_all_lost(shard: ShardSpec, answers: Answers) -> None:
         raise ConfigError(f"{', '.join(silent)} must answer first: a node that is down may have the data")
     trouble = why_not_formed(shard, answers)
     if trouble is not None and trouble.is_loss:
+        if advice := _describe_set_aside_logs(shard, answers):
+            raise ConfigError(f"{advice}; to give those data up, move each wal.bad away first")
         return
     if kept := [node for node in voters if _phase(answers[node]) not in NOT_STARTED]:
         raise ConfigError(

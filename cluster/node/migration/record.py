@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.errors import NewerFormat
 
 FORMAT_VERSION: Final = 1
 PREFIX: Final = b"\xc1following"  # no MessagePack value begins with this byte, so no other record does
@@ -123,13 +123,10 @@ class Record:
 
 
 def decode(payload: bytes) -> Record:
-    """Decode a record. Raises WalFailed, which stops the node, if a newer release has written it."""
+    """Decode a record. Raises NewerFormat, which stops the node, if a newer release has written it."""
     version, *fields = msgpack.unpackb(payload.removeprefix(PREFIX), use_list=False)
     if version != FORMAT_VERSION:
-        raise WalFailed(
-            f"the record of `azimuth replication` has format {version}, and this version reads format "
-            f"{FORMAT_VERSION}: upgrade this node"
-        )
+        raise NewerFormat(f"the record of `azimuth replication` has format {version}")
     state, (migration_id, url, sources, connection, started_ms), token, positions, reason = fields
     definition = Definition(migration_id, url, tuple(Source(*one) for one in sources), connection, started_ms)
     return Record(State(state), definition, token, tuple(Position(*one) for one in positions), reason)

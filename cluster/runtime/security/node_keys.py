@@ -14,7 +14,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.errors import ConfigError, NewerFormat
 from azimuth.cluster.runtime.security.master_keys import (
     KeyServiceError,
     KeyUnavailable,
@@ -109,14 +109,13 @@ def read_wrapped(data: Path) -> tuple[str, str] | None:
     path = data / NAME
     try:
         record = json.loads(path.read_bytes())
-        version, wrapped, wrapped_by = record["format"], str(record["key"]), str(record["provider"])
+        if (version := record["format"]) != FORMAT_VERSION:
+            raise NewerFormat(f"{path} has format {version!r}; this version reads {FORMAT_VERSION}")
+        return str(record["key"]), str(record["provider"])
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError):
         raise ConfigError(f"{path} is damaged, and holds the key of the data beside it: restore it") from None
-    if version != FORMAT_VERSION:
-        raise ConfigError(f"{path} has format {version!r}; this version reads {FORMAT_VERSION}")
-    return wrapped, wrapped_by
 
 
 def open_keys(data: Path, provider: str, *, needed: bool) -> NodeKeys | None:

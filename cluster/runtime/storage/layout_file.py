@@ -11,11 +11,14 @@ gossip repeats what any other node has stored.
 import json
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.errors import NewerFormat
+from azimuth.cluster.node.stored_formats import check_members
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.shard.routing.gossip import MembersRecord
@@ -23,6 +26,18 @@ from azimuth.cluster.shard.routing.members import FIRST_VERSION, GONE_VERSION, d
 from azimuth.cluster.types import Log, ShardId
 
 LAYOUT_NAME: Final = "layout.json"
+FORMAT_VERSION: Final = 1  # implied by a file without the key `format`
+
+
+def check_layout_format(data: Path) -> None:
+    """Raise NewerFormat if a newer release has written the file in the data directory `data`. The node would
+    otherwise ignore the file as damaged, and overwrite it."""
+    with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+        raw = json.loads((data / LAYOUT_NAME).read_bytes())
+        if raw.get("format", FORMAT_VERSION) > FORMAT_VERSION:
+            raise NewerFormat(f"{LAYOUT_NAME} has format {raw['format']}")
+        for shard in raw["shards"].values():
+            check_members(LAYOUT_NAME, bytes.fromhex(shard["members"]))
 
 
 class LayoutFile:

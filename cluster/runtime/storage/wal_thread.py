@@ -32,7 +32,7 @@ from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.types import Index, Log, Term
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
-from azimuth.cluster.wal.recovery import Recovered
+from azimuth.cluster.wal.recovery import EntryCheck, Recovered
 from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import DiskTotals, Place, Written
 
@@ -85,12 +85,13 @@ class Wal:
         log: Log,
         cache_bytes: int,
         keys: FileKeys | None = None,
+        check_entry: EntryCheck | None = None,
     ) -> None:
         """Recover the log in `directory`, which may be a simulated directory. For a path on disk, use
         `Wal.open`."""
         self._directory = directory
         self._log = log
-        self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys)
+        self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys, check_entry)
         self._writer = self._durable.writer
         self.reader = self._durable.reader
         self._queue: SimpleQueue[Item] = SimpleQueue()
@@ -102,6 +103,8 @@ class Wal:
         self._dequeued = self._idle_after = 0
         self._seen_idle = Index(0)  # the last index when a sync marker was last requested
         self.reclaim: Callable[[], None] | None = None  # ends the handoff; set while the C extension writes
+        # Runs before an append is queued, and may raise WalFailed.
+        self.before_append: Callable[[HardState | None, Sequence[Entry]], None] | None = None
         self.counters = {
             "appends": 0,
             "batches": 0,  # groups made durable, one sync each
@@ -122,6 +125,7 @@ class Wal:
         log: Log,
         cache_bytes: int = CACHE_BYTES_MAX,
         keys: FileKeys | None = None,
+        check_entry: EntryCheck | None = None,
     ) -> "Wal":
         """Recover the log in `directory`, or create it. `identity` (such as `cluster/node`) is stored in the
         log. With `keys`, the log is encrypted.
@@ -132,7 +136,7 @@ class Wal:
         """
         real = RealDirectory(directory)
         try:
-            return cls(real, identity, segment_bytes, log, cache_bytes, keys)
+            return cls(real, identity, segment_bytes, log, cache_bytes, keys, check_entry)
         except OSError as error:
             real.close()
             raise WalFailed(f"the log in {directory} cannot be opened: {error}") from error
@@ -219,6 +223,8 @@ class Wal:
         """
         self._end_handoff()
         if not (self._closed or self._failed):
+            if self.before_append is not None:
+                self.before_append(hard_state, entries)
             self._enqueue(_Append(hard_state, entries, on_durable))
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.errors import NewerFormat, SnapshotInvalid
 from azimuth.cluster.shard.modules import checked_versions
 from azimuth.cluster.types import Index, Offset, Term
 
@@ -32,6 +32,10 @@ NO_DIGEST = "f" * 40  # for a file that no engine has loaded yet: from a fork, o
 DATA_SUFFIX, MANIFEST_SUFFIX = ".rdb", ".json"
 _HEX40, _HEX64 = re.compile(r"[0-9a-f]{40}"), re.compile(r"[0-9a-f]{64}")
 _HEX = re.compile(r"([0-9a-f]{2})*")
+
+
+class NewerManifest(NewerFormat, SnapshotInvalid):
+    """An intact manifest of a newer release. This release can neither use the snapshot nor remove it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +109,8 @@ def snapshot_name(index: int) -> str:
 
 
 def decode(data: bytes) -> Snapshot:
-    """Parse and validate a manifest. Raises SnapshotInvalid with a one-line reason if it is invalid."""
+    """Parse and validate a manifest. Raises SnapshotInvalid with a one-line reason if it is invalid, or its
+    subclass NewerManifest."""
     try:
         record = json.loads(data)
     except (ValueError, RecursionError):
@@ -114,10 +119,16 @@ def decode(data: bytes) -> Snapshot:
         raise SnapshotInvalid("the manifest is not a JSON object")
     if record.get("format") != FORMAT_VERSION:
         version = record.get("format")
-        raise SnapshotInvalid(f"the manifest has format {version!r}; this version reads {FORMAT_VERSION}")
+        # A newer format may have another checksum. Only the checksum of this format can prove damage.
+        is_damaged = record.get(CHECKSUM) == checksum({**record, "format": FORMAT_VERSION}, CHECKSUM)
+        is_newer = type(version) is int and version > FORMAT_VERSION and not is_damaged
+        refusal = NewerManifest if is_newer else SnapshotInvalid
+        raise refusal(f"the manifest has format {version!r}; this version reads {FORMAT_VERSION}")
     if record.get(CHECKSUM) != checksum(record, CHECKSUM):
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
     del record["format"], record[CHECKSUM]
+    if unknown := sorted(set(record) - {*_KINDS, "modules"}):
+        raise NewerManifest(f"the manifest has the unknown key {unknown[0]!r}")
     try:
         modules = tuple(sorted(checked_versions(record.pop("modules", {})).items()))
     except ValueError as error:
@@ -128,9 +139,6 @@ def decode(data: bytes) -> Snapshot:
     for name, kind in _KINDS.items():
         if type(record.get(name)) is not kind:
             raise SnapshotInvalid(f"the manifest's {name!r} is missing or no {kind.__name__}")
-    unknown = sorted(set(record) - set(_KINDS))
-    if unknown:
-        raise SnapshotInvalid(f"the manifest has the unknown key {unknown[0]!r}")
     if any(record[name] < 0 for name, kind in _KINDS.items() if kind is int):
         raise SnapshotInvalid("the manifest holds a negative number")
     if not all(isinstance(slot, str) for slot in record["slots"]):

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.errors import WalFailed
+from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node.migration import connection, record
 from azimuth.cluster.node.migration.record import State
 from azimuth.cluster.shard.routing.slots import key_slot
@@ -140,7 +140,7 @@ def test_password_is_only_in_the_record_of_an_active_migration():
 
 
 def test_record_of_a_newer_format_is_refused():
-    with pytest.raises(WalFailed, match="has format 2"):
+    with pytest.raises(NewerFormat, match="has format 2"):
         record.decode(record.PREFIX + b"\x91\x02")
 
 

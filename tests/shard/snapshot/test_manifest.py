@@ -53,7 +53,7 @@ def test_manifest_with_invalid_fields_is_rejected(change: dict[str, object], com
     record[CHECKSUM] = checksum(record, CHECKSUM)  # a valid checksum over the invalid fields
     with pytest.raises(SnapshotInvalid) as refused:
         decode(json.dumps(record).encode())
-    assert str(refused.value) == complaint
+    assert getattr(refused.value, "finding", str(refused.value)) == complaint
 
 
 @pytest.mark.parametrize("bit", range(8))

@@ -19,17 +19,16 @@ import google_crc32c
 from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.salvage.history import History
-from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid, WalCorrupt
+from azimuth.cluster.errors import AzimuthError, ConfigError, NewerFormat, SnapshotInvalid, WalCorrupt
 from azimuth.cluster.runtime.security.master_keys import provider_of
 from azimuth.cluster.runtime.security.node_keys import NAME as KEYS_NAME
 from azimuth.cluster.runtime.security.node_keys import read_wrapped
 from azimuth.cluster.runtime.storage.data_directory import (
-    BAD_NAME,
     SNAPSHOTS_NAME,
     UNENCRYPTED_WAL_NAME,
-    WAL_NAME,
     has_encrypted_log,
 )
+from azimuth.cluster.runtime.storage.set_aside_log import BAD_NAME, WAL_NAME
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, MANIFEST_SUFFIX, Snapshot, decode
 from azimuth.cluster.wal.encrypted_files import MARK
@@ -172,7 +171,7 @@ class _NodeDirectory:
                 self._check_data(manifest)
                 return manifest
             except (SnapshotInvalid, OSError) as error:
-                if isinstance(error, PermissionError):
+                if isinstance(error, (PermissionError, NewerFormat)):
                     raise
                 reason = error.strerror if isinstance(error, OSError) else error
                 self._damage.append(f"{SNAPSHOTS_NAME}/{path.stem} is not used: {reason}")
