@@ -106,7 +106,7 @@ class AppSettings:
         cluster = replace(scenario.cluster, shards=1)
         (shard,) = cluster.topology().shards
         for step in scenario.steps:
-            targets = filter(None, (step.target, step.options.link_from, step.options.link_to))
+            targets = (it for it in step.targets if not it.selector)
             shards = {it.name.partition("-")[0] for it in targets if shard.id in TARGETS[it.kind].form}
             if shards - {shard.id} or step.action == "empty":
                 raise ConfigError(

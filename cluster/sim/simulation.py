@@ -456,7 +456,7 @@ class Simulation(SimCluster):
         seed = self.config.seed
         scenario = Scenario(
             f"seed {seed}", f"What seed {seed} draws", "", self.config.duration_us // 1000,
-            expect=Expect(acked_min=0, check_loss=False),
+            expect=Expect(acked_min=0, check_loss=False, check_faults=False),
         )  # fmt: skip
         run = observe(self, scenario, self._work_began, self._work_ended or self.world.now)
         run.steps = random_faults(self, run)

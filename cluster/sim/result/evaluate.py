@@ -12,7 +12,7 @@ from azimuth.cluster.sim.checkers import NOT_JUDGED
 from azimuth.cluster.sim.checkers.common.findings import bounded
 from azimuth.cluster.sim.checkers.coverage import Coverage, coverage_of, keeps_every_write
 from azimuth.cluster.sim.result import figures
-from azimuth.cluster.sim.result.observations import Observations
+from azimuth.cluster.sim.result.observations import AppFigures, Observations
 from azimuth.cluster.sim.result.verdict import Check, RunResult, StepStatus, Verdict, loss_text, worst
 from azimuth.cluster.sim.scenario.schema import Subject
 from azimuth.cluster.sim.scenario.steps import is_minority
@@ -50,7 +50,7 @@ def evaluate(run: Observations) -> RunResult:
     result = _measure(run, coverage)
     allowed = _allowed_kinds(run, result)
     findings = [each for each in run.violations if each.kind not in allowed]
-    limits = list(_limits(run, result)) if run.subject == "azimuth" else []
+    limits = [*_limits(run, result), *_app_limits(run)] if run.subject == "azimuth" else []
     limits += [*_step_checks(run), *run.extra_checks]
     checks = [*_guarantees(run, result, coverage, findings), *limits]
     comparison = list(_comparison_checks(run, result)) if run.subject != "azimuth" else []
@@ -202,6 +202,8 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
         yield replace(check, found="not while the fault lasted") if found_ms == float("inf") else check
     if (most := expect.failovers_max) is not None:
         yield _count_check("failovers_max", f"at most {most} failovers", result.failovers, most)
+    if (least := expect.failovers_min) is not None:
+        yield _evidence_check("failovers_min", f"at least {least} failovers", result.failovers, least)
     if (least := expect.ops_per_second_min) is not None:
         name, what = "ops_per_second_min", f"at least {least} operations a second while a fault is active"
         if (rate := result.ops_per_second_during_faults) is None:
@@ -220,6 +222,31 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
             yield _count_check(name, what, run.minority_acked, most)
         else:
             yield Check(name, what, Verdict.NOT_VERIFIED, "no step isolated a minority for more than a lease")
+
+
+def _app_limits(run: Observations) -> list[Check]:
+    """Return a check for each limit that the file sets on the user's program."""
+    expect, app = run.scenario.expect, run.app_figures or AppFigures(0, 0, 0)
+    checks = []
+    if (most := expect.app_pause_ms_max) is not None:
+        what = "the program's longest pause"
+        checks.append(
+            _time_check("app_pause_ms_max", what, app.longest_pause_ms, most, run.timeouts_scaled_by)
+        )
+    if (most := expect.app_errors_max) is not None:
+        checks.append(
+            _count_check("app_errors_max", f"the program gets at most {most} errors", app.errors, most)
+        )
+    if (least := expect.app_failovers_min) is not None:
+        what = f"the program sees at least {least} failovers"
+        checks.append(_evidence_check("app_failovers_min", what, app.failovers, least))
+    if (most := expect.app_failovers_max) is not None:
+        what = f"the program sees at most {most} failovers"
+        checks.append(_count_check("app_failovers_max", what, app.failovers, most))
+    if run.app_figures is None:
+        found = "no program ran; give one to `azimuth scenario run --app`"
+        return [replace(check, verdict=Verdict.NOT_VERIFIED, found=found) for check in checks]
+    return checks
 
 
 def _minority_outlasted_lease(run: Observations) -> bool:
@@ -247,6 +274,11 @@ def _count_check(name: str, what: str, count: int, most: int) -> Check:
     return Check(name, what, _held_if(count <= most), f"{count:,}")
 
 
+def _evidence_check(name: str, what: str, count: int, least: int) -> Check:
+    """Return a check that the run has tested enough. Too little is no violation, but proves nothing."""
+    return Check(name, what, Verdict.HELD if count >= least else Verdict.NOT_VERIFIED, f"{count:,}")
+
+
 def _held_if(is_met: bool) -> Verdict:
     return Verdict.HELD if is_met else Verdict.BROKEN
 
@@ -255,7 +287,10 @@ def _held_if(is_met: bool) -> Verdict:
 
 
 def _step_checks(run: Observations) -> Iterator[Check]:
-    """Yield the check that the steps did what the file describes, if it has steps."""
+    """Yield the check that the steps did what the file describes, and that something failed."""
+    if not run.scenario.steps and run.scenario.expect.check_faults:
+        found = "the file has no steps; add one, or set check_faults = false in [expect]"
+        yield Check("steps", "at least one fault is injected", Verdict.NOT_VERIFIED, found)
     if not run.step_outcomes:
         return
     missed = [

@@ -51,6 +51,15 @@ class Event:
     what: str
 
 
+@dataclass(frozen=True, slots=True)
+class AppFigures:
+    """The experience of a user's program that ran during the scenario."""
+
+    longest_pause_ms: int
+    errors: int  # error replies, commands without a reply, and idle connections that it lost
+    failovers: int  # of the shards that it used
+
+
 @dataclass(slots=True, kw_only=True)
 class Observations:
     """The steps, node events, client operations and violations of one run. Times are in microseconds."""
@@ -82,6 +91,7 @@ class Observations:
     timeouts_scaled_by: float = 1.0  # on a slow machine
     is_real_time: bool = False  # a busy machine may have caused elections
     why_unverifiable: str = ""  # why the history proves nothing, as after a FLUSHALL by a user's program
+    app_figures: AppFigures | None = None
     extra_checks: list[Check] = field(default_factory=list)  # such as the exit code of a user's program
 
     def spec(self, node: NodeId) -> NodeSpec:

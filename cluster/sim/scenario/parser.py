@@ -25,10 +25,12 @@ from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, ROUND_TRIP_MS_MAX, RaftConfig
 from azimuth.cluster.sim.scenario.schema import (
     ACTIONS,
+    APP,
     CLIENTS_MAX,
     CONDITIONS,
     DURATION_MS_MAX,
     ENDS,
+    KEY_PREFIX,
     KEYS_MAX,
     NO_OVERRIDE,
     OPS_PER_SECOND_MAX,
@@ -59,7 +61,7 @@ from azimuth.cluster.sim.scenario.schema import (
     times_of,
 )
 from azimuth.cluster.strict_toml import Table, read_toml
-from azimuth.cluster.types import Az, ShardId
+from azimuth.cluster.types import Az
 
 
 def parse_scenario(text: str, file: str, size: SizeOverride = NO_OVERRIDE) -> Scenario:
@@ -361,22 +363,35 @@ class _StepReader:
             return Target("region", name) if name in topology.regions.names else None
         for kind, spec in TARGETS.items():
             if kind == head and (":" in spec.form) == bool(colon) and kind not in ("az", "node"):
-                if colon:
-                    self._must_exist(table, key, "shard", name, [shard.id for shard in topology.shards])
-                self._check_kind(table, key, kind, name)
-                return Target(kind, name)
+                target = self._shard_target(table, key, kind, name) if colon else Target(kind)
+                self._check_kind(table, key, target)
+                return target
         return None
+
+    def _shard_target(self, table: Table, key: str, kind: TargetKind, name: str) -> Target:
+        """Parse the part of a target that follows the colon: a shard's id, a key, or the user's program."""
+        if name != APP and not name.startswith(KEY_PREFIX):
+            if name and not name.isdecimal():
+                table.fail(f"{shown(name)} is no shard; give its id, {KEY_PREFIX}KEY or {APP}", key)
+            self._must_exist(table, key, "shard", name, [shard.id for shard in self._topology.shards])
+            return Target(kind, name)
+        if name == KEY_PREFIX or not name.isprintable():
+            table.fail(f"{KEY_PREFIX} must be followed by a key without control characters", key)
+        if "empty" in self._actions:
+            table.fail("an `empty` step above moves keys to other shards, so give the shard's id", key)
+        return Target(kind, selector=name)
 
     def _must_exist(self, table: Table, key: str, what: str, name: str, names: Sequence[str]) -> None:
         if name not in names:
             table.fail(f"there is no {what} {shown(name)}; there are {names[0]} to {names[-1]}", key)
 
-    def _check_kind(self, table: Table, key: str, kind: TargetKind, name: str) -> None:
-        """Check that a target of the given kind can exist in this cluster at this step."""
+    def _check_kind(self, table: Table, key: str, target: Target) -> None:
+        """Check that a target of this kind can exist in this cluster at this step."""
+        kind, shard = target.kind, target.shard_in(self._topology)
         if kind == "minority" and len(self._topology.azs) < 3:
             table.fail(f"a cluster with {len(self._topology.azs)} AZs has no minority", key)
-        if kind == "replica" and sum(_has_engine(n) for n in self._topology.shard(ShardId(name)).nodes) < 2:
-            table.fail(f"shard {name} has no replica; give the cluster more replicas", key)
+        if kind == "replica" and sum(_has_engine(n) for n in self._topology.shard(shard).nodes) < 2:
+            table.fail(f"shard {shard} has no replica; give the cluster more replicas", key)
         if kind == "same" and self._finder is None:
             kinds = ", ".join(spec.form for spec in TARGETS.values() if spec.found)
             table.fail(f"no earlier step chooses its target at run time ({kinds})", key)
@@ -388,8 +403,7 @@ class _StepReader:
         not guaranteed if the earlier step waits for a condition (`when`) and this step runs at a fixed time
         (`at_ms`).
         """
-        targets = (step.target, step.options.link_from, step.options.link_to)
-        if all(target is None or target.kind != "same" for target in targets):
+        if all(target.kind != "same" for target in step.targets):
             return
         assert self._finder is not None, "_check_kind has seen to it"
         if step.trigger.at_ms is not None and self._finder.trigger.at_ms is None:
@@ -485,12 +499,26 @@ def _read_expect(table: Table, subjects: Sequence[Subject], steps: Sequence[Step
         failovers_max=limit("failovers_max"),
         ops_per_second_min=limit("ops_per_second_min"),
         throughput_recovery_ms_max=limit("throughput_recovery_ms_max", DURATION_MS_MAX),
+        failovers_min=limit("failovers_min"),
+        check_faults=table.take("check_faults", bool, default.check_faults),
+        app_pause_ms_max=limit("app_pause_ms_max", DURATION_MS_MAX),
+        app_errors_max=limit("app_errors_max"),
+        app_failovers_min=limit("app_failovers_min"),
+        app_failovers_max=limit("app_failovers_max"),
         subjects=tuple(
             _read_subject_expect(table.table(subject), subject) for subject in others if subject in table
         ),
     )
     if not expect.check_loss and "lost" in table:
         table.fail("cannot be checked with check_loss = false; remove one of them", "lost")
+    if not expect.check_faults and steps:
+        table.fail("is for a file without steps; give a step optional = true instead", "check_faults")
+    for name, least, at_most in (
+        ("failovers", expect.failovers_min, expect.failovers_max),
+        ("app_failovers", expect.app_failovers_min, expect.app_failovers_max),
+    ):
+        if least is not None and at_most is not None and least > at_most:
+            table.fail(f"{least} is more than {name}_max, {at_most}", f"{name}_min")
     if expect.minority_acked_max is not None and not any(step.action == "isolate" for step in steps):
         table.fail("no step isolates anything, so there is no minority", "minority_acked_max")
     return expect

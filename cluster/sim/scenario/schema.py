@@ -31,8 +31,9 @@ from typing import Final, Literal, get_args
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
 from azimuth.cluster.az.topology import REPLICAS_MAX, Topology, plan_topology
 from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX, RaftConfig
+from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.workloads.base import Setup
-from azimuth.cluster.types import Az
+from azimuth.cluster.types import Az, ShardId
 
 ReadMode = Literal["lease", "quorum"]
 WorkloadKind = Literal[
@@ -123,6 +124,9 @@ REPEAT_MAX: Final = 1_000
 SMALL_CLIENTS_MAX: Final = 8  # these two bound the search time of the `small` checker
 SMALL_OPS_PER_KEY_MAX: Final = 100
 _BASE_PORT: Final = 7001
+# A target can select its shard with these instead of an id.
+APP: Final = "app"  # the shard that the user's program uses most
+KEY_PREFIX: Final = "key="  # the shard that owns the key that follows
 
 
 # -- the contents of a file --
@@ -199,17 +203,29 @@ class Trigger:
 class Target:
     """The nodes on which a scenario step acts, such as a zone or a shard's primary.
 
-    `name` identifies the zone, region, node or shard. It is empty for kinds that need none, such as `all`.
+    `name` identifies the zone, region, node or shard. It is empty for kinds that need none, such as `all`,
+    and if `selector` identifies the shard.
     """
 
     kind: TargetKind
     name: str = ""
+    selector: str = ""  # APP, or KEY_PREFIX and a key
+
+    def shard_in(self, topology: Topology, app_shard: ShardId | None = None) -> ShardId:
+        """Return the shard that the target names or selects. APP selects `app_shard`, or the first shard if
+        that is None."""
+        if self.selector == APP:
+            return app_shard or topology.shards[0].id
+        if self.selector:
+            return topology.shard_of_slot(key_slot(self.selector.removeprefix(KEY_PREFIX).encode())).id
+        return ShardId(self.name)
 
     def __str__(self) -> str:
         """Return the target as it is written in a file."""
         if self.kind in ("az", "node"):
             return self.name
-        return f"{self.kind}:{self.name}" if self.name else self.kind
+        name = self.name or self.selector
+        return f"{self.kind}:{name}" if name else self.kind
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,6 +235,7 @@ class Options:
     lose_unsynced: bool = False  # kill; always True for power_cut
     direction: Direction = "both"  # isolate: "in" means that the target receives nothing
     clients: bool = False  # isolate: also cut off from clients
+    silent: bool = False  # kill, power_cut, isolate: the user's program gets neither replies nor resets
     link_from: Target | None = None  # cut: the senders (key `from`); required
     link_to: Target | None = None  # cut: the receivers (key `to`); required
     delay_ms: int = 0  # slow: extra one-way delay; disk_slow: extra time of a sync; engine_slow: one stall
@@ -245,6 +262,11 @@ class Step:
     repeat: int = 1  # total repetitions; 1 for each_az, which runs once per AZ
     every_ms: int = 0  # interval between repetitions or AZs; otherwise 0
     optional: bool = False  # the run may hold even if this step does nothing
+
+    @property
+    def targets(self) -> list[Target]:
+        """The step's target, or the two ends of a `cut`."""
+        return [it for it in (self.target, self.options.link_from, self.options.link_to) if it is not None]
 
     @property
     def lasts_ms(self) -> int:
@@ -285,6 +307,13 @@ class Expect:
     failovers_max: int | None = None  # changes of primary, over all shards
     ops_per_second_min: int | None = None  # while a fault is active
     throughput_recovery_ms_max: int | None = None  # from the first fault until it is back at 80 %
+    failovers_min: int | None = None  # with fewer, the run is not verified
+    check_faults: bool = True  # False: a run without steps can hold
+    # Limits on the user's program. A run without one cannot verify them.
+    app_pause_ms_max: int | None = None
+    app_errors_max: int | None = None
+    app_failovers_min: int | None = None
+    app_failovers_max: int | None = None
 
     def of(self, subject: Subject) -> SubjectExpect | None:
         """Return the scenario's expectations for the comparison system `subject`, or None if it has none."""
@@ -411,6 +440,8 @@ def _ms(text: str, default: int | None = None, most: int = 60_000) -> OptionSpec
     return OptionSpec(int, text, default, least=1, most=most)
 
 
+_SILENT: Final = OptionSpec(bool, "the user's program gets neither replies nor resets from them", False)
+
 # On real processes (cluster/live), actions use signals, the admin service, a TCP proxy for links, and a shim
 # in the node's process for file and clock calls.
 ACTIONS: Final[Mapping[Action, ActionSpec]] = {
@@ -420,6 +451,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         undo="start",
         options={
             "lose_unsynced": OptionSpec(bool, "bytes not yet fsynced are lost, too", False),
+            "silent": _SILENT,
         },
         impact="dead",
         repaired_by="start",
@@ -429,6 +461,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
         "`kill` with `lose_unsynced`",
         NODES,
         undo="start",
+        options={"silent": _SILENT},
         impact="dead",
         repaired_by="start",
         disturbs_primary=True,
@@ -462,6 +495,7 @@ ACTIONS: Final[Mapping[Action, ActionSpec]] = {
                 words=get_args(Direction),
             ),
             "clients": OptionSpec(bool, "clients do not reach it either", False, needs_netns=True),
+            "silent": _SILENT,
         },
         impact="isolated",
         repaired_by="heal",

@@ -105,7 +105,12 @@ class StepRunner:
     """A scheduler that starts each step when its trigger fires, undoes it after its `for_ms`, and records
     what it did."""
 
-    def __init__(self, scene: Scene, steps: Sequence[Step], cluster: ClusterPart) -> None:
+    def __init__(
+        self, scene: Scene, steps: Sequence[Step], cluster: ClusterPart,
+        app_shard: Callable[[], ShardId | None] = lambda: None,
+    ) -> None:  # fmt: skip
+        """`app_shard` returns the shard that the user's program has used most, or None."""
+        self._app_shard = app_shard
         self._scene = scene
         self._steps = steps
         self._cluster = cluster
@@ -236,7 +241,7 @@ class StepRunner:
     def _act(self, step: Step, repetition: int) -> tuple[StepDone, Applied]:
         if step.action == "transfer":
             assert step.target is not None
-            return self._transfer(step, ShardId(step.target.name))
+            return self._transfer(step, self._shard(step.target))
         if step.action == "cut":
             assert step.options.link_from is not None and step.options.link_to is not None
             # The ends of a cut do not change the target of `same`.
@@ -372,8 +377,8 @@ class StepRunner:
             case "primary_region":
                 return self._in_azs(regions.named(regions.of(topology.node(self._primary(target)).az)).azs)
             case "replica":
-                primary = scene.primary_of(ShardId(target.name))
-                others = [node for node in self._serving(ShardId(target.name)) if node != primary]
+                primary = scene.primary_of(shard := self._shard(target))
+                others = [node for node in self._serving(shard) if node != primary]
                 return [chance.choice(others)] if others else []
             case "minority":
                 return self._in_azs([*chain(*chance.sample(domains, (len(domains) - 1) // 2))])
@@ -386,13 +391,16 @@ class StepRunner:
             case "each_az":
                 return self._in_azs([azs[repetition % len(azs)]])
             case "shard":
-                return [node.id for node in topology.shard(ShardId(target.name)).nodes]
+                return [node.id for node in topology.shard(self._shard(target)).nodes]
             case _:
                 return self._found
 
+    def _shard(self, target: Target) -> ShardId:
+        return target.shard_in(self._scene.topology, self._app_shard())
+
     def _primary(self, target: Target) -> NodeId:
         """Return the primary of the shard that `target` names, or else its leader, or else its first node."""
-        scene, shard = self._scene, ShardId(target.name)
+        scene, shard = self._scene, self._shard(target)
         return scene.primary_of(shard) or scene.leader_of(shard) or self._serving(shard)[0]
 
     def _all(self) -> list[NodeId]:

@@ -21,6 +21,7 @@ def scenario(*steps, ms=1500, kinds=("list",), rate=40, cluster=None, **expect):
     text += _table("[cluster]", {"shards": 1, **(cluster or {})})
     for kind in kinds:
         text += _table("[[workloads]]", {"kind": kind, "clients": 3, "ops_per_second": rate, "keys": 2})
+    expect = expect if steps else {"check_faults": False, **expect}
     text += "".join(_table("[[steps]]", each) for each in steps)
     return parse_scenario(text + _table("[expect]", expect), "test.toml")
 

@@ -367,7 +367,10 @@ KILL = 'action = "kill"\ntarget = "az-a"'
             'at_ms = 1\naction = "cut"\nfrom = "az-a"\nto = "az-b"\ntarget = "az-c"',
             "6: target: cut takes from, to, not this",
         ),
-        (f"at_ms = 1\n{KILL}\ndelay_ms = 3", "5: delay_ms: kill takes target, lose_unsynced, not this"),
+        (
+            f"at_ms = 1\n{KILL}\ndelay_ms = 3",
+            "5: delay_ms: kill takes target, lose_unsynced, silent, not this",
+        ),
         (f"at_ms = 1\n{KILL}\ncolour = 3", "5: colour: is unknown here; there are at_ms, when,"),
         (f'at_ms = 1\n{KILL}\n"a\\nb" = 3', "5: a b: is unknown here"),
         (f"at_ms = 1\n{KILL}\nlose_unsynced = 1", "5: lose_unsynced: must be true or false, not 1"),
