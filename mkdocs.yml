@@ -66,6 +66,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/scenario-files.md
+      - reference/program-tests.md
       - reference/module-limits.md
       - reference/errors.md
       - reference/clients.md

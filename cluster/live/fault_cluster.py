@@ -21,7 +21,15 @@ from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster, why_no
 from azimuth.cluster.live.scenario_run import LiveScene, StatusWatch
 from azimuth.cluster.runtime.valkey.modules import find_modules
 from azimuth.cluster.sim.scenario.effects import REPAIRS, StepDone, Undo
-from azimuth.cluster.sim.scenario.schema import ACTIONS, DURATION_MS_MAX, Scenario, Step
+from azimuth.cluster.sim.scenario.schema import (
+    ACTIONS,
+    APP,
+    DURATION_MS_MAX,
+    KEY_PREFIX,
+    Options,
+    Scenario,
+    Step,
+)
 from azimuth.cluster.sim.scenario.steps import StepRunner
 from azimuth.cluster.sim.scenario_document import parse_document
 from azimuth.cluster.sim.workloads.base import Setup
@@ -66,6 +74,10 @@ def fault_step(shards: int, action: str, target: str | None, options: Mapping[st
     (step,) = scenario_with(shards, [table]).steps
     if (reason := why_not(step, durability="journal", netns=False)) is not None:
         raise ConfigError(f"{action}: {reason}, which only `azimuth scenario run` has")
+    if step.options.silent and action == "isolate":
+        raise ConfigError("in a test, only kill and power_cut can be silent")
+    if any(target.selector == APP for target in step.targets):
+        raise ConfigError(f"only `azimuth scenario run` knows the shard of `{APP}`; give {KEY_PREFIX}KEY")
     return step
 
 
@@ -118,6 +130,10 @@ class FaultCluster(AzimuthCluster):
         step = fault_step(len(self.shards), action, target, options)
         if not self._active_faults:
             self._await_new_statuses()
+        if step.options.silent:
+            with self._fault_block(), self._silent_kill(step) as nodes:
+                yield nodes
+            return
         with self._fault_block(), ExitStack() as end:
             with self._scene_lock:
                 done, undo = StepRunner(self._scene, (), self._live.scenario.cluster).apply(step)
@@ -125,6 +141,21 @@ class FaultCluster(AzimuthCluster):
             wait_until(lambda: not (done.is_running and done.why_no_effect), f"{action} has begun")
             if done.why_no_effect:
                 raise FaultHadNoEffect(f"{action} had no effect: {done.why_no_effect}")
+            yield list(done.nodes)
+
+    @contextmanager
+    def _silent_kill(self, step: Step) -> Iterator[list[str]]:
+        """Pause the nodes of a `kill` or `power_cut` for the `with` block, and then kill and restart them."""
+        with self._scene_lock:
+            pause = replace(step, action="pause", options=Options())
+            done, _ = StepRunner(self._scene, (), self._live.scenario.cluster).apply(pause)
+        if done.why_no_effect:
+            raise FaultHadNoEffect(f"{step.action} had no effect: {done.why_no_effect}")
+
+        def restart() -> None:
+            self._live.kill(done.nodes, lose_unsynced=step.options.lose_unsynced)()
+
+        with self._dead(done.nodes, restart, silent=True):
             yield list(done.nodes)
 
     def _await_new_statuses(self) -> None:
@@ -150,13 +181,18 @@ class FaultCluster(AzimuthCluster):
                 self.repair()
 
     @contextmanager
-    def az_down(self, az: str) -> Iterator[str]:
-        with self._fault_block():
-            self.kill_az(az)
-            try:
-                yield az
-            finally:
-                self.start_az(az)
+    def az_down(self, az: str, *, silent: bool = False) -> Iterator[str]:
+        with self._fault_block(), super().az_down(az, silent=silent):
+            yield az
+
+    def _restart_az(self, az: str) -> None:
+        self.start_az(az)  # other faults may still last; the outermost block waits for the cluster
+
+    def reset(self) -> None:
+        """Also correct the nodes' clocks, and begin the random choices of targets anew."""
+        self._scene.chance.seed(1)
+        self._live.correct_wall_clocks()
+        super().reset()
 
     def kill_az(self, az: str) -> None:
         self._live.kill(self._launcher.nodes_of_az(az), lose_unsynced=False)

@@ -25,6 +25,7 @@ from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.status import collect, has_caught_up
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions
+from azimuth.cluster.control.operations.failover import fail_over
 from azimuth.cluster.control.operations.replace_node import replace_node
 from azimuth.cluster.control.slowness import given, measured, slowness, with_scaled_timeouts
 from azimuth.cluster.control.waiting import Waiter
@@ -54,6 +55,9 @@ class AzimuthCluster:
         self._admin_lock = threading.Lock()
         self._clients: list[Any] = []
         self._load_balancer: LoadBalancer | None = None
+        self._silent: list[
+            tuple[str, int]
+        ] = []  # the load balancer skips these, as health checks would cause
 
     @classmethod
     def start(
@@ -94,9 +98,12 @@ class AzimuthCluster:
     def _up(self, options: UpOptions, hosts: Mapping[str, str]) -> None:
         self._create(options, hosts)
         self._admin = self._launcher.admin()
+        self._first_azs = {shard.id: shard.nodes[0].az for shard in self._launcher.topology.shards}
         self.wait_healthy()
         if options.plain:
-            self._load_balancer = LoadBalancer(lambda: self.addresses)
+            self._load_balancer = LoadBalancer(
+                lambda: [it for it in self.addresses if it not in self._silent]
+            )
         for host, port in () if options.plain else self.addresses:
             wait_until(partial(knows_all_slots, host, port), f"{host}:{port} knows all primaries")
 
@@ -179,6 +186,11 @@ class AzimuthCluster:
         self._clients.append(client)
         return client
 
+    @property
+    def primaries(self) -> dict[str, str]:
+        """The id of the primary of each shard that has one now."""
+        return {shard["id"]: shard["primary"] for shard in self._overview() if shard["primary"]}
+
     def primary(self, shard: str = "0001") -> str:
         """Return the id of the shard's primary, waiting until it has one. Raises ConfigError for an unknown
         shard."""
@@ -221,15 +233,36 @@ class AzimuthCluster:
         self._launcher.start(self._launcher.nodes_of_az(az))
 
     @contextmanager
-    def az_down(self, az: str) -> Iterator[str]:
+    def az_down(self, az: str, *, silent: bool = False) -> Iterator[str]:
         """Kill the AZ for the duration of the `with` block, then restart it and wait until it has caught
-        up."""
-        self.kill_az(az)
+        up. With `silent`, its connections get neither replies nor resets until then."""
+        nodes = self._launcher.nodes_of_az(az)
         try:
-            yield az
+            with self._dead(nodes, lambda: self.kill_az(az), silent=silent):
+                yield az
         finally:
-            self.start_az(az)
-            self.wait_healthy()
+            self._restart_az(az)
+
+    def _restart_az(self, az: str) -> None:
+        self.start_az(az)
+        self.wait_healthy()
+
+    @contextmanager
+    def _dead(self, nodes: Sequence[NodeId], kill: Callable[[], object], *, silent: bool) -> Iterator[None]:
+        """Keep `nodes` from working during the `with` block. `kill` is called at its start, or with `silent`
+        at its end: until then the processes are only paused, so their sockets stay open."""
+        if not silent:
+            kill()
+            yield
+            return
+        before = self._silent
+        self._silent = [*before, *((node.host, node.port) for node in map(self._launcher.node, nodes))]
+        try:
+            self._launcher.pause(nodes)
+            yield
+        finally:
+            self._silent = before
+            kill()
 
     def replace_node(self, node: str) -> str:
         """Replace `node`, which may be dead, with a new node at a new address. Return the new node's id."""
@@ -244,6 +277,20 @@ class AzimuthCluster:
         """Start every stopped node, and wait until all nodes have caught up with their primaries."""
         self._launcher.start(self._launcher.node_ids())
         self.wait_healthy()
+
+    def reset(self) -> None:
+        """Repair the cluster if a node is down, and return each primary to the zone in which it began. The
+        data stays."""
+        if self._launcher.running().keys() != set(self._launcher.node_ids()):
+            self.repair()
+        primaries = self.primaries
+        for shard in self._launcher.topology.shards:
+            az = self._first_azs.get(shard.id)
+            home = next((node.id for node in shard.nodes if node.az == az and not node.journal_only), None)
+            if home is not None and primaries.get(shard.id) != home:
+                self.primary(shard.id)
+                with self._launcher.admin() as admin:
+                    fail_over(self._launcher, admin, shard.id, lambda text: None, to=home)
 
     def wait_healthy(self, timeout_s: float = HEAL_TIMEOUT_S) -> None:
         """Wait until every node runs, every shard has a primary, and the replicas have caught up.

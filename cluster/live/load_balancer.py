@@ -4,7 +4,8 @@ A client without cluster support knows one address. In production that is a load
 gives tests the same: each new connection goes to the next node that accepts it. Bytes pass unchanged, and
 nothing is retried, so a client whose node dies loses its connection as it would in production.
 
-An `Observer` can watch the bytes. With TLS, the load balancer then has to decrypt and encrypt them again.
+An `Observer` can watch the bytes, and drop them. With TLS, the load balancer then has to decrypt and encrypt
+them again.
 """
 
 import asyncio
@@ -20,6 +21,7 @@ HOST: Final = "127.0.0.1"
 CONNECT_TIMEOUT_S: Final = 5.0
 READ_BYTES: Final = 64 << 10
 BACKLOG: Final = 1024
+SILENCE_POLL_S: Final = 0.02
 
 Address = tuple[str, int]
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -28,12 +30,32 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 class Observer(Protocol):
     """A receiver of the bytes of one client connection. Its methods run in the load balancer's thread."""
 
-    def on_request_bytes(self, data: bytes) -> None: ...
-    def on_reply_bytes(self, data: bytes) -> None: ...
-    def on_refused(self) -> None:
-        """Record that no node accepted the connection."""
+    def on_request_bytes(self, data: bytes) -> bool:
+        """Record bytes from the client, and return whether to forward them."""
+
+    def on_reply_bytes(self, data: bytes) -> bool:
+        """Record bytes from the node, and return whether to forward them."""
+
+    def on_requests_ended(self) -> None:
+        """Record that the client has closed its side."""
+
+    def hides_close(self) -> bool:
+        """Return whether the client's connection must stay open although it has no node. It is polled."""
 
     def on_closed(self) -> None: ...
+
+
+class Observers(Protocol):
+    """A source of observers. Its methods run in the load balancer's thread."""
+
+    def observe(self, backend: Address) -> Observer:
+        """Return the observer of a new connection to `backend`."""
+
+    def is_silent(self, backend: Address) -> bool:
+        """Return whether a connection to `backend` must hang instead of being refused."""
+
+    def on_refused(self, backends: Sequence[Address]) -> None:
+        """Record that none of `backends` has accepted a connection."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,18 +69,21 @@ class Tls:
 class LoadBalancer:
     """A listener on a free loopback port that forwards connections to the nodes. Always call `close`.
 
-    `backends` returns the nodes' current addresses, `observe` an observer for a new connection, and `tls` the
-    contexts for it. All three are called from another thread.
+    `backends` returns the nodes' current addresses, and `tls` the contexts for a new connection. Both are
+    called from another thread. Without `rotates`, every connection goes to the first node that accepts it.
     """
 
     def __init__(
         self,
         backends: Callable[[], Sequence[Address]],
-        observe: Callable[[], Observer] | None = None,
+        observers: Observers | None = None,
         tls: Callable[[], Tls] | None = None,
+        *,
+        rotates: bool = True,
     ) -> None:
         self._backends = backends
-        self._observe = observe
+        self._observers = observers
+        self._rotates = rotates
         self._tls = tls
         self._accepted = 0
         self._listener = socket.create_server((HOST, 0), backlog=BACKLOG)
@@ -98,15 +123,14 @@ class LoadBalancer:
 
     async def _serve(self, accepted: socket.socket) -> None:
         """Forward the bytes of one client in both directions, until the node closes the connection."""
-        observer = None if self._observe is None else self._observe()
         tls = None if self._tls is None else self._tls()
-        node = client = None
+        node = client = observer = None
         try:
-            if (node := await self._connect(tls)) is not None:
+            backend, node = await self._connect(tls)
+            if backend is not None:
+                observer = None if self._observers is None else self._observers.observe(backend)
                 client = await _open_accepted(accepted, tls)
                 await _exchange(client, node, observer)
-            elif observer is not None:
-                observer.on_refused()
         except OSError:
             pass  # the TLS handshake has failed, which the client reports itself
         finally:
@@ -117,16 +141,25 @@ class LoadBalancer:
             if observer is not None:
                 observer.on_closed()
 
-    async def _connect(self, tls: Tls | None) -> Streams | None:
-        """Connect to the next node that accepts, in round-robin order. Returns None if none does."""
-        backends, turn = self._backends(), self._accepted
-        self._accepted += 1
+    async def _connect(self, tls: Tls | None) -> tuple[Address | None, Streams | None]:
+        """Connect to the next node that accepts, and return its address and the connection.
+
+        Silent nodes are skipped, as health checks would cause. If no other node accepts, returns a silent
+        one without a connection, or else neither.
+        """
+        backends, turn, observers = self._backends(), self._accepted, self._observers
+        self._accepted += self._rotates
+        silent = [backend for backend in backends if observers is not None and observers.is_silent(backend)]
         for offset in range(len(backends)):
-            host, port = backends[(turn + offset) % len(backends)]
+            if (backend := backends[(turn + offset) % len(backends)]) in silent:
+                continue
             with suppress(OSError):  # the node is down
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    return await asyncio.open_connection(host, port, ssl=tls.for_nodes if tls else None)
-        return None
+                    context = tls.for_nodes if tls else None
+                    return backend, await asyncio.open_connection(*backend, ssl=context)
+        if observers is not None:
+            observers.on_refused(backends)
+        return next(iter(silent), None), None
 
 
 async def _open_accepted(accepted: socket.socket, tls: Tls | None) -> Streams:
@@ -139,30 +172,45 @@ async def _open_accepted(accepted: socket.socket, tls: Tls | None) -> Streams:
     return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
 
-async def _exchange(client: Streams, node: Streams, observer: Observer | None) -> None:
-    """Copy requests and replies until the node's side ends, and then deliver the remaining replies."""
-    on_request, on_reply = (observer.on_request_bytes, observer.on_reply_bytes) if observer else (None, None)
-    requests = asyncio.create_task(_forward(client[0], node[1], on_request))
+async def _exchange(client: Streams, node: Streams | None, observer: Observer | None) -> None:
+    """Copy requests and replies until the node's side ends, and then deliver the remaining replies. `node` is
+    None if it is silent."""
+    requests = asyncio.create_task(_forward_requests(client[0], node, observer))
     try:
-        await _forward(node[0], client[1], on_reply)
+        if node is not None:
+            await _forward(node[0], client[1], observer and observer.on_reply_bytes)
+        while observer is not None and observer.hides_close() and not requests.done():
+            await asyncio.wait([requests], timeout=SILENCE_POLL_S)
         client[1].close()
         await client[1].wait_closed()
     finally:
         requests.cancel()
 
 
-async def _forward(
-    source: asyncio.StreamReader, sink: asyncio.StreamWriter, on_bytes: Callable[[bytes], None] | None
+async def _forward_requests(
+    client: asyncio.StreamReader, node: Streams | None, observer: Observer | None
 ) -> None:
-    """Copy bytes from `source` to `sink` until either fails or `source` ends, and then pass the end on."""
+    """Copy the client's bytes to the node until the client ends, and then pass the end on."""
+    await _forward(client, node and node[1], observer and observer.on_request_bytes)
+    if observer is not None:
+        observer.on_requests_ended()
+    if node is not None:
+        with suppress(OSError):  # already disconnected
+            if node[1].can_write_eof() and not (observer and observer.hides_close()):
+                node[1].write_eof()
+            else:
+                node[1].close()
+
+
+async def _forward(
+    source: asyncio.StreamReader, sink: asyncio.StreamWriter | None, passes: Callable[[bytes], bool] | None
+) -> None:
+    """Copy those bytes from `source` to `sink` that `passes` allows, until either fails or `source` ends."""
     with suppress(OSError):
-        while (data := await source.read(READ_BYTES)) and not sink.is_closing():
-            if on_bytes is not None:
-                on_bytes(data)
+        while data := await source.read(READ_BYTES):
+            if passes is not None and not passes(data):
+                continue
+            if sink is None or sink.is_closing():
+                return
             sink.write(data)
             await sink.drain()
-    with suppress(OSError):  # already disconnected
-        if sink.can_write_eof():
-            sink.write_eof()
-        else:
-            sink.close()

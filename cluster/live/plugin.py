@@ -11,9 +11,10 @@ until a test asks for a cluster, and without `--azimuth` the fixtures skip.
 """
 
 import argparse
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+import warnings
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, TypeVar
 
 import pytest
 
@@ -25,6 +26,38 @@ Fault = Callable[..., AbstractContextManager[list[str]]]
 
 SHARDS = 3
 SKIPPED = "needs a real cluster: run pytest --azimuth"
+
+Target = TypeVar("Target", bound=Collection[str])
+
+
+class FaultNotVerified(UserWarning):
+    """A test has met none of the faults that it injected, so its success says nothing about them."""
+
+
+class _Faults:
+    """The faults of one test, and whether the test has met them."""
+
+    def __init__(self, cluster: "AzimuthCluster") -> None:
+        self._cluster = cluster
+        self._reasons: list[str] = []  # why a fault was not met; "" if it was
+
+    @contextmanager
+    def watched(self, name: str, fault: AbstractContextManager[Target]) -> Iterator[Target]:
+        """Enter `fault`, which yields its zone or its nodes, and record whether the test meets it."""
+        from azimuth.cluster.live.fixture_exposure import FaultWatch
+
+        watch = FaultWatch(self._cluster)
+        with fault as target:
+            yield target
+            names = [target] if isinstance(target, str) else list(target)
+            reason = watch.why_not_met(names)
+            self._reasons.append(reason and f"{name} of {' '.join(names)}: {reason}")
+
+    def warn_if_unmet(self, item: pytest.Item) -> None:
+        if self._reasons and all(self._reasons):
+            path, line, _ = item.reportinfo()
+            text = f"not verified: {self._reasons[0]}"
+            warnings.warn_explicit(text, FaultNotVerified, str(path), (line or 0) + 1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -119,26 +152,60 @@ def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]
         cluster.close()
 
 
+@pytest.fixture(autouse=True)
+def _azimuth_reset(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give each test that uses the cluster the same nodes and primaries, whatever earlier tests did."""
+    if not is_enabled(request.config) or "azimuth_cluster" not in request.fixturenames:
+        yield
+        return
+    from azimuth.cluster.control.local.launcher import Launcher
+
+    cluster = request.getfixturevalue("azimuth_cluster")
+
+    def is_whole() -> bool:
+        launcher = Launcher(cluster.directory)
+        return launcher.running().keys() - launcher.paused() == set(launcher.node_ids())
+
+    was_whole = is_whole()  # otherwise a fixture of a wider scope keeps a fault in place
+    if was_whole:
+        cluster.reset()
+    yield
+    if was_whole and not is_whole():
+        cluster.repair()
+
+
 @pytest.fixture
-def az_failure(azimuth_cluster: "AzimuthCluster") -> Iterator[AzFailure]:
+def _azimuth_faults(request: pytest.FixtureRequest, azimuth_cluster: "AzimuthCluster") -> Iterator[_Faults]:
+    """The record of a test's faults. At the end of the test, it repairs the cluster and reports them."""
+    faults = _Faults(azimuth_cluster)
+    yield faults
+    azimuth_cluster.repair()
+    faults.warn_if_unmet(request.node)
+
+
+@pytest.fixture
+def az_failure(azimuth_cluster: "AzimuthCluster", _azimuth_faults: _Faults) -> AzFailure:
     """A context manager that kills an AZ: `with az_failure("az-a"):`, or `with az_failure(of="some:key"):`
     for the AZ that serves a key.
 
     On entry, every process of the AZ gets SIGKILL. On exit, the AZ is restarted and has caught up. The `with`
-    statement yields the AZ's name. All AZs are running again after the test, whatever the test did.
+    statement yields the AZ's name. All AZs are running again after the test, whatever the test did. With
+    `silent=True`, connections to the AZ hang instead of being reset.
     """
 
-    def failure(az: str | None = None, *, of: str | bytes | None = None) -> AbstractContextManager[str]:
+    def failure(
+        az: str | None = None, *, of: str | bytes | None = None, silent: bool = False
+    ) -> AbstractContextManager[str]:
         if (az is None) == (of is None):
             raise TypeError('az_failure takes an AZ, or of="some:key"')
-        return azimuth_cluster.az_down(azimuth_cluster.az_of(of) if of is not None else str(az))
+        zone = azimuth_cluster.az_of(of) if of is not None else str(az)
+        return _azimuth_faults.watched("the failure", azimuth_cluster.az_down(zone, silent=silent))
 
-    yield failure
-    azimuth_cluster.repair()
+    return failure
 
 
 @pytest.fixture
-def azimuth_fault(azimuth_cluster: "AzimuthCluster") -> Iterator[Fault]:
+def azimuth_fault(azimuth_cluster: "AzimuthCluster", _azimuth_faults: _Faults) -> Fault:
     """A context manager that injects a fault: `with azimuth_fault("slow", "az-a", delay_ms=200):`.
 
     Actions, targets and options are those of a step in a scenario file. Instead of a target, `of="some:key"`
@@ -158,7 +225,6 @@ def azimuth_fault(azimuth_cluster: "AzimuthCluster") -> Iterator[Fault]:
             if target is not None:
                 raise TypeError('azimuth_fault takes a target or of="some:key", not both')
             target = f"shard:{cluster.shard_of(of)}" if action == "transfer" else cluster.az_of(of)
-        return cluster.fault(action, target, **options)
+        return _azimuth_faults.watched(action, cluster.fault(action, target, **options))
 
-    yield fault
-    cluster.repair()
+    return fault

@@ -30,7 +30,12 @@ from pathlib import Path
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.cluster_status import commit_offsets, has_reached_offset, primary_of
+from azimuth.cluster.control.cluster_status import (
+    commit_offsets,
+    has_reached_offset,
+    primaries_by_shard,
+    primary_of,
+)
 from azimuth.cluster.control.local.launcher import LaunchError
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
@@ -83,10 +88,13 @@ class Application(Protocol):
     def start(self, cluster: LiveCluster, on_phase: Callable[[str], None]) -> object:
         """Start the program, and wait for its first commands. The workloads and steps begin afterwards."""
 
+    def busiest_shard(self) -> ShardId | None:
+        """Return the shard that the program has used most, or None if it has used none."""
+
     def finish(self, cluster: LiveCluster, record: Record, on_phase: Callable[[str], None]) -> None:
         """Wait for the program's exit on the healed cluster, and add its checks and JSON to `record`.
 
-        The workloads' keys have been read back by then.
+        The workloads' keys and the nodes' logs have been read by then.
         """
 
     def close(self) -> None:
@@ -101,11 +109,13 @@ class StatusWatch(threading.Thread):
         self._cluster = cluster
         self._over = threading.Event()
         self.answers: dict[NodeId, NodeStatus] = {}
+        self.last_primaries: dict[ShardId, NodeStatus] = {}  # also from earlier polls
 
     def run(self) -> None:
         with self._cluster.launcher.admin() as admin:
             while not self._over.is_set():
                 self.answers = self._cluster.statuses(admin)
+                self.last_primaries |= primaries_by_shard(self.answers.values())
                 self._over.wait(POLL_S)
 
     def end(self) -> None:
@@ -180,8 +190,14 @@ class LiveScene:
         return [a.node for a in sorted(found, key=lambda a: -a.term)]
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
-        primary = primary_of(it for it in self._watch.answers.values() if it.shard == shard)
-        return None if primary is None else primary.node
+        """Return the shard's primary, or None. On a busy machine a primary can miss a poll, so the last one
+        counts while it runs and has not answered otherwise."""
+        answers, last = self._watch.answers, self._watch.last_primaries.get(shard)
+        if (primary := primary_of(it for it in answers.values() if it.shard == shard)) is not None:
+            return primary.node
+        if last is not None and last.node not in answers and self.node_states().get(last.node) == "running":
+            return last.node
+        return None
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
         answers = self._watch.answers
@@ -365,7 +381,8 @@ class LiveRun:
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
         scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"))
         scene.on_step.add(self._add_step_event)
-        steps = StepRunner(scene, scenario.steps, scenario.cluster)
+        app_shard = (lambda: None) if self._application is None else self._application.busiest_shard
+        steps = StepRunner(scene, scenario.steps, scenario.cluster, app_shard)
         record.steps = steps.done
         record.offset_us = int(time.time() * 1e6) - now_us()
         record.began_us = now_us()
@@ -388,19 +405,21 @@ class LiveRun:
         self._count(workers)
         self._heal(cluster, scene, record)
         self._set_phase("reading everything back")
-        if unread := workers.read_back():
-            text = f"{unread} keys could not be read back in {FINAL_TIMEOUT_S * slowness():.0f} s"
-            record.violations.append(Violation(LIVENESS, "", text))
+        unread = workers.read_back()
         record.history, record.shard_of = read_log(workers.logs)
         nodes = {f"{node.host}:{node.port}": node.id for node in record.nodes()}
         record.answered_by = {op: nodes[by] for op, by in answered_by(workers.logs).items() if by in nodes}
         record.minority_acked = record.count_minority_acks()
+        record.read_node_logs({node: cluster.launcher.log_path(node) for node in cluster.known})
         if self._application is not None:
             self._application.finish(cluster, record, self._set_phase)
+        if unread and not record.why_unverifiable:  # the program may have given a key another type
+            text = f"{unread} keys could not be read back in {FINAL_TIMEOUT_S * slowness():.0f} s"
+            record.violations.append(Violation(LIVENESS, "", text))
         self._set_phase("judging")
         self._compare_digests(cluster, record)
-        record.read_node_logs({node: cluster.launcher.log_path(node) for node in cluster.known})
-        record.violations += check_history(record.history, record.clock_skew_us)
+        if not record.why_unverifiable:
+            record.violations += check_history(record.history, record.clock_skew_us)
         record.versions = versions(watch.answers)
 
     def _tick(self, scene: LiveScene, cluster: LiveCluster, workers: Workers, end_us: int) -> None:

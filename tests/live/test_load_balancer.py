@@ -3,10 +3,10 @@
 import socket
 import threading
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.live.app.traffic import TrafficMeter
 from azimuth.cluster.live.load_balancer import HOST, LoadBalancer
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -49,13 +49,14 @@ def test_a_dead_node_is_skipped_and_a_long_reply_follows_the_end_of_the_requests
 
 
 def test_without_a_node_the_connection_is_closed_and_counted(dead_node):
-    meter = TrafficMeter(lambda: 0)
+    refusals = []
+    observers = SimpleNamespace(is_silent=lambda backend: False, on_refused=refusals.append)
     with (
-        closing(LoadBalancer(lambda: [dead_node], meter.observe)) as balancer,
+        closing(LoadBalancer(lambda: [dead_node], observers)) as balancer,
         socket.create_connection(balancer.address, DEADLINE_S) as client,
     ):
         assert read_all(client) == b""
-        wait_until(lambda: meter.count("refused") == 1, "the refusal is counted")
+        wait_until(lambda: refusals == [[dead_node]], "the refusal is counted")
 
 
 def test_close_ends_open_connections(node):

@@ -139,6 +139,21 @@ class TestWithACluster:
         result.assert_outcomes(passed=2, failed=2)
         assert_nothing_left(pytester.path)
 
+    def test_each_test_starts_alike_and_is_told_if_it_met_no_fault(self, pytester: pytest.Pytester) -> None:
+        pytester.makeconftest(CONFTEST)
+        pytester.makepyfile(IN_ANY_ORDER)
+        result = run(pytester, "--azimuth", "--azimuth-shards", "2")
+        result.assert_outcomes(passed=7)
+        warnings = [line.partition("FaultNotVerified: ")[2] for line in result.outlines]
+        assert [text.partition(";")[0] for text in warnings if text] == [
+            "not verified: the failure of az-c: it hit no primary",
+            "not verified: the failure of az-a: it hit the primary of shard 0001, but meanwhile the test "
+            "used only shard 0002",
+            "not verified: the failure of az-a: it hit the primary of shard 0001, but meanwhile the test "
+            "read and wrote nothing",
+        ]
+        assert_nothing_left(pytester.path)
+
     def test_every_worker_of_xdist_has_a_cluster_of_its_own(self, pytester: pytest.Pytester) -> None:
         pytester.makeconftest(CONFTEST)
         pytester.makepyfile(
@@ -283,6 +298,57 @@ def test_is_there_again_too(azimuth_cluster):
     assert alive(azimuth_cluster) == azimuth_cluster.azs
 """
 
+IN_ANY_ORDER = """
+import pytest
+import redis
+
+from azimuth.cluster.live.fixture_cluster import REDIS_ERRORS
+
+@pytest.fixture(autouse=True)
+def starts_alike(azimuth_cluster):
+    assert azimuth_cluster.primaries == {"0001": "0001-001", "0002": "0002-001"}
+
+def until_served(command, *arguments):
+    while True:
+        try:
+            return command(*arguments)
+        except REDIS_ERRORS:
+            pass
+
+def test_writes(azimuth_cluster, az_failure):
+    db = azimuth_cluster.client()
+    with az_failure(of="b"):
+        until_served(db.set, "b", 1)
+
+def test_reads_while_the_zone_is_silent(azimuth_cluster, az_failure):
+    db, address = azimuth_cluster.client(), azimuth_cluster.addresses[0]
+    with az_failure("az-a", silent=True):
+        with pytest.raises(redis.TimeoutError):
+            redis.Redis(*address, socket_timeout=0.3, retry=None).ping()
+        until_served(db.get, "b")
+    assert redis.Redis(*address).ping()
+
+def test_leaves_a_zone_down(azimuth_cluster):
+    azimuth_cluster.kill_az("az-b")
+
+def test_zone_without_a_primary(azimuth_cluster, az_failure):
+    with az_failure("az-c"):
+        pass
+
+def test_other_shard(azimuth_cluster, az_failure):
+    db = azimuth_cluster.client()
+    with az_failure("az-a"):
+        db.set("a", 1)
+        azimuth_cluster.primary("0001")
+
+def test_idle(azimuth_cluster, az_failure):
+    with az_failure("az-a"):
+        azimuth_cluster.primary("0001")
+
+def test_last(azimuth_cluster):
+    pass
+"""
+
 ENDLESS = """
 import time
 from pathlib import Path
@@ -309,7 +375,7 @@ def test_code_in_the_documentation_matches_the_example() -> None:
 def test_documentation_mentions_every_option_and_fixture_method() -> None:
     from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 
-    document = (ROOT / "docs" / "use" / "testing-your-app.md").read_text()
+    document = (ROOT / "docs" / "reference" / "program-tests.md").read_text()
     offered = [name for name in vars(AzimuthCluster) if not name.startswith("_")]
     for name in offered:
         if name not in ("start", "close", "az_down"):  # the fixtures call these

@@ -73,6 +73,14 @@ def test_fault(azimuth_cluster, azimuth_fault, action, case):
         write(azimuth_cluster, action)
     assert azimuth_cluster.client().get("key") == action
 
+def test_a_silent_power_cut_makes_connections_hang(azimuth_cluster, azimuth_fault):
+    address, = azimuth_cluster.addresses_in(azimuth_cluster.az_of("key"))
+    with azimuth_fault("power_cut", "primary:key=key", silent=True):
+        with pytest.raises(redis.TimeoutError):
+            redis.Redis(*address, socket_timeout=0.3, retry=None).get("key")
+        write(azimuth_cluster, "silent")
+    assert redis.Redis(*address).get("key") == b"silent"
+
 def test_a_slow_link_delays_writes_also_with_a_zone_down(azimuth_cluster, azimuth_fault, az_failure):
     with az_failure("az-a"), azimuth_fault("slow", "az-b", delay_ms=50):
         began = time.monotonic()
@@ -95,7 +103,7 @@ def test_a_partition_and_a_power_cut_lose_nothing(pytester):
 
 @pytest.mark.e2e
 def test_every_fault_can_be_injected_and_ends_with_its_block(pytester):
-    run(pytester, EACH, "--azimuth-plain").assert_outcomes(passed=len(EVERY_FAULT) + 1)
+    run(pytester, EACH, "--azimuth-plain").assert_outcomes(passed=len(EVERY_FAULT) + 2)
 
 
 def test_the_tests_above_cover_every_fault():
@@ -112,6 +120,8 @@ def test_the_tests_above_cover_every_fault():
         ("slow", "az-a", {}, "delay_ms"),
         ("kill", "az-a", {"for_ms": 100}, "lasts for its `with` block"),
         ("isolate", "az-a", {"clients": True}, "--netns"),
+        ("isolate", "az-a", {"silent": True}, "only kill and power_cut can be silent"),
+        ("kill", "primary:app", {}, "give key=KEY"),
     ],
 )
 def test_an_invalid_fault_names_its_cause(action, target, options, message):

@@ -3,30 +3,37 @@
 The program reaches every node through a proxy that counts its commands. The nodes announce the proxies'
 ports, so redirects lead there too. The scenario's own clients bypass the proxies. `AZIMUTH_URL` is one more
 proxy, which picks a node that is alive, so that address survives the loss of a zone. With a router, that is
-the only proxy, and it leads to the router.
+the only proxy, and it leads to the router. The proxies also drop the bytes of a silent fault.
 """
 
 import ssl
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
+import redis
+
 from azimuth.cluster.az.topology import NodeSpec
-from azimuth.cluster.control.local.launcher import Progress
+from azimuth.cluster.control.local.launcher import LaunchError, Progress
+from azimuth.cluster.control.operations.failover import fail_over
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.live.app.commands import CommandKind, classify
 from azimuth.cluster.live.app.program import APP_DIRECTORY, MARKER, Program, ProgramExit
 from azimuth.cluster.live.app.result import (
     Period,
     ProgramRun,
     exit_check,
     exposure_check,
-    period_of,
+    interference,
     timeline,
 )
-from azimuth.cluster.live.app.traffic import TrafficMeter
+from azimuth.cluster.live.app.traffic import ConnectionObserver, Place, TrafficMeter
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.harness.cluster import LiveCluster
 from azimuth.cluster.live.harness.result import STEP_MS, Record
@@ -34,10 +41,35 @@ from azimuth.cluster.live.load_balancer import Address, LoadBalancer, Tls
 from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.sim.result.verdict import Check, Verdict
+from azimuth.cluster.sim.scenario.schema import APP, Target
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
+from azimuth.cluster.types import ShardId
 
 TIMEOUT_S: Final = 60.0
 POLL_S: Final = 0.02
+CLOSE_TIMEOUT_S: Final = 2.0  # for the proxies to notice that a program has ended
+
+
+@dataclass(frozen=True, slots=True)
+class NodeObservers:
+    """The observers of the connections to a cluster's nodes. Any other address is the router's."""
+
+    cluster: LiveCluster
+    meter: TrafficMeter
+
+    def _place(self, backend: Address) -> Place:
+        topology = self.cluster.topology
+        node = next((node for node in topology.nodes if (node.host, node.port) == backend), None)
+        return Place(topology.shards[0].id, None) if node is None else Place(node.shard, node.id)
+
+    def observe(self, backend: Address) -> ConnectionObserver:
+        return self.meter.observe(self._place(backend), self.cluster.silence)
+
+    def is_silent(self, backend: Address) -> bool:
+        return self.cluster.silence.covers(self._place(backend).node)
+
+    def on_refused(self, backends: Sequence[Address]) -> None:
+        self.meter.add_refusal([self._place(backend).node for backend in backends])
 
 
 class UserApplication:
@@ -53,13 +85,15 @@ class UserApplication:
         self._command = command
         self._check = check
         self._timeout_s = timeout_s or TIMEOUT_S * slowness()
-        self._meter = TrafficMeter(now_us)
+        self._meter = TrafficMeter(now_us, lambda args: self._classify(args))
+        self._classify: Callable[[Sequence[bytes]], CommandKind] = lambda args: CommandKind(args[0].lower())
         self._cleanup = ExitStack()
         self._program: Program | None = None
         self._early_exit: ProgramExit | None = None  # set if the program ended before the steps
 
     def prepare(self, cluster: LiveCluster) -> None:
         """Put a proxy in front of each node. Call this before the cluster starts."""
+        self._observers = NodeObservers(cluster, self._meter)
         self._tls = cache(partial(tls_of, cluster)) if cluster.scenario.setup.tls else None
 
         def port_of(node: NodeSpec) -> int:
@@ -69,19 +103,22 @@ class UserApplication:
             cluster.announce_ports(port_of)
 
     def _listen(self, backends: Callable[[], Sequence[Address]]) -> Address:
-        proxy = LoadBalancer(backends, self._meter.observe, self._tls)
+        proxy = LoadBalancer(backends, self._observers, self._tls, rotates=False)
         self._cleanup.callback(proxy.close)
         return proxy.address
 
     def start(self, cluster: LiveCluster, on_phase: Progress) -> None:
         """Start the program, and wait until one of its data commands is answered, or until it exits. After
         the timeout it is ended."""
+        self._classify = partial(classify, command_table_of(cluster), cluster.topology)
+        if any(Target("primary_az", selector=APP) in step.targets for step in cluster.scenario.steps):
+            gather_primaries(cluster, on_phase)
         if self._has_router:
             router = self._cleanup.enter_context(TemporaryRouter(cluster.launcher))
             address = self._listen(lambda: [router.address])
             self._variables = variables_of(cluster, address) | {"AZIMUTH_NODES": "{}:{}".format(*address)}
         else:
-            self._variables = variables_of(cluster, self._listen(cluster.addresses))
+            self._variables = variables_of(cluster, self._listen(primaries_first(cluster)))
         Path(self._variables[MARKER]).parent.mkdir(exist_ok=True)
         self._program = program = self._launch(self._command)
         on_phase("waiting for the program's first command")
@@ -92,6 +129,16 @@ class UserApplication:
                 return
         self._early_exit = program.finish(0)
 
+    def busiest_shard(self) -> ShardId | None:
+        return self._meter.busiest_shard()
+
+    def _run_of(self, end: ProgramExit) -> ProgramRun:
+        """Return a program that has ended, with its traffic."""
+        for _ in Waiter(CLOSE_TIMEOUT_S, poll_s=POLL_S).polls():
+            if not self._meter.open_connections:
+                break
+        return ProgramRun(end, self._meter.take())
+
     def _launch(self, command: str) -> Program:
         program = Program(command, self._variables)
         self._cleanup.callback(program.kill)
@@ -99,22 +146,21 @@ class UserApplication:
 
     def finish(self, cluster: LiveCluster, record: Record, on_phase: Progress) -> None:
         """Tell the program that the scenario is over, wait for its exit, run the check, and add the results
-        to `record`. Call this once the cluster is healed and the scenario's keys have been read back."""
+        to `record`. Call this once the cluster is healed, and its keys and logs have been read."""
         assert self._program is not None
         done_us = now_us()
         Path(self._variables[MARKER]).touch()
         on_phase(f"waiting up to {self._timeout_s:.0f} s for the program to exit")
-        app = ProgramRun(self._early_exit or self._program.finish(self._timeout_s), self._meter.take())
+        app = self._run_of(self._early_exit or self._program.finish(self._timeout_s))
         # A program that was ended because it never used the cluster has not failed a test.
         if not (self._early_exit and self._early_exit.timed_out):
             record.extra_checks.append(exit_check("app_exit", "the program", app.exit))
-        record.extra_checks.append(exposure_check(app, list(map(period_of, record.faults))))
-        if record.history and app.traffic.count("flushes", record.history[0].began_us, done_us):
-            record.why_unverifiable = (
-                "the program deleted the scenario's own keys, with a command such as FLUSHALL or DEL"
-            )
+        record.extra_checks.append(exposure_check(app, record))
+        record.why_unverifiable = interference(app.traffic, record, done_us)
+        record.app_figures = app.figures(record)
         record.application = {
             **app.as_json(),
+            "failovers": record.app_figures.failovers,
             "timeline": timeline(app.traffic, Period(record.began_us, record.ended_us), STEP_MS),
             "check": self._run_check(record, on_phase),
         }
@@ -129,13 +175,50 @@ class UserApplication:
             record.extra_checks.append(Check("app_check", what, Verdict.NOT_VERIFIED, reason))
             return None
         on_phase("running the check")
-        check = ProgramRun(self._launch(self._check).finish(self._timeout_s), self._meter.take())
+        check = self._run_of(self._launch(self._check).finish(self._timeout_s))
         record.extra_checks.append(exit_check("app_check", "the check", check.exit))
         return check.as_json()
 
     def close(self) -> None:
         """Kill the program's processes and close the proxies. Idempotent."""
         self._cleanup.close()
+
+
+def gather_primaries(cluster: LiveCluster, on_phase: Progress) -> None:
+    """Move all primaries into the zone of the first node, so that the loss of that zone reaches a program
+    whichever shards it uses. A shard that cannot move keeps its primary, and the result accounts for that."""
+    topology = cluster.topology
+    for node in topology.nodes:
+        if node.az == topology.nodes[0].az and not node.journal_only:
+            with suppress(LaunchError):
+                fail_over(cluster.launcher, cluster.admin, node.shard, on_phase, to=node.id)
+
+
+def primaries_first(cluster: LiveCluster) -> Callable[[], list[Address]]:
+    """Return a function that lists the nodes' addresses, beginning with those that are primaries now.
+
+    A program that reaches a plain cluster through a follower would not lose its connection with the primary.
+    """
+    primaries = [node for node, status in cluster.statuses().items() if status.is_primary]
+    first = [(node.host, node.port) for node in map(cluster.topology.node, primaries)]
+    return lambda: sorted(cluster.addresses(), key=lambda address: address not in first)
+
+
+def command_table_of(cluster: LiveCluster) -> CommandTable:
+    """Ask a node for its commands. Raises AzimuthError if none answers."""
+    setup, failure = cluster.scenario.setup, None
+    options: dict[str, Any] = {"username": WRITER, "password": PASSWORD} if setup.users else {}
+    if setup.tls:
+        options |= {"ssl": True, "ssl_ca_certs": str(identity_of(cluster).authority)}
+    for host, port in primaries_first(cluster)():
+        with redis.Redis(host, port, protocol=2, socket_timeout=TIMEOUT_S, **options) as client:
+            client.set_response_callback("COMMAND", lambda reply, **_: reply)
+            try:
+                reply = client.execute_command("COMMAND")  # type: ignore[no-untyped-call]
+                return CommandTable.from_engine(reply, together=setup.plain)
+            except redis.RedisError as error:
+                failure = error
+    raise AzimuthError(f"no node lists its commands: {failure}")
 
 
 def identity_of(cluster: LiveCluster) -> Identity:

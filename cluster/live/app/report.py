@@ -15,7 +15,10 @@ COUNTS: Final = (
     ("answered", "Commands answered"),
     ("errors", "Error replies"),
     ("unanswered", "Lost with their connection"),
+    ("disconnects", "Idle connections closed by a node"),
     ("connections", "Connections"),
+    ("longest_pause_ms", "Longest pause"),
+    ("failovers", "Failovers of its shards"),
 )
 
 
@@ -41,6 +44,10 @@ def program_lines(run: Result) -> list[Text]:
             f"{program['unanswered']:,} without a reply"
         )
         lines.append(Text.assemble((title, "bold"), f" {program['ending']}; {traffic}"))
+        if "failovers" in program:  # the check runs after the faults
+            pause = f"longest pause {program['longest_pause_ms']:,} ms"
+            closed = f"idle connections lost: {program['disconnects']:,}"
+            lines.append(Text(f"  {pause}; failovers of its shards: {program['failovers']:,}; {closed}"))
         output = program["output"].splitlines()
         if len(output) > LINES_SHOWN:
             lines.append(Text("  | … (--report and --json keep more)", style="dim"))
@@ -57,7 +64,7 @@ def _section(title: str, path: str, program: Result) -> Html:
     facts = [
         ("Command", tag("code", program["command"])),
         ("Result", program["ending"]),
-        *((label, field(f"{path}.{key}", program[key])) for key, label in COUNTS),
+        *((label, field(f"{path}.{key}", program[key])) for key, label in COUNTS if key in program),
         *([("Errors by code", error_codes_text(program))] if program["errors"] else []),
     ]
     output = tag("pre", program["output"], class_="output", tabindex="0", aria_label=f"{title} output")

@@ -1,20 +1,28 @@
 """Decides what a run has shown about the user's program, and converts that to JSON.
 
-An exit code of 0 counts only if the faults could have affected the program: it must have used the cluster
-before the first fault, during a fault, and after the last fault began.
+An exit code of 0 counts only if the program met a fault and worked through it. A fault must have reached a
+node that the program used, the program must have tried to use that shard meanwhile, and the shard must have
+answered it again. If any fault hit a primary, only such faults count.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from azimuth.cluster.live.app.program import ProgramExit
-from azimuth.cluster.live.app.traffic import Event, Traffic
+from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Traffic
+from azimuth.cluster.sim.checkers import check_history
+from azimuth.cluster.sim.result.observations import AppFigures, Observations
 from azimuth.cluster.sim.result.verdict import Check, Verdict
 from azimuth.cluster.sim.scenario.effects import StepDone
+from azimuth.cluster.types import NodeId, ShardId
 
 FAULT_US_LEAST: Final = 1_000_000  # a shorter fault, such as a planned failover, still has effects this long
 SERIES: Final[tuple[Event, ...]] = ("answered", "errors", "unanswered")
+ATTEMPTS: Final[tuple[Event, ...]] = ("sent", "refused")
+IN_USE_US: Final = 1_000_000  # a node is in use if it answered at most this long before its shard last did
+SHARDS_NAMED_MAX: Final = 8
+AIM: Final = 'aim a fault at the program with a target such as "primary_az:app" or "primary:key=KEY"'
 KEEP_RUNNING: Final = "keep it working until the file $AZIMUTH_DONE_FILE exists"
 
 
@@ -39,6 +47,23 @@ class ProgramRun:
     exit: ProgramExit
     traffic: Traffic
 
+    def figures(self, run: Observations) -> AppFigures:
+        """Return the figures that a scenario file can limit."""
+        traffic = self.traffic
+        errors = traffic.count("errors") + traffic.count("unanswered") + traffic.count("disconnects")
+        return AppFigures(traffic.longest_pause_us // 1000, errors, self._failovers(run))
+
+    def _failovers(self, run: Observations) -> int:
+        """Return how often a shard's primary changed between two commands of the program for that shard."""
+        current: dict[ShardId, NodeId] = {}
+        count = 0
+        for seen in run.primaries:
+            if seen.at_us >= run.began_us and current.get(seen.shard, seen.node) != seen.node:
+                before = self.traffic.shards("answered", 0, seen.at_us)
+                count += seen.shard in before and seen.shard in self.traffic.shards("answered", seen.at_us)
+            current[seen.shard] = seen.node
+        return count
+
     def as_json(self) -> dict[str, Any]:
         end, traffic = self.exit, self.traffic
         return {
@@ -50,6 +75,9 @@ class ProgramRun:
             "output_bytes": end.output_bytes,
             "connections": traffic.connections,
             **{event: traffic.count(event) for event in SERIES},
+            "disconnects": traffic.count("disconnects"),
+            "longest_pause_ms": traffic.longest_pause_us // 1000,
+            "answered_by_shard": dict(sorted(traffic.shards("answered").items())),
             "error_codes": dict(traffic.error_codes.most_common()),
         }
 
@@ -61,17 +89,27 @@ def exit_check(name: str, subject: str, end: ProgramExit) -> Check:
     return Check(name, f"{subject} exits with code 0", verdict, f"it {end.describe()}{advice}")
 
 
-def exposure_check(app: ProgramRun, faults: Sequence[Period]) -> Check:
-    """Return the check that the faults happened while the program used the cluster."""
-    what = "the program uses the cluster during the faults"
-    if reason := _why_not_exposed(app, faults):
+def exposure_check(app: ProgramRun, run: Observations) -> Check:
+    """Return the check that the program met the faults of `run`, and worked again afterwards."""
+    what = "the program meets a fault and works through it"
+    reason = _why_unused(app, [period_of(fault) for fault in run.faults])
+    met = _faults_met(app.traffic, run)
+    if reason := reason or _why_not_exposed(app.traffic, run, met):
         return Check("app_traffic", what, Verdict.NOT_VERIFIED, reason)
-    answered = app.traffic.count("answered", min(faults).from_us)
-    return Check("app_traffic", what, Verdict.HELD, f"{answered:,} commands answered since the first fault")
+    answered = sum(app.traffic.shards("answered", period.from_us)[shard] for shard, period in met.items())
+    found = f"{answered:,} commands answered by {_shards_text(met)} after the fault began"
+    if untested := app.traffic.shards("answered").keys() - met.keys():
+        found += f"; it met no fault in {_shards_text(untested)}"
+    return Check("app_traffic", what, Verdict.HELD, found)
 
 
-def _why_not_exposed(app: ProgramRun, faults: Sequence[Period]) -> str:
-    """Return why the run has not tested the program, or "" if it has."""
+def _shards_text(shards: Collection[ShardId]) -> str:
+    more = f" and {len(shards) - SHARDS_NAMED_MAX} more" if len(shards) > SHARDS_NAMED_MAX else ""
+    return f"shard{'s' * (len(shards) != 1)} {', '.join(sorted(shards)[:SHARDS_NAMED_MAX])}{more}"
+
+
+def _why_unused(app: ProgramRun, faults: Sequence[Period]) -> str:
+    """Return why the program cannot have been tested by any fault, or "" if it can."""
     traffic = app.traffic
     if not traffic.connections:
         return "it never connected; the cluster's address is in $AZIMUTH_URL"
@@ -89,15 +127,77 @@ def _why_not_exposed(app: ProgramRun, faults: Sequence[Period]) -> str:
     if app.exit.ended_us < last.from_us:
         which = "first" if app.exit.ended_us < first.from_us else "last"
         return f"it ended before the {which} fault; {KEEP_RUNNING}"
-    attempts: tuple[Event, ...] = ("sent", "refused")
-    if not any(
-        traffic.count(event, from_us, max(until_us, from_us + FAULT_US_LEAST))
-        for from_us, until_us in faults
-        for event in attempts
-    ):
-        return f"it sent no command while a fault lasted; {KEEP_RUNNING}"
-    if not traffic.count("answered", last.from_us):
-        return f"none of its commands was answered after the last fault began; {KEEP_RUNNING}"
+    return ""
+
+
+def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, Period]) -> str:
+    """Return why a program that has met the faults `met` is not verified, or "" if it is."""
+    if not any(_shards_reached(traffic, run, fault) for fault in _decisive_faults(run)):
+        hit = {shard for fault in run.faults for shard in fault.hit}
+        other = f"; the faults hit the primary of {_shards_text(hit)}" if hit else ""
+        used = _shards_text(traffic.shards("answered"))
+        return f"no fault reached the nodes that it uses in {used}{other}; {AIM}"
+    if not met:
+        return f"it sent no command while a fault lasted on its nodes; {KEEP_RUNNING}"
+    last_us = max(period_of(fault).from_us for fault in run.faults)
+    failing = [
+        shard for shard, period in met.items() if not traffic.shards("answered", period.from_us)[shard]
+    ]
+    if failing or not traffic.count("answered", last_us):
+        where = f" by {_shards_text(failing)}" if failing else ""
+        return (
+            f"none of its commands was answered{where} after the last fault began; it needs a timeout, must "
+            "reconnect, and must work until the file $AZIMUTH_DONE_FILE exists"
+        )
+    return ""
+
+
+def _decisive_faults(run: Observations) -> list[StepDone]:
+    """Return the faults of which the program must meet one: those that hit a primary, or else all."""
+    return [fault for fault in run.faults if fault.hit] or run.faults
+
+
+def _shards_reached(traffic: Traffic, run: Observations, fault: StepDone) -> set[ShardId]:
+    """Return the shards in which `fault` affects a node that the program uses at that time. Through a router,
+    it uses the primaries."""
+    until_us = _effects_end_us(fault)
+    last_us: dict[ShardId, int] = {}  # the last answer of each shard before the fault
+    answers = [(at_us, place) for at_us, place in traffic.buckets["answered"] if at_us < until_us]
+    for at_us, place in answers:
+        if at_us <= fault.began_us:
+            last_us[place.shard] = max(at_us, last_us.get(place.shard, 0))
+    used = {place for at_us, place in answers if at_us >= last_us.get(place.shard, 0) - IN_USE_US}
+    used |= traffic.places("unanswered", fault.began_us - BUCKET_US, until_us).keys()
+    primaries = {seen.shard: seen.node for seen in run.primaries if seen.at_us <= fault.began_us}
+    return {place.shard for place in used if (place.node or primaries.get(place.shard)) in fault.nodes}
+
+
+def _effects_end_us(fault: StepDone) -> int:
+    from_us, until_us = period_of(fault)
+    return max(until_us, from_us + FAULT_US_LEAST)
+
+
+def _faults_met(traffic: Traffic, run: Observations) -> dict[ShardId, Period]:
+    """Return, for each shard, the last fault that reached the program while it tried to use that shard."""
+    met: dict[ShardId, Period] = {}
+    for fault in _decisive_faults(run):
+        period, until_us = period_of(fault), _effects_end_us(fault)
+        attempts = traffic.shards("unanswered", fault.began_us - BUCKET_US, until_us)
+        for event in ATTEMPTS:
+            attempts += traffic.shards(event, period.from_us, until_us)
+        met |= dict.fromkeys(sorted(_shards_reached(traffic, run, fault) & attempts.keys()), period)
+    return met
+
+
+def interference(traffic: Traffic, run: Observations, until_us: int) -> str:
+    """Return how the program has changed the keys of the scenario's clients before `until_us`, or "" if it
+    has not. Their history then proves nothing about Azimuth."""
+    if run.history and traffic.count("flushes", run.history[0].began_us, until_us):
+        return "the program deleted the scenario's own keys, with a command such as FLUSHALL"
+    if traffic.count("changes", 0, until_us):
+        return "the program changed the scenario's own keys, such as {t0}list0; make it leave those alone"
+    if traffic.count("searches", 0, until_us) and check_history(run.history, run.clock_skew_us):
+        return "a script of the program lists keys, and may have changed the scenario's own"
     return ""
 
 
@@ -107,7 +207,7 @@ def timeline(traffic: Traffic, run: Period, step_ms: int) -> dict[str, Any]:
     length = max(1, -((run.from_us - run.until_us) // step_us))
     series = {event: [0] * length for event in SERIES}
     for event, counts in series.items():
-        for at_us, count in traffic.buckets[event].items():
+        for (at_us, _), count in traffic.buckets[event].items():
             if run.from_us <= at_us < run.until_us:
                 counts[(at_us - run.from_us) // step_us] += count
     return {"step_ms": step_ms, **{str(event): counts for event, counts in series.items()}}

@@ -1,180 +1,318 @@
-"""Counts the commands of a user's program, from the bytes that pass between it and the nodes.
+"""Measures what a user's program experiences, from the bytes that pass between it and the nodes.
 
-Only *data commands* count. Commands that set up a connection or ask about the server, such as HELLO, PING and
-CLUSTER SLOTS, do not, because client libraries send them even if the program does nothing.
+Only data commands count (commands.py). Replies are matched to commands in order. That is exact, except on a
+connection that subscribes or turns its replies off; the later commands of such a connection are only checked
+for changes to the scenario's keys. No keys or values are kept.
 
-Replies are matched to commands in order. That is exact, except on a connection that subscribes or turns its
-replies off; such a connection is not counted any further. No keys or values are kept.
+A **pause** begins when the program sends a command or loses one, and ends with the next answer of that shard.
+So it includes the program's timeouts and retries, but neither idle time nor the wait of a blocking command.
 """
 
-import re
 import threading
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Final, Literal
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, Literal, NamedTuple
 
 from azimuth.cluster.front.protocol.resp import CommandParser, CommandTooLarge, ProtocolError, ReplySplitter
-from azimuth.cluster.sim.scenario.schema import WORKLOADS
+from azimuth.cluster.live.app.commands import SCRIPTS, CommandKind, Interference, Risk
+from azimuth.cluster.live.faults.silence import Silence
+from azimuth.cluster.types import NodeId, ShardId
 
 BUCKET_US: Final = 10_000
 ERROR_KINDS_MAX: Final = 20  # scripts can return any error code
 ERROR_CODE_BYTES_MAX: Final = 24
 
-NOT_DATA: Final = frozenset(
-    b"acl asking auth client cluster command config dbsize discard echo hello info lastsave latency lolwut "
-    b"memory module monitor multi ping psync pubsub quit readonly readwrite replconf reset role script "
-    b"select sentinel slowlog sync time unwatch wait waitaof".split()
-)
-FLUSHES: Final = frozenset({b"flushall", b"flushdb", b"swapdb"})
-FLUSH_IN_SCRIPT: Final = re.compile(rb"""call\s*\(\s*["'](%b)["']""" % b"|".join(sorted(FLUSHES)), re.I)
-WORKLOAD_KEY: Final = re.compile(rb"\{t\d+\}(%b)" % "|".join(WORKLOADS).encode())
-DELETION: Final = b"<deletion>"  # replaces the name of a command that deletes the scenario's keys
 # After these, a connection does not get exactly one reply for each command.
 UNMATCHED: Final = frozenset({b"subscribe", b"psubscribe", b"ssubscribe", b"monitor", b"psync", b"sync"})
 NOT_EXECUTED: Final = (b"-MOVED ", b"-ASK ")
+# These errors do not end a pause.
+UNAVAILABLE: Final = frozenset({"BUSY", "CLUSTERDOWN", "INDOUBT", "LOADING", "READONLY", "TRYAGAIN"})
+QUEUED: Final = b"+QUEUED\r\n"
+NULLS: Final = (b"$-1\r\n", b"*-1\r\n", b"_\r\n", b"*0\r\n", b"~0\r\n")
 
 # sent: data commands. answered, errors, unanswered: what became of them; redirects are in none of the three.
-# refused: connections that no node accepted. flushes: commands that deleted keys of the scenario.
-Event = Literal["sent", "answered", "errors", "unanswered", "refused", "flushes"]
+# refused: connections that no node accepted. disconnects: idle connections that a node closed.
+Event = Literal["sent", "answered", "errors", "unanswered", "refused", "disconnects"] | Interference
+
+
+class Place(NamedTuple):
+    """The destination of a command."""
+
+    shard: ShardId  # of its keys; for a command without keys, of the node
+    node: NodeId | None  # None for a router
 
 
 @dataclass(slots=True)
 class Traffic:
-    """The number of events of each kind, by the start of their time bucket in microseconds."""
+    """The number of events of each kind, by their place and the start of their time bucket in
+    microseconds."""
 
-    buckets: defaultdict[Event, Counter[int]] = field(default_factory=lambda: defaultdict(Counter))
+    buckets: defaultdict[Event, Counter[tuple[int, Place]]] = field(
+        default_factory=lambda: defaultdict(Counter)
+    )
     error_codes: Counter[str] = field(default_factory=Counter)
     connections: int = 0
+    longest_pause_us: int = 0
 
-    def add(self, event: Event, at_us: int, count: int = 1) -> None:
-        self.buckets[event][at_us - at_us % BUCKET_US] += count
+    def add(self, event: Event, at_us: int, place: Place) -> None:
+        self.buckets[event][at_us - at_us % BUCKET_US, place] += 1
+
+    def places(self, event: Event, from_us: int = 0, until_us: int | None = None) -> Counter[Place]:
+        """Return the number of events at each place, in the buckets that begin in the given period."""
+        found: Counter[Place] = Counter()
+        for (at_us, place), count in self.buckets[event].items():
+            if from_us <= at_us and (until_us is None or at_us < until_us):
+                found[place] += count
+        return found
+
+    def shards(self, event: Event, from_us: int = 0, until_us: int | None = None) -> Counter[ShardId]:
+        """Return the number of events at each shard in the given period."""
+        found: Counter[ShardId] = Counter()
+        for place, count in self.places(event, from_us, until_us).items():
+            found[place.shard] += count
+        return found
 
     def count(self, event: Event, from_us: int = 0, until_us: int | None = None) -> int:
-        """Return the number of events in the buckets that begin in the given period."""
-        return sum(
-            count
-            for at_us, count in self.buckets[event].items()
-            if from_us <= at_us and (until_us is None or at_us < until_us)
-        )
+        """Return the number of events in the given period."""
+        return self.places(event, from_us, until_us).total()
+
+
+class Pending(NamedTuple):
+    """A command that has no reply yet."""
+
+    kind: CommandKind
+    place: Place
+    sent_us: int
 
 
 class TrafficMeter:
     """A thread-safe collector of the traffic of many connections."""
 
-    def __init__(self, now_us: Callable[[], int]) -> None:
-        self._now_us = now_us
+    def __init__(self, now_us: Callable[[], int], classify: Callable[[Sequence[bytes]], CommandKind]) -> None:
+        self.now_us = now_us
+        self.classify = classify
+        self.open_connections = 0
         self._lock = threading.Lock()
         self._traffic = Traffic()
+        self._paused_us: dict[ShardId, int] = {}  # since when a shard has only failed
+        self._answering: dict[ShardId, Place] = {}  # from where each shard has answered last
 
-    def observe(self) -> "ConnectionObserver":
-        """Count a new connection, and return the observer for its bytes."""
+    def observe(self, place: Place, silence: Silence) -> "ConnectionObserver":
+        """Count a new connection to `place`, and return the observer for its bytes."""
         with self._lock:
             self._traffic.connections += 1
-        return ConnectionObserver(self)
+            self.open_connections += 1
+        return ConnectionObserver(self, place, silence)
 
-    def add(self, event: Event, count: int = 1) -> None:
+    def on_closed(self) -> None:
         with self._lock:
-            self._traffic.add(event, self._now_us(), count)
+            self.open_connections -= 1
 
-    def add_error(self, code: str) -> None:
-        self.add("errors")
+    def add(self, event: Event, place: Place) -> None:
+        with self._lock:
+            self._traffic.add(event, self.now_us(), place)
+
+    def add_answer(self, command: Pending) -> None:
+        self.add("answered", command.place)
+        with self._lock:
+            self._answering[command.place.shard] = command.place
+            self._extend_pause(command, ends=True)
+
+    def add_error(self, command: Pending, code: str) -> None:
+        self.add("errors", command.place)
         with self._lock:
             codes = self._traffic.error_codes
             codes[code if code in codes or len(codes) < ERROR_KINDS_MAX else "other"] += 1
+            self._extend_pause(command, ends=code not in UNAVAILABLE)
+
+    def add_unanswered(self, command: Pending) -> None:
+        self.add("unanswered", command.place)
+        with self._lock:
+            self._extend_pause(command, ends=False)
+
+    def add_wait(self, since_us: int) -> None:
+        """Record that the program has waited on a silent connection from `since_us` until now."""
+        with self._lock:
+            self._traffic.longest_pause_us = max(self._traffic.longest_pause_us, self.now_us() - since_us)
+
+    def _extend_pause(self, command: Pending, *, ends: bool) -> None:
+        now_us, shard = self.now_us(), command.place.shard
+        since_us = now_us if command.kind.is_blocking else command.sent_us
+        if shard in self._paused_us:
+            since_us = min(since_us, self._paused_us.pop(shard))
+            if ends and command.kind.is_blocking:  # the shard was available once it accepted the command
+                now_us = command.sent_us
+        if not ends:
+            self._paused_us[shard] = since_us
+        self._traffic.longest_pause_us = max(self._traffic.longest_pause_us, now_us - since_us)
+
+    def add_refusal(self, nodes: Collection[NodeId | None]) -> None:
+        """Record a connection that none of `nodes` has accepted. It counts only for the shards that one of
+        them has served last, because client libraries also connect to nodes that they do not use."""
+        with self._lock:
+            for place in self._answering.values():
+                if place.node in nodes:
+                    self._traffic.add("refused", self.now_us(), place)
+                    self._extend_pause(Pending(CommandKind(b""), place, self.now_us()), ends=False)
 
     def count(self, event: Event) -> int:
         with self._lock:
             return self._traffic.count(event)
 
+    def busiest_shard(self) -> ShardId | None:
+        """Return the shard that has answered most commands, or None if none has answered."""
+        with self._lock:
+            answered = self._traffic.shards("answered")
+        return max(sorted(answered), key=answered.__getitem__, default=None)
+
     def take(self) -> Traffic:
         """Return the traffic so far, and start counting from zero."""
         with self._lock:
             taken, self._traffic = self._traffic, Traffic()
+            self._paused_us.clear()
         return taken
 
 
-def _deletes_evidence(args: Sequence[bytes]) -> bool:
-    """Return whether the command `args` deletes keys of the scenario's own clients, as a cleanup does."""
-    match args[0].lower():
-        case b"del" | b"unlink":
-            return any(map(WORKLOAD_KEY.match, args[1:]))
-        case b"eval":
-            return any(map(FLUSH_IN_SCRIPT.search, args[1:2]))
-        case name:
-            return name in FLUSHES
-
-
 class ConnectionObserver:
-    """A parser of both directions of one connection, which reports to a `TrafficMeter`."""
+    """A parser of both directions of one connection, which reports to a `TrafficMeter`. It withholds the
+    bytes that `silence` drops."""
 
-    def __init__(self, meter: TrafficMeter) -> None:
+    def __init__(self, meter: TrafficMeter, place: Place, silence: Silence) -> None:
         self._meter = meter
-        self._commands = CommandParser()
+        self._place = place
+        self._silence = silence
+        self._commands: CommandParser | None = CommandParser()  # None after a protocol error
         self._replies = ReplySplitter()
-        self._waiting: deque[bytes] = deque()  # the names of the commands that have no reply yet
-        self._accepts_commands = True
+        self._waiting: deque[Pending] = deque()
+        self._lost_us: int | None = None  # when it first left a command unanswered
+        self._matches_replies = True
+        self._in_use: Place | None = None  # of its last data command, until the program ends the connection
+        self._queued_risk = Risk.NONE  # of the open transaction
+        self._is_silent = False
 
-    def on_request_bytes(self, data: bytes) -> None:
-        if self._accepts_commands:
+    def is_silent(self) -> bool:
+        """Return whether the connection drops all bytes."""
+        return self._is_silent or self._silence.covers(self._place.node)
+
+    def on_request_bytes(self, data: bytes) -> bool:
+        if self._commands is not None:
             self._commands.feed(data)
-        while self._accepts_commands and (name := self._next_name()) is not None:
-            self._waiting.append(name)
-            if name not in NOT_DATA:
-                self._meter.add("sent")
-            if name in UNMATCHED:
-                self._accepts_commands = False
+        while (kind := self._next_command()) is not None:
+            self._on_command(kind)
+        if self.is_silent():
+            self._become_silent()
+        return not self._is_silent
 
-    def _next_name(self) -> bytes | None:
-        """Return the lower-case name of the next complete command, or None if there is none to count."""
+    def _next_command(self) -> CommandKind | None:
+        """Return the next complete command, or None if there is none."""
         try:
-            command = self._commands.next()
+            command = None if self._commands is None else self._commands.next()
         except CommandTooLarge:
-            return b""  # the node replies with an error
+            return CommandKind(b"")  # the node replies with an error
         except ProtocolError:
-            self._accepts_commands = False
+            self._commands, self._matches_replies = None, False
             return None
         if command is None:
             return None
-        if _deletes_evidence(command.args):
-            return DELETION
-        name, *arguments = (word.lower() for word in command.args[:3])
-        if name == b"client" and arguments in ([b"reply", b"off"], [b"reply", b"skip"]):
-            self._accepts_commands = False
-            return None
-        return name
+        words = [word.lower() for word in command.args[:3]]
+        if words in ([b"client", b"reply", b"off"], [b"client", b"reply", b"skip"]):
+            self._matches_replies = False
+        return self._in_transaction(self._meter.classify(command.args))
 
-    def on_reply_bytes(self, data: bytes) -> None:
-        if not self._accepts_commands and not self._waiting:
+    def _in_transaction(self, kind: CommandKind) -> CommandKind:
+        """Return `kind`, but for EXEC with the risk and the shard of the commands before it."""
+        if kind.name == b"exec":
+            risk = max(self._queued_risk, Risk.SCRIPT) if self._queued_risk else Risk.NONE
+            return replace(kind, risk=risk, shard=self._in_use.shard if self._in_use else None)
+        self._queued_risk = Risk.NONE if kind.name == b"multi" else max(self._queued_risk, kind.risk)
+        return kind
+
+    def _on_command(self, kind: CommandKind) -> None:
+        place = Place(kind.shard or self._place.shard, self._place.node)
+        if not self._matches_replies:
+            if kind.interference is not None:
+                self._meter.add(kind.interference, place)
             return
-        try:
-            replies = self._replies.feed(data)
-        except ValueError:  # for example the snapshot that follows PSYNC
-            self._accepts_commands = False
-            self._waiting.clear()
-            return
+        self._waiting.append(Pending(kind, place, self._meter.now_us()))
+        self._matches_replies = kind.name not in UNMATCHED
+        if kind.is_data:
+            self._meter.add("sent", place)
+            self._in_use = place
+        elif kind.name == b"quit":
+            self._in_use = None
+
+    def on_reply_bytes(self, data: bytes) -> bool:
+        replies = [] if self._is_silent else self._split(data)
+        if self.is_silent() or self._loses_reply(replies):
+            self._become_silent()
         for reply in replies:
             is_push = reply[:1] == b">"  # in RESP3, a subscription is confirmed by a push message
-            if self._waiting and (not is_push or self._waiting[0] in UNMATCHED):
+            if self._waiting and (not is_push or self._waiting[0].kind.name in UNMATCHED):
                 self._count_reply(self._waiting.popleft(), reply)
+        return not self._is_silent
 
-    def _count_reply(self, name: bytes, reply: bytes) -> None:
+    def _split(self, data: bytes) -> list[bytes]:
+        if not self._matches_replies and not self._waiting:
+            return []
+        try:
+            return self._replies.feed(data)
+        except ValueError:  # for example the snapshot that follows PSYNC
+            self._matches_replies = False
+            self._waiting.clear()
+            return []
+
+    def _loses_reply(self, replies: Sequence[bytes]) -> bool:
+        """Report the writes that `replies` acknowledge to `silence`, and return whether it drops them."""
+        answers = (reply for reply in replies if reply[:1] != b">")
+        risks = [
+            command.kind.risk
+            for command, reply in zip(self._waiting, answers, strict=False)
+            if reply[:1] != b"-" and reply != QUEUED and reply not in NULLS
+        ]
+        return any(risks) and self._silence.on_write(self._place.node, max(risks))
+
+    def _count_reply(self, command: Pending, reply: bytes) -> None:
+        kind, is_error = command.kind, reply[:1] == b"-"
         if reply.startswith(NOT_EXECUTED):
             return
-        if reply[:1] != b"-":
-            if name == DELETION:
-                self._meter.add("flushes")
-            if name not in NOT_DATA and reply != b"+QUEUED\r\n":
-                self._meter.add("answered")
-        elif name not in NOT_DATA:
+        # A script that fails keeps its earlier writes.
+        may_have_run = not is_error or kind.name in SCRIPTS or reply.startswith(b"-INDOUBT")
+        if kind.interference is not None and may_have_run:
+            self._meter.add(kind.interference, command.place)
+        if kind.is_data and is_error:
             code = (reply[1 : 1 + ERROR_CODE_BYTES_MAX].split() or [b"ERR"])[0]
-            self._meter.add_error(code.decode("ascii", "backslashreplace"))
+            self._meter.add_error(command, code.decode("ascii", "backslashreplace"))
+        elif kind.is_data and reply != QUEUED:
+            self._meter.add_answer(command)
 
-    def on_refused(self) -> None:
-        self._meter.add("refused")
+    def _become_silent(self) -> None:
+        """Drop all bytes from now on. A program that waits here is never told that the node has failed."""
+        self._is_silent = True
+        self._abandon_commands()
+
+    def _abandon_commands(self) -> None:
+        while self._waiting:
+            command = self._waiting.popleft()
+            if command.kind.interference is not None:  # it may have been executed
+                self._meter.add(command.kind.interference, command.place)
+            if command.kind.is_data:
+                self._meter.add_unanswered(command)
+                if self._lost_us is None:
+                    self._lost_us = self._meter.now_us() if command.kind.is_blocking else command.sent_us
+
+    def hides_close(self) -> bool:
+        if self._waiting and self.is_silent():
+            self._become_silent()
+        return self.is_silent()
+
+    def on_requests_ended(self) -> None:
+        self._in_use = None
 
     def on_closed(self) -> None:
-        if DELETION in self._waiting:  # it may have been executed
-            self._meter.add("flushes")
-        if unanswered := sum(name not in NOT_DATA for name in self._waiting):
-            self._meter.add("unanswered", unanswered)
+        self._abandon_commands()
+        if self._lost_us is not None:
+            self._meter.add_wait(self._lost_us)
+        elif self._in_use is not None:
+            self._meter.add("disconnects", self._in_use)
+        self._meter.on_closed()

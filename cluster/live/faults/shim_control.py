@@ -183,6 +183,11 @@ class ShimControl:
         with self._clock_change() as (now_ns, ahead_ns, _):
             self._put_clock(now_ns, ahead_ns, round(percent * 10_000))
 
+    def correct_wall_clock(self) -> None:
+        """Step the node's wall clock to the real time, which undoes earlier jumps and drift."""
+        self._fields[WALL_STEPS_FIELD] = 0
+        self._fields[_WALL_BACK] = self.clock_ahead_ns(_real_clock_ns(BOOTTIME))
+
     def lose_unsynced(self, rng: random.Random) -> Lost:
         """Simulate a power cut by reverting a random subset of the node's unsynced file changes.
 

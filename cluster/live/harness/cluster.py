@@ -7,6 +7,7 @@
 | power_cut, disk_full, disk_stall, disk_slow, clock faults | a shim in the node (`faults/shim.py`) |
 | disk_full, if mounting is allowed | also a small file system that is filled (`faults/tmpfs.py`) |
 | transfer, empty, drain | the admin service |
+| the option `silent` | the proxies of a user's program (`faults/silence.py`) |
 
 Only the tools that the scenario needs are set up: there is no proxy without link faults or distant
 regions, and no shim without disk or clock faults. `FaultTools.words` describes the setup.
@@ -41,6 +42,7 @@ from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork,
 from azimuth.cluster.live.faults.power_cut import lose_unsynced as lose_unsynced_of
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.shim_control import ShimControl
+from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
 from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgrading, Work
 from azimuth.cluster.live.harness.resharding import Emptying
@@ -149,8 +151,7 @@ def why_not(step: Step, *, durability: Durability, netns: bool) -> str | None:
     if netns and step.action in PROXY_ONLY:
         return "is not possible with network namespaces; leave --netns out"
     if netns and step.action in LINK_ACTIONS:
-        ends = [step.target, step.options.link_from, step.options.link_to]
-        kinds = {end.kind for end in ends if end is not None}
+        kinds = {end.kind for end in step.targets}
         if kinds & {"node", "primary", "replica", "random_node"}:
             return "with --netns only whole AZs can be cut off"
     return None
@@ -186,6 +187,7 @@ class LiveCluster:
         self.chance = random.Random(f"live {scenario.name} {seed}")
         self.node_logs: dict[NodeId, bytes] = {}  # read at shutdown, before the directories are unmounted
         self.down: set[NodeId] = set()  # nodes that a step has stopped on purpose
+        self.silence = Silence()
         self._directory = directory
         self._network: NetnsNetwork | None = None
         self._links: Links | None = None
@@ -401,6 +403,7 @@ class LiveCluster:
     def start(self, nodes: Sequence[NodeId]) -> None:
         self.down.difference_update(nodes)
         self.launcher.start(nodes)
+        self.silence.repair("start", nodes)
 
     def pause(self, nodes: Sequence[NodeId]) -> Undo:
         stopped = self.launcher.pause(nodes)
@@ -494,6 +497,7 @@ class LiveCluster:
     def heal(self, nodes: Sequence[NodeId] | None) -> Undo:
         if self._links is not None:
             self._links.heal(nodes)
+        self.silence.repair("heal", nodes)
         return nothing
 
     def _pairs(self) -> list[tuple[NodeId, NodeId]]:
@@ -535,6 +539,10 @@ class LiveCluster:
             self._controls[node].clock_jump(jump_ms)
         return nothing
 
+    def correct_wall_clocks(self) -> None:
+        for control in self._controls.values():
+            control.correct_wall_clock()
+
     def clock_drift(self, nodes: Sequence[NodeId], percent: int) -> Undo:
         for node in nodes:
             self._controls[node].clock_drift(percent)
@@ -564,6 +572,18 @@ class LiveCluster:
         The caller performs `cut`, `transfer`, `restart`, `lose_disk`, `corrupt` and `engine_slow` itself, and
         starts operations with `begin_operation`.
         """
+        if not step.options.silent:
+            return self._apply(step, nodes)
+        end_silence = self.silence.begin(nodes, ACTIONS[step.action].repaired_by)
+        undo = self._apply(step, nodes)
+
+        def undo_both() -> None:
+            undo()
+            end_silence()
+
+        return undo_both
+
+    def _apply(self, step: Step, nodes: Sequence[NodeId]) -> Undo:
         options = step.options
         match step.action:
             case "kill" | "power_cut":

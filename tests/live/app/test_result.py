@@ -8,28 +8,49 @@ from azimuth.cluster.live.app.result import (
     ProgramRun,
     exit_check,
     exposure_check,
-    period_of,
+    interference,
     timeline,
 )
-from azimuth.cluster.live.app.traffic import Traffic
+from azimuth.cluster.live.app.traffic import Place, Traffic
+from azimuth.cluster.sim.result.observations import AppFigures, Observations, PrimarySeen
 from azimuth.cluster.sim.result.verdict import Verdict
 from azimuth.cluster.sim.scenario.effects import StepDone
-from azimuth.cluster.sim.scenario.schema import Step, Trigger
+from azimuth.cluster.sim.scenario.schema import Scenario, Step, Trigger
+from tests.live.app.meters import PRIMARY, TOPOLOGY
 
 SECOND = 1_000_000
-FAULTS = [Period(3 * SECOND, 5 * SECOND), Period(7 * SECOND, 7 * SECOND)]
+OTHER = Place("0002", "0002-001")
+
+
+def kill(from_s, until_s, nodes=("0001-001", "0002-003"), hit=("0001",), took_us=0):
+    step = Step(1, Trigger(at_ms=0), "kill", None)
+    return StepDone(from_s * SECOND, until_s * SECOND, step, nodes, hit, took_us=took_us)
+
+
+def observed(*faults):
+    """Return a run in which shard 0001 fails over after 4 seconds."""
+    primaries = [
+        PrimarySeen(0, *PRIMARY),
+        PrimarySeen(0, *OTHER),
+        PrimarySeen(4 * SECOND, "0001", "0001-002"),
+    ]
+    scenario = Scenario("s", "t", "s", 10_000)
+    return Observations(scenario=scenario, seed=1, topology=TOPOLOGY, steps=list(faults), primaries=primaries)
+
+
+FAULTS = observed(kill(3, 5), kill(7, 7))
 
 
 def ending(code=0, at_s=20.0, timed_out=False):
     return ProgramExit("app", code, timed_out, int(at_s * SECOND), "", 0)
 
 
-def run_of(answered=(), connections=1, ended_s=20.0, codes=(), **others):
-    traffic = Traffic(connections=connections)
+def run_of(answered=(), connections=1, ended_s=20.0, codes=(), place=PRIMARY, traffic=None, **others):
+    traffic = traffic or Traffic(connections=connections)
     traffic.error_codes.update(codes)
     for event, times in [("sent", answered), ("answered", answered), *others.items()]:
         for at_s in times:
-            traffic.add(event, int(at_s * SECOND))
+            traffic.add(event, int(at_s * SECOND), place)
     return ProgramRun(ending(at_s=ended_s), traffic)
 
 
@@ -45,7 +66,12 @@ def run_of(answered=(), connections=1, ended_s=20.0, codes=(), **others):
         (run_of([1, 4, 8], ended_s=2), "ended before the first fault"),  # only a child went on
         (run_of([1]), "no command while a fault lasted"),
         (run_of([1, 6, 9]), "no command while a fault lasted"),
-        (run_of([1, 4], sent=[8, 9]), "answered after the last fault began"),
+        (run_of([1, 4], sent=[8, 9]), "after the last fault began"),
+        (run_of([1, 4, 7.5, 8], place=OTHER), "in shard 0002; the faults hit the primary of shard 0001; aim"),
+        (run_of([1, 4, 7.5, 8], place=Place("0002", None)), "no fault reached"),
+        (run_of([1, 4, 7.5, 8], place=Place("0001", "0001-003")), "no fault reached"),
+        (run_of([1], sent=[4, 8], traffic=run_of([1, 4, 8], place=OTHER).traffic), "answered by shard 0001"),
+        (run_of([1], traffic=run_of([1, 4, 8], place=OTHER).traffic), "no command while a fault lasted"),
         (run_of([4, 8]), "answered before the first fault"),
     ],
 )
@@ -55,18 +81,24 @@ def test_a_program_that_the_faults_could_not_affect_is_not_verified(run, reason)
 
 
 def test_a_program_that_exits_when_its_node_is_killed_is_not_verified():
-    kill = StepDone(
-        3 * SECOND, 5 * SECOND, Step(1, Trigger(at_ms=3000), "kill", None), (), (), took_us=200_000
-    )
-    check = exposure_check(run_of([1, 3.05], ended_s=3.3), [period_of(kill)])
+    check = exposure_check(run_of([1, 3.05], ended_s=3.3), observed(kill(3, 5, took_us=200_000)))
     assert check.verdict is Verdict.NOT_VERIFIED
 
 
 def test_a_run_without_faults_is_not_verified():
-    assert exposure_check(run_of([1, 4, 8]), []).verdict is Verdict.NOT_VERIFIED
+    assert exposure_check(run_of([1, 4, 8]), observed()).verdict is Verdict.NOT_VERIFIED
 
 
-@pytest.mark.parametrize("run", [run_of([1, 4, 9]), run_of([1, 7.5]), run_of([1, 9], refused=[4])])
+@pytest.mark.parametrize(
+    "run",
+    [
+        run_of([1, 4, 9]),
+        run_of([1, 7.5]),
+        run_of([1, 9], refused=[4]),
+        run_of([1, 9], unanswered=[3]),
+        run_of([1, 4, 9], place=Place("0001", None)),
+    ],
+)
 def test_a_program_that_works_through_the_faults_is_verified(run):
     assert exposure_check(run, FAULTS).verdict is Verdict.HELD
 
@@ -85,3 +117,28 @@ def test_the_timeline_covers_exactly_the_run():
         "errors": [0, 1, 0],
         "unanswered": [0, 0, 0],
     }
+
+
+def test_a_fault_without_a_primary_counts_only_if_no_fault_hit_one():
+    replica = kill(1, 2, nodes=("0002-003",), hit=())
+    reader = run_of([0.5, 1.5, 3.5, 9], place=Place("0002", "0002-003"))
+    assert exposure_check(reader, observed(replica)).verdict is Verdict.HELD
+    with_primary = observed(replica, kill(3, 5, nodes=("0001-001",)))
+    assert exposure_check(reader, with_primary).verdict is Verdict.NOT_VERIFIED
+
+
+def test_the_result_names_the_shards_in_which_the_program_met_no_fault():
+    check = exposure_check(run_of([1, 4, 9], traffic=run_of([1, 4, 9], place=OTHER).traffic), FAULTS)
+    assert check.verdict is Verdict.HELD and check.found.endswith("no fault in shard 0002")
+
+
+def test_figures_count_every_failure_and_only_the_failovers_of_its_own_shards():
+    assert run_of([1, 9], errors=[3], unanswered=[3], disconnects=[3]).figures(FAULTS) == AppFigures(0, 3, 1)
+    assert run_of([1, 9], place=OTHER).figures(FAULTS).failovers == 0
+    assert run_of([1, 2]).figures(FAULTS).failovers == 0
+
+
+def test_only_changes_before_the_end_make_the_history_unverifiable():
+    assert "changed the scenario's own keys" in interference(run_of(changes=[2]).traffic, FAULTS, 10 * SECOND)
+    assert not interference(run_of(changes=[11]).traffic, FAULTS, 10 * SECOND)
+    assert not interference(run_of(searches=[2]).traffic, FAULTS, 10 * SECOND), "nothing was found to differ"

@@ -86,6 +86,15 @@ while not done():
         pass
     time.sleep(0.3)
 """,
+    "expire": """
+while not done():
+    try:
+        for key in db.keys():
+            db.pexpire(key, 1)
+    except (redis.RedisError, redis.exceptions.RedisClusterException):
+        pass
+    time.sleep(0.1)
+""",
     "write_once": 'db.set("a", 1)',
     "write_once_and_wait": 'db.set("a", 1)\nwhile not done(): time.sleep(0.05)',
 }
@@ -168,6 +177,17 @@ def test_a_program_that_deletes_all_keys_leaves_loss_not_verified(run):
     result = run("--app", python("flush"))
     assert (result["result"], result["checked_writes"]) == ("not_verified", 0)
     assert any("FLUSHALL" in each["found"] for each in result["expectations"])
+
+
+def test_a_program_that_expires_all_keys_leaves_loss_not_verified(run):
+    result = run("--plain", "--app", python("expire", "plain"))
+    assert (result["result"], result["lost"], unmet(result)["lost"]) == ("not_verified", 0, "not_verified")
+
+
+def test_limits_on_the_program_are_checked(run, tmp_path):
+    limits = "[expect]\napp_pause_ms_max = 0\napp_errors_max = 0\napp_failovers_min = 1\n"
+    (tmp_path / "kill.toml").write_text(SCENARIO + limits)
+    assert unmet(run("--app", python("write"))) == {"app_pause_ms_max": "broken", "app_errors_max": "broken"}
 
 
 @pytest.mark.parametrize(
