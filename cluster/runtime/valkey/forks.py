@@ -1,12 +1,12 @@
 """Writes a snapshot from a fork of the serving engine. Implements `EngineForks`.
 
 The node requests a diskless full sync on a connection of its own, and a worker thread writes the stream to a
-file. Unlike BGSAVE, this reports the exact offset of the fork, and never puts unencrypted data on disk. The
-engine also kills the child when the connection closes, and the child exits when the engine dies.
+file. Unlike BGSAVE, this reports the exact offset of the fork, and never puts unencrypted data on disk.
 
 Every page that the engine changes while the child runs is copied. When memory runs short, a replica stops
 applying the log until the file is complete (backpressure). A primary cannot wait, so its fork is abandoned
-before the kernel's OOM killer would act.
+before the kernel's OOM killer would act. The node kills the child of an abandoned fork itself
+(fork_children.py), and makes it the OOM killer's first choice.
 
 Clients can end the child: FLUSHALL kills it, and it fails on an expiring hash field if the RDB version was
 chosen before that field existed. The engine's statistics reveal both cases, and the dump is then repeated.
@@ -26,12 +26,18 @@ import hiredis
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.search.valkey_search import is_version_of_valkey_search
-from azimuth.cluster.runtime.memory.limits import has_memory_for, memory_pools, process_memory
+from azimuth.cluster.runtime.memory.limits import (
+    has_memory_for,
+    memory_pools,
+    prefer_for_oom_kill,
+    process_memory,
+)
 from azimuth.cluster.runtime.memory.pressure import Pressure, PressureMonitor
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.runtime.valkey.connections import command
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.fork_children import find_fork_children, kill_fork_children
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.runtime.valkey.rdb_transfer import IncompleteDump, receive_rdb
@@ -231,16 +237,21 @@ class _Dump:
         work = self._loop.run_in_executor(
             None, receive_rdb, connection, received, self._partial, self.engine.keys
         )
+        children: list[int] = []  # the engine answers PSYNC before it forks
         try:
             while not (await asyncio.wait([work], timeout=PRESSURE_CHECK_S))[0]:
+                if not children:
+                    for pid in (children := find_fork_children(self.engine.directory)):
+                        prefer_for_oom_kill(pid)
                 self._check_memory(monitor)
+            work.result()
         except BaseException:
+            kill_fork_children(self.engine.directory)
             with suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)  # ends the thread, and makes the engine kill its child
+                connection.shutdown(socket.SHUT_RDWR)  # ends the thread
             with suppress(OSError, EngineError):
                 await work
             raise
-        work.result()
 
     def _check_memory(self, monitor: PressureMonitor) -> None:
         """Slow a replica down if memory is low. Raises EngineError if it is nearly exhausted."""

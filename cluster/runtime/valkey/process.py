@@ -36,6 +36,7 @@ from azimuth.cluster.runtime.valkey.binary import (
     load_error,
     used_s,
 )
+from azimuth.cluster.runtime.valkey.fork_children import kill_fork_children
 
 SOCKET_NAME = "engine.sock"
 LOG_NAME = "engine.log"
@@ -66,6 +67,7 @@ class EngineProcess:
             for stale in self.directory.glob(pattern):
                 stale.unlink()
         remove_socket_directory(self.directory)  # left behind if the node was killed
+        kill_fork_children(self.directory)  # likewise
         if len(os.fsencode(self.socket)) > SOCKET_PATH_BYTES_MAX:
             self.socket = make_socket_directory(self.directory) / SOCKET_NAME
 
@@ -107,14 +109,15 @@ class EngineProcess:
         on_exit(describe_exit(code, self._log))
 
     def end(self) -> None:
-        """Kill the process with SIGKILL. The future `self.ended` completes once the process has been
-        reaped."""
+        """Kill the process and its fork with SIGKILL. The future `self.ended` completes once the process has
+        been reaped."""
         if self._popen is None:
             self.ended.set_result(None)
         elif self._popen.stdin is not None:
             self._popen.stdin.close()  # the guard kills the engine and then ends
         else:
             self._popen.kill()
+        kill_fork_children(self.directory)
         if self.socket.parent != self.directory:
             remove_socket_directory(self.directory)
 

@@ -192,6 +192,11 @@ def _rdb_pieces(connection: socket.socket, data: bytes) -> Iterator[tuple[bytes,
     while b"\r\n" not in (data := data.lstrip(b"\n")):  # keepalives until the engine is ready
         data += _receive_piece(connection)
     line, _, data = data.partition(b"\r\n")
+    if line.startswith(b"-ERR BGSAVE failed"):
+        raise EngineError(
+            "the engine could not fork: set the sysctl vm.overcommit_memory to 1, and check the limits on "
+            "processes and open files; engine.log has the system's error"
+        )
     if not line.startswith(b"$EOF:"):
         raise EngineError(f"answered SYNC with {line[:80]!r}")
     mark = line.removeprefix(b"$EOF:")

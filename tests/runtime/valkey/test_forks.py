@@ -1,6 +1,8 @@
 """Test snapshots from a fork of a serving engine, and the streaming check of their files."""
 
 import asyncio
+import socket
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -8,15 +10,16 @@ import psutil
 import pytest
 
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
-from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.rdb.encoding import crc64
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.valkey import forks as forks_module
 from azimuth.cluster.runtime.valkey import rdb_check, rdb_version
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.runtime.valkey.forks import ValkeyForks
+from azimuth.cluster.runtime.valkey.process import EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
-from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
+from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file, receive_rdb
 from tests.support.engine_driver import (
     DEADLINE_S,
     KINDS,
@@ -294,6 +297,53 @@ def test_death_of_the_engine_fails_the_dump_and_ends_the_child(tmp_path):
             assert not list(engine.snapshot_directory.iterdir())
 
     run(test())
+
+
+async def stopped_child(engine):
+    """Wait until the engine's child is the OOM killer's first choice, and stop it so that it cannot exit."""
+    await until(lambda: psutil.Process(engine.pid).children())
+    (child,) = psutil.Process(engine.pid).children()
+    await until(lambda: Path(f"/proc/{child.pid}/oom_score_adj").read_bytes() == b"1000\n")
+    child.suspend()
+    return child
+
+
+def has_ended(process):
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("cause", ["no memory", "cancelled", "engine died", "node was killed"])
+def test_abandoned_child_is_killed_without_the_help_of_the_engine(tmp_path, monkeypatch, cause):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            await slow_down(client)
+            set_available(monkeypatch, 400)
+            fork = Fork(engine)
+            child = await stopped_child(engine)
+            parent = psutil.Process(engine.pid)
+            parent.suspend()  # as during a long command
+            if cause == "no memory":
+                set_available(monkeypatch, 50)
+            elif cause == "cancelled":
+                fork.forks.cancel_dump()
+            elif cause == "engine died":
+                parent.kill()
+            else:
+                EngineProcess(engine.directory, engine.loop).prepare()  # as the next start does
+            await until(lambda: has_ended(child))
+            fork.forks.cancel_dump()
+
+    run(test())
+
+
+def test_failed_fork_names_the_overcommit_setting(tmp_path):
+    with socket.socket() as unused, pytest.raises(EngineError, match=r"not fork.*vm\.overcommit_memory"):
+        receive_rdb(unused, b"-ERR BGSAVE failed, replication can't continue\r\n", tmp_path / NAME, None)
 
 
 def test_engine_that_has_no_data_yet_refuses_to_fork(tmp_path):
