@@ -18,17 +18,20 @@ class CommandTableUpdater:
         self._settings = settings
         self._reply: object = None  # the engine's reply to COMMAND
         self._allowed: frozenset[str] = frozenset()
+        self.engine_version = ""  # set before `on_commands`
         settings.observers.append(self._on_settings_changed)
 
     def on_commands(self, reply: object) -> None:
         """Build the table from the engine's reply to COMMAND."""
         before, self._reply = self._clients.table, reply
         self._update()
-        if before is not None and self._clients.table is not None and len(before) != len(self._clients.table):
+        table = self._clients.table
+        if before and table and (len(before), before.engine_version) != (len(table), table.engine_version):
             self._edit_scripts_again()
 
     def _edit_scripts_again(self) -> None:
-        """Renew the guards of scripts and functions, which lack the checks for a new module's commands."""
+        """Renew the guards of scripts and functions, which lack the checks for a new module's commands or
+        for another engine version."""
         state = self._clients.server_state
         state.scripts.forget_edits()
         if state.script_loader is not None:
@@ -48,7 +51,10 @@ class CommandTableUpdater:
     def _update(self) -> None:
         clients, self._allowed = self._clients, self._allowed_now()
         table = clients.table = CommandTable.from_engine(
-            self._reply, together=not clients.cluster_enabled, allowed=self._allowed
+            self._reply,
+            together=not clients.cluster_enabled,
+            allowed=self._allowed,
+            version=self.engine_version,
         )
         if clients.native_path is not None:
             clients.native_path.learn(table, runs_scripts=not clients.lanes.encloses_scripts)

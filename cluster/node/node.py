@@ -1006,6 +1006,7 @@ class Node(NodeContext):
         assert self.replica.engine is not None, "it has booted"
         self.clients.engine_mark = mark_of(self.replica.engine.run_id)
         self.users.forget_engine()
+        self._command_table.engine_version = version
         self.on_commands(command_table)
         self.replica.on_booted(version, command_table)
 

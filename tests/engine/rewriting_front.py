@@ -17,9 +17,9 @@ LIBRARY = (
 class Front:
     """Sends commands to a stock engine as a node's front does."""
 
-    def __init__(self, engine: Connection) -> None:
+    def __init__(self, engine: Connection, version: str = "") -> None:
         self.engine = engine
-        self.table = CommandTable.from_engine(engine.call(b"COMMAND"))
+        self.table = CommandTable.from_engine(engine.call(b"COMMAND"), version=version)
         self.scripts = Scripts(dict, lambda: self.table)
         library = self.scripts.library_for_engine(LIBRARY)
         assert engine.call(b"FUNCTION", b"LOAD", b"REPLACE", library) == b"lib"

@@ -10,6 +10,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.errors import Err, ReplyError
+from azimuth.cluster.front.commands.determinism import replacement_script
 from azimuth.cluster.front.commands.rule import EffectLimit, EntryPoint, Example, Replacement
 from azimuth.cluster.front.commands.rule_table import RULES, by_command, for_engine
 from azimuth.cluster.front.commands.scripts import Scripts
@@ -104,7 +105,8 @@ class EntryPoints:
 
 @pytest.fixture(scope="module")
 def engines():
-    """The entry points for an engine with RedisJSON, and for one with valkey-json.
+    """The entry points for an engine with RedisJSON, for one with valkey-json, and for the first one with the
+    rules of Valkey 9.0.1.
 
     If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
     """
@@ -121,6 +123,7 @@ def engines():
         yield [
             EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"))),
             EntryPoints(second, CommandTable.from_engine(commands)),
+            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Valkey 9.0.1")),
         ]
 
 
@@ -200,6 +203,20 @@ def test_flush_frees_no_json_document_in_the_background(engines, entry_point, ca
         assert (reply, engine.call(b"DBSIZE")) == (b"OK", 0)
         counts = re.findall(rb"lazyfree(?:d|_pending)_objects:(\d+)", engine.call(b"INFO", b"memory"))
         assert counts == [b"0", b"0"]
+
+
+@pytest.mark.parametrize(
+    ("version", "replaced"),
+    [
+        *((f"Redis {number}", {"hincrbyfloat"}) for number in ("7.4.0", "7.4.5", "8.0.0", "8.1.240")),
+        *((f"Redis {number}", set()) for number in ("7.4.6", "7.4.10", "8.2.0", "8.10.1")),
+        *((f"Valkey {number}", {"hincrby", "hincrbyfloat"}) for number in ("8.1.240", "9.0.0", "9.0.1")),
+        *((f"Valkey {number}", set()) for number in ("9.0.2", "9.1.0", "10.0.0")),
+    ],
+)
+def test_increments_are_replaced_only_on_versions_that_log_them_wrongly(engines, version, replaced):
+    table = CommandTable(engines[0].table.specs.values(), engine_version=version)
+    assert {name for name in ("hincrby", "hincrbyfloat") if replacement_script(name, table)} == replaced
 
 
 def last_count(words):

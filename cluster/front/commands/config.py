@@ -31,6 +31,10 @@ LOG_LENGTHS: Final = {
     b"large-request": "commandlog-large-request-max-len",
     b"large-reply": "commandlog-large-reply-max-len",
 }
+STREAM_NODE_BYTES: Final = "stream-node-max-bytes"
+STREAM_NODE_BYTES_MIN: Final = 4096  # the most that the engine allocates for a stream node in advance
+_UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 2**10, "m": 10**6, "mb": 2**20, "g": 10**9, "gb": 2**30}
+_NUMBER: Final = re.compile(r"(-?[0-9]{1,30})([a-z]*)")
 _OK: Final = b"+OK\r\n"
 _NO_OP: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's timeout is always 0
 
@@ -66,6 +70,25 @@ def canonical_name(name: str) -> str:
     """Return the canonical name of a CONFIG parameter: in lower case, with aliases resolved."""
     name = name.lower()
     return _ALIASES.get(name) or re.sub("^(hash|zset)-max-ziplist-", r"\1-max-listpack-", name)
+
+
+def parse_number(text: str, *, with_unit: bool) -> int | None:
+    """Return the value of a whole number such as "-1" or "100MB", or None if `text` is not one."""
+    match = _NUMBER.fullmatch(text.lower())
+    if match is None or match[2] not in (_UNITS if with_unit else ("",)):
+        return None
+    return int(match[1]) * _UNITS[match[2]]
+
+
+def safe_value(name: str, value: str) -> str:
+    """Return `value` for the parameter `name`, or the nearest value with which no engine corrupts data.
+
+    After `stream-node-max-bytes` is lowered below STREAM_NODE_BYTES_MIN, XADD can leave a pointer to freed
+    memory in a stream, unless the allocator shrinks blocks in place (valkey#4705).
+    """
+    digits = value.lstrip("0")  # the engine accepts any number of leading zeros
+    size = parse_number(digits, with_unit=True) if name == STREAM_NODE_BYTES else None
+    return str(STREAM_NODE_BYTES_MIN) if size is not None and 0 < size < STREAM_NODE_BYTES_MIN else value
 
 
 def engine_value(name: str, value: str) -> str:
@@ -111,7 +134,7 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
         )
     )
     engine_pairs = [
-        (word, engine_value(_name(word), requested[_name(word)]).encode())
+        (word, safe_value(_name(word), engine_value(_name(word), requested[_name(word)])).encode())
         for word, _ in pairs
         if not errors and _name(word) not in parameters.facts
     ]

@@ -8,6 +8,7 @@ Left out: commands and options that are not supported at all (protocol/command_t
 which the node parses itself (front/search).
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
@@ -58,6 +59,30 @@ def _has_field_expiry(table: CommandTable) -> bool:
     return "hexpire" in table.specs
 
 
+def _version(table: CommandTable, product: str) -> tuple[int, ...]:
+    """Return the numbers of the engine's version, or () if the engine is not `product`."""
+    name, _, number = table.engine_version.partition(" ")
+    return tuple(map(int, re.findall(r"[0-9]+", number))) if name == product else ()
+
+
+def _overwrites_expired_fields_silently(table: CommandTable) -> bool:
+    """Return whether the engine overwrites an expired hash field without logging its deletion
+    (valkey#3060)."""
+    return _has_field_expiry(table) and () < _version(table, "Valkey") < (9, 0, 2)
+
+
+def _logs_overwritten_fields(table: CommandTable) -> bool:
+    return _has_field_expiry(table) and not _overwrites_expired_fields_silently(table)
+
+
+def _logs_float_increment_as_hset(table: CommandTable) -> bool:
+    """Return whether the effect of HINCRBYFLOAT removes the field's expiry time (redis#14218,
+    valkey#3060)."""
+    redis = _version(table, "Redis")
+    is_affected_redis = () < redis < (7, 4, 6) or (7, 5) < redis < (8, 2)
+    return _has_field_expiry(table) and (is_affected_redis or _overwrites_expired_fields_silently(table))
+
+
 def _has_redis_json(table: CommandTable) -> bool:
     return "json.numpowby" in table.specs
 
@@ -92,6 +117,7 @@ _ABOUT_EFFECTS: Final = {
 
 _HASH: Final = ("HSET k a 1 b 2",)
 _LONG_FIELD: Final = f"<x*{EXPIRING_FIELD_BYTES_MAX + 1}>"
+_EXPIRING_FIELD: Final = (*_HASH, "HEXPIRE k 9000 FIELDS 1 a")
 _SORTED_SET: Final = ("ZADD k 1 a 2 b",)
 _STREAM: Final = ("XADD k 1 a 1", "XGROUP CREATE k g 0")
 _DOCUMENT: Final = ('JSON.SET k $ {"a":[{"a":[1]}]}',)
@@ -274,7 +300,7 @@ RULES: Final[tuple[CommandRule, ...]] = (
         commands=("hsetex",),
         reason="If all fields are expired, a replica loses the key's expiry time. So that is logged again.",
         exempt=_ABOUT_EXPIRED_FIELDS,
-        engine=_has_field_expiry,
+        engine=_logs_overwritten_fields,
         applies=write_guards.keeps_ttl,
         no_op=write_guards.with_contradicting_options,
         lua=_lua("lua/rewrites/keep_ttl.lua"),
@@ -321,6 +347,45 @@ RULES: Final[tuple[CommandRule, ...]] = (
         no_op=write_guards.with_empty_range,
         native=Rule.LUA,
         examples=(Example("ZREMRANGEBYLEX k - +", _SORTED_SET, runs="zrem"),),
+    ),
+    # -- writes that only some engine versions log wrongly --
+    Replacement(
+        name="HINCRBYFLOAT on an engine that logs it as HSET",
+        commands=("hincrbyfloat",),
+        reason="A replica would lose the field's expiry time. So the value and the time are logged again.",
+        exempt={**_ABOUT_CALLS, EntryPoint.FOLLOWED_SERVER: "a server replicates it as HSET or HSETEX"},
+        engine=_logs_float_increment_as_hset,
+        no_op=write_guards.with_invalid_increment,
+        lua=_lua("lua/rewrites/field_increment.lua"),
+        examples=(Example("HINCRBYFLOAT k a 0.5", _EXPIRING_FIELD, runs="hpexpireat"),),
+    ),
+    Replacement(
+        name="HINCRBY on Valkey before 9.0.2",
+        commands=("hincrby",),
+        reason="A replica would add to an expired field. So a new field is first set to 0.",
+        exempt=_ABOUT_EXPIRED_FIELDS,
+        engine=_overwrites_expired_fields_silently,
+        no_op=write_guards.with_invalid_increment,
+        lua=_lua("lua/rewrites/field_increment.lua"),
+        examples=(
+            Example("HINCRBY k a 1", _EXPIRING_FIELD, runs="hpexpireat"),
+            Example("HINCRBY k new 1", _HASH, runs="hset"),
+        ),
+    ),
+    Replacement(
+        name="HSETEX with KEEPTTL or FNX on Valkey before 9.0.2",
+        commands=("hsetex",),
+        reason="A replica would keep an expired field, or its time. So the new fields are logged again.",
+        exempt=_ABOUT_EXPIRED_FIELDS,
+        engine=_overwrites_expired_fields_silently,
+        applies=write_guards.depends_on_existing_fields,
+        no_op=write_guards.with_invalid_field_count,
+        lua=_lua("lua/rewrites/overwritten_fields.lua"),
+        native_options=(b"keepttl", b"fnx"),
+        examples=(
+            Example("HSETEX k KEEPTTL FIELDS 2 a 2 new 1", _HASH, runs="hset"),
+            Example("HSETEX k FNX EX 9000 FIELDS 1 new 1", _HASH, runs="hpexpireat"),
+        ),
     ),
     # -- RedisJSON; json_guards.py describes the paths that crash it --
     Replacement(

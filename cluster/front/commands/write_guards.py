@@ -42,6 +42,12 @@ def keeps_ttl(args: Sequence[bytes]) -> bool:
     return any(word.lower() == b"keepttl" for word in args[2:OPTIONS_END])
 
 
+def depends_on_existing_fields(args: Sequence[bytes]) -> bool:
+    """Return whether an HSETEX command appears to have the option KEEPTTL or FNX. False positives are
+    possible."""
+    return any(word.lower() in (b"keepttl", b"fnx") for word in args[2:OPTIONS_END])
+
+
 def stores_by_pattern(args: Sequence[bytes]) -> bool:
     """Return whether a SORT … STORE may store different results on the primary and on a replica.
 
@@ -71,6 +77,16 @@ def with_absent_field(args: Sequence[bytes]) -> list[bytes]:
 def with_contradicting_options(args: Sequence[bytes]) -> list[bytes]:
     """Return a call of HSETEX that requires a new key and an existing field."""
     return [*args[:2], b"NX", b"FXX", b"FIELDS", b"1", _ABSENT_FIELD, b""]
+
+
+def with_invalid_field_count(args: Sequence[bytes]) -> list[bytes]:
+    """Return a call of HSETEX that can be queued, and then fails because its count is not a number."""
+    return [*args[:2], b"FIELDS", b"?", _ABSENT_FIELD, b""]
+
+
+def with_invalid_increment(args: Sequence[bytes]) -> list[bytes]:
+    """Return a call of HINCRBY or HINCRBYFLOAT whose increment is not a number."""
+    return [*args[:3], b"?"]
 
 
 def with_empty_range(args: Sequence[bytes]) -> list[bytes]:

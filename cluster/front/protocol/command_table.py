@@ -512,7 +512,10 @@ class CommandTable:
     # A cache of the last `from_engine` call: the reply, the options, and the resulting table.
     _last: ClassVar[tuple[object, object, "CommandTable"] | None] = None
 
-    def __init__(self, specs: Iterable[CommandSpec], engine_reply: object = ()) -> None:
+    def __init__(
+        self, specs: Iterable[CommandSpec], engine_reply: object = (), engine_version: str = ""
+    ) -> None:
+        self.engine_version = engine_version  # such as "Valkey 9.1.2"; "" where no engine runs the commands
         self.engine_reply = engine_reply  # to COMMAND
         self.specs: dict[str, CommandSpec] = {spec.name: spec for spec in sorted(specs, key=lambda s: s.name)}
         self._spellings: dict[bytes, CommandSpec] = {}
@@ -527,25 +530,31 @@ class CommandTable:
 
     @classmethod
     def from_engine(
-        cls, reply: object, *, together: bool = False, allowed: frozenset[str] = frozenset()
+        cls,
+        reply: object,
+        *,
+        together: bool = False,
+        allowed: frozenset[str] = frozenset(),
+        version: str = "",
     ) -> "CommandTable":
         """Build the table from the engine's reply to COMMAND, as parsed by hiredis. `together` means that
         cluster mode is disabled, so a command's keys may be in different slots. `allowed` holds the unknown
-        commands that the operator has allowed. Raises EngineError if the reply has an unexpected format."""
+        commands that the operator has allowed. `version` is the engine's, for the rules about its defects.
+        Raises EngineError if the reply has an unexpected format."""
         if not isinstance(reply, list) or not reply:
             raise EngineError("the engine's reply to COMMAND is not a list of commands")
-        if cls._last is not None and cls._last[0] is reply and cls._last[1] == (together, allowed):
+        if cls._last is not None and cls._last[0] is reply and cls._last[1] == (together, allowed, version):
             return cls._last[2]  # the nodes of a simulation share the model engine's reply object
         try:
             known = {entry[0] for entry in reply}
             own = (entry for entry in _FRONT_OWN if entry[0] not in known)
-            table = cls((_read_command(entry, together, allowed) for entry in (*reply, *own)), reply)
+            table = cls((_read_command(entry, together, allowed) for entry in (*reply, *own)), reply, version)
         except (IndexError, KeyError, TypeError, ValueError) as error:
             raise EngineError(
                 "the engine's reply to COMMAND is not that of Redis 7 or Valkey "
                 f"({type(error).__name__}: {error})"
             ) from error
-        cls._last = reply, (together, allowed), table
+        cls._last = reply, (together, allowed, version), table
         return table
 
     def __len__(self) -> int:

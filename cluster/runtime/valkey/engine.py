@@ -73,7 +73,7 @@ class ValkeyEngine(EngineState):
             if self._incarnation is not None:
                 self._incarnation.send_setting(name)
         if engine_knows and self._incarnation is not None:
-            self._incarnation.resend_memory_limits()
+            self._incarnation.resend_adjusted_settings()
 
     def use_modules(self, names: Collection[str]) -> None:
         """Load the installed modules with these `names` into the running process, and into every later

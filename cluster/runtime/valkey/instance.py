@@ -14,6 +14,7 @@ import asyncio
 import re
 import secrets
 import socket
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from enum import Enum
@@ -24,7 +25,13 @@ import hiredis
 
 from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.front.commands.config import MAXMEMORY, POLICY, engine_value
+from azimuth.cluster.front.commands.config import (
+    MAXMEMORY,
+    POLICY,
+    STREAM_NODE_BYTES,
+    engine_value,
+    safe_value,
+)
 from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.search.rescan import COMMANDS_TO_RESCAN
@@ -80,6 +87,7 @@ class EngineInstance:
         self._worked_s = 0.0  # time that the engine has worked since its last reply
         self._used_s = 0.0  # the engine's CPU time at the last check
         self._version = ""
+        self._shrinks_in_place = False  # its allocator never moves a block that it makes smaller
         self._stream_database = 0  # the database selected in the feed when the engine was detached
         self._offset_awaited = False
         self._module_lock = asyncio.Lock()
@@ -161,8 +169,9 @@ class EngineInstance:
         The steps are, in order: check the engine's version, set its replication password and parameters, call
         the node's `on_booted` handler, and send REPLICAOF.
         """
-        info = parse_info(await self._ask("INFO", "server"))
+        info = parse_info(await self._ask("INFO", "server", "memory"))
         version = version_in_info(info)
+        self._shrinks_in_place = info.get("mem_allocator") == "libc" and sys.platform == "linux"
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]
         self.engine.splits_script_errors = await splits_script_errors(self.process.socket)
@@ -241,8 +250,12 @@ class EngineInstance:
         assert self._memory is not None
         self._later(self._memory.check_heap(), self._check_heap)
 
-    def resend_memory_limits(self) -> None:
-        """Send the effective memory limits again, because a client's CONFIG SET may have replaced them."""
+    def resend_adjusted_settings(self) -> None:
+        """Send the settings whose values depend on this process, because a client's CONFIG SET may have
+        replaced them."""
+        size = self.engine.parameters.get(STREAM_NODE_BYTES, "")
+        if size != safe_value(STREAM_NODE_BYTES, size):
+            self.send_setting(STREAM_NODE_BYTES)
         if self._memory is not None and self.state is not State.OVER:
             self._memory.resend()
 
@@ -301,6 +314,10 @@ class EngineInstance:
             return
         engine.unconfirmed_parameters.discard(name)
         engine.refused_parameters.pop(name, None)
+        if name == STREAM_NODE_BYTES and value != engine.parameters[name]:
+            self.log.warning(
+                "parameter_has_no_effect", name=name, reason=f"this engine needs at least {value}"
+            )
         if error and value != engine_value(name, PARAMETERS[name].default):  # an older engine lacks some
             engine.refused_parameters[name] = error.removeprefix("the engine refused CONFIG: ")
             self.log.warning("parameter_refused", name=name, reason=error)
@@ -309,6 +326,8 @@ class EngineInstance:
         """Return the value of setting `name` to send with CONFIG SET. A `maxmemory` of "auto" is returned as
         "0", because `EngineMemory` computes and sends the real limit."""
         value = self.engine.place if name == PLACE_SETTING else self.engine.parameters[name]
+        if not self._shrinks_in_place:
+            value = safe_value(name, value)
         return "0" if (name, value) == (MAXMEMORY, AUTO) else value
 
     def _call_unchecked(self, on_reply: Callable[[object], None], /, *words: bytes | str | int) -> None:

@@ -10,12 +10,11 @@ Some of MemoryDB's parameters cannot be applied here. They are accepted so that 
 work, never reach the engine, and are marked wherever they are set or shown.
 """
 
-import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ConfigError, shown
-from azimuth.cluster.front.commands.config import canonical_name, engine_value
+from azimuth.cluster.front.commands.config import canonical_name, engine_value, parse_number
 
 _POLICIES: Final = tuple(
     f"{keys}-{which}" for keys in ("allkeys", "volatile") for which in ("lru", "lfu", "random")
@@ -24,8 +23,6 @@ _YES_NO: Final = ("yes", "no")
 AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)
 _INT_MAX: Final = 2**31 - 1
 _HZ_MAX: Final = 500
-_UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 2**10, "m": 10**6, "mb": 2**20, "g": 10**9, "gb": 2**30}
-_NUMBER: Final = re.compile(r"(-?[0-9]{1,30})([a-z]*)")
 _OUTPUT_LIMITS: Final = "the node has fixed limits for clients that do not read their replies"
 NO_DEFRAG: Final = "the engine is built without jemalloc, so it cannot defragment"
 
@@ -80,7 +77,9 @@ _SINCE_0_2: Final[dict[str, Parameter]] = {
     "set-max-listpack-value": Parameter("64", "bytes of the longest member there"),
     "slowlog-log-slower-than": Parameter("10000", "µs from which SLOWLOG has a command; -1: none", least=-1),
     "slowlog-max-len": Parameter("128", "commands that SLOWLOG keeps"),
-    "stream-node-max-bytes": Parameter("4096", "bytes in a node of a stream; 0: any", is_size=True),
+    "stream-node-max-bytes": Parameter(
+        "4096", "bytes in a node of a stream; 0: any; at least 4096 on an engine with jemalloc", is_size=True
+    ),
     "stream-node-max-entries": Parameter("100", "entries in a node of a stream"),
     "timeout": Parameter("0", "seconds after which an idle client is disconnected; 0: never", most=1 << 31),
     "tracking-table-max-keys": Parameter("1000000", "keys whose readers the engine remembers"),
@@ -178,7 +177,7 @@ def _checked(name: str, value: object, where: str) -> str:
         if text.lower() not in parameter.choices:
             raise ConfigError(f"{where}: {shown(text)} must be one of {', '.join(parameter.choices)}")
         return text.lower()
-    number = _parse_number(text, with_unit=parameter.is_size)
+    number = parse_number(text, with_unit=parameter.is_size)
     if number is None or not parameter.least <= number <= parameter.most:
         most = f" to {parameter.most}" if number is not None and number > parameter.most else ""
         units = ", optionally with k, kb, m, mb, g or gb" if parameter.is_size else ""
@@ -188,18 +187,10 @@ def _checked(name: str, value: object, where: str) -> str:
     return str(min(max(number, 1), _HZ_MAX) if name == "hz" else number)  # the engine clamps `hz` too
 
 
-def _parse_number(text: str, *, with_unit: bool) -> int | None:
-    """Return the value of a whole number such as "-1" or "100MB", or None if `text` is not one."""
-    match = _NUMBER.fullmatch(text.lower())
-    if match is None or match[2] not in (_UNITS if with_unit else ("",)):
-        return None
-    return int(match[1]) * _UNITS[match[2]]
-
-
 def size_in_bytes(value: str) -> int:
     """Return the bytes of a size that the engine accepts, such as "100mb". Like the engine, this reads a unit
     without digits as 0."""
-    return _parse_number(value, with_unit=True) or 0
+    return parse_number(value, with_unit=True) or 0
 
 
 def without_effect(values: Mapping[str, str]) -> dict[str, str]:

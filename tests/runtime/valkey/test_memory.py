@@ -290,3 +290,15 @@ async def test_snapshot_engine_is_killed_first_under_memory_pressure(
     _, reason = await recorder.until_event("died")
     assert reason.startswith("ran out of memory") and "cgroup /box" in reason
     assert await client.call("PING") == b"PONG"
+
+
+@on_linux
+async def test_only_an_engine_without_jemalloc_gets_small_stream_nodes(make: Maker, kind: str) -> None:
+    if kind == "model":
+        pytest.skip("the model has no allocator")
+    engine, _, client = await new_primary(make, **options(FixedMemory()))
+    engine.set_parameters({**engine.parameters, "stream-node-max-bytes": "1"})
+    await until(lambda: not engine.unconfirmed_parameters)
+    has_jemalloc = b"mem_allocator:jemalloc" in await client.call("INFO", "memory")
+    _, size = await client.call("CONFIG", "GET", "stream-node-max-bytes")
+    assert (size, engine.refused_parameters) == (b"4096" if has_jemalloc else b"1", {})
