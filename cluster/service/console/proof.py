@@ -138,6 +138,7 @@ class Proof:
         last, before = self._last, self._before
         self._last = {}
         if last:
+            last = {**last, "unverified": last["acked"] - last["checked"]}  # nobody will read the rest back
             self._before = {
                 **{name: last[name] + before.get(name, 0) for name in SUMS},
                 "last_gap": last["last_gap"] or before.get("last_gap"),

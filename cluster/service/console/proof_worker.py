@@ -16,6 +16,9 @@ later.
 All keys expire (control/proof_keys.py). A write whose key may have expired or been evicted before it was read
 back counts as `unverified`, neither as lost nor as checked. A refused login or a missing permission is
 reported as `denied`, and is no write gap.
+
+A shard is listed in `unread_shards` until a round has been read back from it, and again after every failed
+command, because a failure may have lost the writes that are not verified yet.
 """
 
 import contextlib
@@ -86,6 +89,7 @@ class Tally:
     last_gap: Gap | None = None
     lock: threading.Lock = field(default_factory=threading.Lock)
     _denied: dict[str, str] = field(default_factory=dict)  # by shard: "login" or "permission"
+    _read_shards: set[str] = field(default_factory=set)  # read back since their last failed command
     _acked_at_us: dict[str, int] = field(default_factory=dict)
     _usual_us: deque[int] = field(default_factory=lambda: deque(maxlen=USUAL_OF))
     _longest_us: dict[str, int] = field(default_factory=dict)  # since the last report
@@ -129,6 +133,11 @@ class Tally:
         """Record that the shard no longer refuses the client."""
         with self.lock:
             self._denied.pop(shard, None)
+
+    def set_read(self, shard: str, *, is_read: bool) -> None:
+        """Record that a round was read back from the shard, or that a command to the shard failed."""
+        with self.lock:
+            (self._read_shards.add if is_read else self._read_shards.discard)(shard)
 
     def _least_us(self) -> int:
         """Return the outage threshold in microseconds. A longer wait between two acknowledged writes counts
@@ -187,6 +196,7 @@ class Tally:
                 "ghosts": self.ghosts,
                 "findings": self.findings,
                 "trouble": self.trouble,
+                "unread_shards": [shard for shard in shards if shard not in self._read_shards],
                 "denied": next((self._denied[shard] for shard in shards if shard in self._denied), ""),
                 "last_gap": last and {"shard": last.shard, "ms": last.ms, "ended_at": last.ended_at},
                 "gaps_ms": gaps,
@@ -358,6 +368,8 @@ class ShardProof:
             while time.monotonic() - begun < self._round_s() and not self._stop.is_set():
                 error = self._step(client, this, turn)
                 turn += 1
+                if error is not None:
+                    self._tally.set_read(self._shard, is_read=False)
                 if error is None:
                     successes += 1
                     if successes == OPERATIONS:
@@ -414,6 +426,7 @@ class ShardProof:
             if found is None:
                 break
             this.judge(found, partial(client.evicts, this.ops[0].key))
+            self._tally.set_read(self._shard, is_read=True)
             remove(client, this)
             if this.has_doubts:
                 late.append((time.monotonic() + AGAIN_S, this))
@@ -435,6 +448,7 @@ class ShardProof:
             try:
                 found.update(read_batch(client.get(), todo[len(found) : len(found) + READ_BATCH]))
             except CLIENT_ERRORS as error:
+                self._tally.set_read(self._shard, is_read=False)
                 client.failed()
                 client.close()
                 if self._give_up.wait(DENIED_PAUSE_S if denial_of(error) else 0.1):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.live.report.text import reason_of
 
 COMMAND: Final = (sys.executable, "-P", "-m", "azimuth", "scenario")
 OWN: Final = Path("scenarios")  # where the command finds the user's own scenarios
@@ -89,7 +90,11 @@ class Scenarios:
             return {**row, "state": "running"}
         result = read_json(directory / f"{name}.json")
         if result:
-            row |= {key: result.get(key) for key in ("ok", "acked", "lost", "in_doubt")}
+            row |= {
+                key: result.get(key)
+                for key in ("ok", "result", "acked", "checked_writes", "lost", "in_doubt")
+            }
+            row["reason"] = reason_of(result)
             row["gap_ms"] = (result.get("write_gap_ms") or {}).get("max")
             report = directory / f"{name}.html"
             return {**row, "state": "done", "report": report.name if report.exists() else None}

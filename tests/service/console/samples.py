@@ -191,6 +191,7 @@ def tables() -> dict[str, Any]:
         "state": "done",
         "ok": True,
         "acked": 18_233,
+        "checked_writes": 9_120,
     }
     return {
         "snapshots": {"store": "/data/shop/snapshots", "damaged": {}, "snapshots": [snapshot]},

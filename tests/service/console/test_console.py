@@ -27,7 +27,7 @@ def kill_and_heal(page: Page, az: str) -> None:
     expect(page.locator(f"[data-zone={az}]")).to_have_attribute("data-state", "up")
     expect(page.locator("[data-count=lost]")).to_have_text("0")
     expect(page.locator("[data-count=duplicated]")).to_have_text("0")
-    expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
+    expect(page.locator(".verdict")).to_have_text("Every write that was read back is there, once")
 
 
 @pytest.mark.feature("use/console")
@@ -86,7 +86,7 @@ def test_snapshot_restores_to_a_new_cluster_and_a_scenario_writes_a_report(root:
         page.get_by_role("tab", name="Scenarios").click()
         page.get_by_role("button", name="Run az_loss", exact=True).click()
         expect(page.locator(".badge.wait")).to_be_visible()
-        expect(page.locator(".badge.good")).to_have_text("as expected")
+        expect(page.locator(".badge.good")).to_contain_text("held")
         with page.expect_popup() as popup:
             page.get_by_role("link", name="Report").click()
         expect(popup.value.locator(".verdict")).to_be_visible()
@@ -106,7 +106,7 @@ def test_proof_can_log_in_to_a_cluster_with_users(root: Path) -> None:
         page.get_by_label("User", exact=True).fill("prover")
         page.get_by_label("Password").fill(password)
         page.get_by_role("dialog").get_by_role("button", name="Log in").click()
-        expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
+        expect(page.locator(".verdict")).to_have_text("Every write that was read back is there, once")
 
 
 def choose(page: Page, menu: str, item: str) -> None:

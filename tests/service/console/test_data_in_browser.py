@@ -20,7 +20,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly, in_browser]
 PASSWORD = "correct horse battery"
-PROVEN = "Every acknowledged write is there, once"
+PROVEN = "Every write that was read back is there, once"
 
 
 def command(page: Page, line: str) -> str:

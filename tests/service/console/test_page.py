@@ -55,7 +55,7 @@ def test_page_reloads_after_a_failed_file_download(browser: Browser, file: str) 
         page.route(f"**/{file}", fail_first_request)
         with page.expect_response(f"**/{file}"):
             go(page, samples.url, until="commit")
-        expect(page.locator(".verdict")).to_have_text("Every acknowledged write is there, once")
+        expect(page.locator(".verdict")).to_have_text("Every write that was read back is there, once")
         expect(page.locator("canvas")).to_have_count(3)
         expect(page.locator(".top")).to_have_css("display", "flex")
         assert len(requests) > 1
@@ -118,6 +118,38 @@ def test_action_that_would_stop_writes_needs_confirmation(browser: Browser) -> N
         page.keyboard.press("Escape")
         expect(dialog).to_have_count(0)
         assert samples.sent == []
+
+
+def test_node_that_holds_a_majority_is_killed_only_after_confirmation(browser: Browser) -> None:
+    with serve_samples(Samples()) as samples, opened(browser, samples.url) as page:
+        page.locator("[data-node='0001-001']").click()
+        page.get_by_role("menuitem", name="Kill").click()
+        expect(page.get_by_role("dialog")).to_contain_text("1 shard would have no majority left")
+        assert samples.sent == []
+
+
+@pytest.mark.parametrize(
+    ("unread", "primary", "text"),
+    [([], None, "shard 0002 cannot be read"), (["0003"], "0002-002", "waiting to read shard 0003 back")],
+)
+def test_proof_is_not_green_while_a_shard_is_not_read_back(browser: Browser, unread, primary, text) -> None:
+    first = everything()
+    first["proof"]["unread_shards"], first["cluster"]["shards"][1]["primary"] = unread, primary
+    with serve_samples(Samples(first)) as samples, opened(browser, samples.url) as page:
+        expect(page.locator(".verdict[data-kind=wait]")).to_contain_text(text)
+        expect(page.locator("[data-good]")).to_have_count(0)
+
+
+def test_long_gap_has_one_label_and_runs_show_their_verdict(browser: Browser) -> None:
+    samples = Samples()
+    for number, write in enumerate(samples.first["writes"][10:66], 1):
+        write["gaps_ms"]["0001"] = 500 * number
+    samples.answers["scenarios"]["runs"][0] |= {"ok": False, "result": "not_verified", "reason": "no write"}
+    with serve_samples(samples), opened(browser, samples.url) as page:
+        expect(page.locator(".proof .pinned .gap")).to_have_text(["28 s", "231 ms"])
+        page.get_by_role("tab", name="Scenarios").click()
+        expect(page.locator(".scenarios .badge")).to_have_text("not verified: no write")
+        expect(page.locator(".scenarios").first).to_contain_text("0 lost of 9,120 checked")
 
 
 def test_menus_and_dialogs_send_the_expected_request(browser: Browser) -> None:

@@ -17,6 +17,7 @@ from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.clients.demo_check import Op, Outcome
 from azimuth.cluster.runtime.valkey.binary import find_engine
 from azimuth.cluster.service.console import proof_worker
+from azimuth.cluster.service.console.proof import Proof
 from azimuth.cluster.service.console.proof_worker import Round, Tally
 from tests.service.console.servers import answers
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -103,6 +104,34 @@ def test_healthy_server_loses_nothing_and_keys_are_removed(valkey: Any) -> None:
         wait_until(lambda: (next(reports)["latency_ms"][0] or 0) > 0, "a report has a positive latency")
         wait_until(lambda: valkey.dbsize() > 0, "there is something to remove")
     assert valkey.keys() == []
+
+
+def test_shard_is_unread_from_a_failed_command_until_it_is_read_back(valkey: Any) -> None:
+    with proving(valkey) as (reports, _):
+        next(report for report in reports if report["checked"] and not report["unread_shards"])
+        valkey.execute_command("ACL SETUSER", "default", "-@read", "-@write", "-@scripting")
+        assert until(reports, "unread_shards")["unread_shards"] == ["0001"]
+        valkey.execute_command("ACL SETUSER", "default", "+@all")
+        next(report for report in reports if not report["unread_shards"])
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_writes_that_a_stopped_worker_could_not_read_are_unverified(valkey: Any, is_readable: bool) -> None:
+    reports: list[dict[str, Any]] = []
+    proof = Proof(reports.append)
+    try:
+        proof.run(json.loads(job_for(valkey, pause_ms=90)))  # a round lasts longer than the test
+        wait_until(lambda: bool(reports and reports[-1]["acked"]), "a write is acknowledged")
+        if not is_readable:
+            valkey.execute_command("ACL SETUSER", "default", "-@read")
+        proof.stop()
+        stopped = len(reports)
+        proof.run(json.loads(job_for(valkey)))
+        wait_until(lambda: len(reports) > stopped, "the next worker reports")
+        assert (reports[stopped]["unverified"] == 0) == is_readable
+    finally:
+        valkey.execute_command("ACL SETUSER", "default", "+@all")
+        proof.stop()
 
 
 def test_deleted_key_counts_as_lost(valkey: Any) -> None:

@@ -31,21 +31,22 @@ export class Actions {
   }
 
   async strike(what, zone, button) {
-    if (["kill", "pause", "isolate"].includes(what) && !(await this.confirmLoss(what, zone))) return;
+    if (!(await this.confirmLoss(what, zone.id, (node) => node.az === zone.id))) return;
     await busy(button, () => post(at(this.name, "fault"), { what, az: zone.id }));
   }
 
-  /** Which shards could not elect a leader without this zone? Then a click alone is not enough. */
-  async confirmLoss(what, zone) {
+  /** Ask for confirmation if the fault `what` leaves a shard without a majority. `isHit` selects the nodes of the zone or node `name`. */
+  async confirmLoss(what, name, isHit) {
+    if (!["kill", "pause", "isolate"].includes(what)) return true;
     const stopped = this.cluster.shards.filter((shard) => {
-      const serving = shard.nodes.filter((node) => node.az !== zone.id && ["primary", "replica", "journal"].includes(node.role));
-      return 2 * serving.length <= shard.nodes.length;
+      const serving = shard.nodes.filter((node) => !isHit(node) && ["primary", "replica", "journal"].includes(node.role));
+      return shard.nodes.some(isHit) && 2 * serving.length <= shard.nodes.length;
     });
     if (!stopped.length) return true;
     const verb = what[0].toUpperCase() + what.slice(1);
     return ask({
-      title: `${verb} ${zone.id}?`, yes: verb, danger: true,
-      text: `${plural(stopped.length, "shard")} would have no majority left. Writes there wait until another zone is back. What was acknowledged stays.`,
+      title: `${verb} ${name}?`, yes: verb, danger: true,
+      text: `${plural(stopped.length, "shard")} would have no majority left. Writes there wait until enough nodes are back. What was acknowledged stays.`,
     });
   }
 
@@ -54,7 +55,10 @@ export class Actions {
   }
 
   nodeItems(node) {
-    const strike = (what) => () => post(at(this.name, "fault"), { what, node: node.id }).catch((error) => toast(error.message, true));
+    const strike = (what) => async () => {
+      if (!(await this.confirmLoss(what, node.id, (other) => other.id === node.id))) return;
+      await post(at(this.name, "fault"), { what, node: node.id }).catch((error) => toast(error.message, true));
+    };
     if (node.state === "dead") return [{ label: "Start", run: strike("start") }];
     if (node.state === "paused") return [{ label: "Resume", run: strike("resume") }, { label: "Kill", run: strike("kill"), danger: true }];
     const shard = this.cluster.shards.find((each) => each.nodes.some((other) => other.id === node.id));

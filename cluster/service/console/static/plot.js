@@ -171,12 +171,12 @@ export class GapStrip extends TimeChart {
       ]), { points: { show: false } });
   }
 
-  /** Gaps that are named: the longest ones, as far as there is room. */
+  /** Return the gaps that get a label: the longest ones, as far as there is room. A gap is reported again while it grows, and gets only one label. */
   longest(rows, shard) {
     const gaps = rows.filter((row) => row.gaps_ms[shard] >= row.gap_ms_least).map((row) => ({ at: row.at, ms: row.gaps_ms[shard] }));
     const named = [];
     for (const gap of gaps.sort((one, other) => other.ms - one.ms)) {
-      if (named.every((other) => Math.abs(other.at - gap.at) > this.labelS)) named.push(gap);
+      if (named.every((other) => Math.abs(other.at - gap.at) > this.labelS && (gap.at > other.at || gap.at < other.at - other.ms / 1000))) named.push(gap);
     }
     return named;
   }

@@ -1,4 +1,4 @@
-// The promise, kept in sight: a stock client writes all the time, and everything is read back.
+// The proof panel: a stock client writes all the time, and reads everything back.
 import { at, post } from "./api.js";
 import { busy } from "./ask.js";
 import { clock, count, duration, glyph, h, mark, plural, say } from "./dom.js";
@@ -41,16 +41,20 @@ export class ProofPanel {
     this.strip.makeRoom(cluster.shards.length);
     this.isOn = proof?.on !== false;
     say(this.toggle, this.isOn ? "Pause" : "Turn on");
-    this.judge(proof ?? {});
+    this.judge(proof ?? {}, cluster);
     const pace = resting ? "Resting: nodes are asked and written to only twice a minute, until you touch the page or something happens."
       : "A stock client writes to every shard about 30 times a second and removes its keys again.";
     const doubt = proof?.in_doubt ? ` ${plural(proof.in_doubt, "write")} got no answer, so either outcome is right.` : "";
-    const unverified = proof?.unverified ? ` ${plural(proof.unverified, "write")} could not be verified, because the keys may have expired or been evicted.` : "";
+    const unverified = proof?.unverified ? ` ${plural(proof.unverified, "write")} could not be verified, because the keys may have expired or been evicted, or the proof stopped before it could read them.` : "";
     const isWriting = this.isOn && !proof?.waits_for && !proof?.denied;
-    say(this.note, (isWriting ? pace + doubt : `While it runs, the proof writes test keys to every shard and measures write gaps. ${KEYS_NOTE}`) + unverified);
+    const offNote = proof?.waits_for === "data" ? "Unless you turn it on, the proof runs only while the cluster has no other keys. " : "";
+    say(this.note, offNote + (isWriting ? pace + doubt : `While it runs, the proof writes test keys to every shard and measures write gaps. ${KEYS_NOTE}`) + unverified);
     if (proof?.acked === undefined) return;
     for (const [key] of FIGURES) say(this.figures[key], count(proof[key]));
-    for (const key of ["lost", "duplicated"]) mark(this.figures[key], "data-bad", proof[key] > 0);
+    for (const key of ["lost", "duplicated"]) {
+      mark(this.figures[key], "data-bad", proof[key] > 0);
+      mark(this.figures[key], "data-good", this.verdict.dataset.kind === "good");
+    }
     const gap = proof.last_gap;
     say(this.gap, gap ? duration(gap.ms) : "none yet");
     say(this.gapNote, gap ? `shard ${gap.shard}, ${clock(gap.ended_at * 1000)}` : " ");
@@ -58,18 +62,23 @@ export class ProofPanel {
     if (this.findings.childElementCount !== proof.findings.length) this.findings.replaceChildren(...proof.findings.map((text) => h("li", {}, text)));
   }
 
-  judge(proof) {
+  /** The verdict is green only while every shard has a primary, and has been read back since its last failure. */
+  judge(proof, cluster) {
     const denied = this.isOn && (proof.waits_for === "login" ? "login" : proof.denied);
     mark(this.login, "hidden", !denied || !this.session.user);
     const wrong = proof.lost + proof.duplicated + proof.ghosts;
+    const shards = (ids) => `${ids.length === 1 ? "shard" : "shards"} ${ids.slice(0, 3).join(", ")}${ids.length > 3 ? ` and ${ids.length - 3} more` : ""}`;
+    const down = cluster.shards.filter((shard) => !shard.primary && shard.slots.length).map((shard) => shard.id);
     if (wrong) this.sayVerdict("bad", `Broken: ${plural(wrong, "write")} not as promised`);
     else if (!this.isOn) this.sayVerdict("off", OFF[proof.waits_for] ?? "Paused");
     else if (denied === "login") this.sayVerdict("wait", this.session.access.needs_login ? "Waiting for a login" : "Waiting for a login: create a user first");
     else if (denied) this.sayVerdict("wait", "Waiting for a user who may run scripts, and read and write azimuth-proof-*");
+    else if (down.length) this.sayVerdict("wait", `Not verified: ${shards(down)} cannot be read without a primary`);
     else if (proof.acked === undefined) this.sayVerdict("wait", "The first writes are on their way");
     else if (proof.trouble) this.sayVerdict("wait", `The client can't write: ${proof.trouble}`);
     else if (proof.unverified) this.sayVerdict("wait", `No loss found, but ${plural(proof.unverified, "write")} could not be verified`);
-    else if (proof.checked) this.sayVerdict("good", "Every acknowledged write is there, once");
+    else if (proof.checked && proof.unread_shards?.length) this.sayVerdict("wait", `Not verified yet: waiting to read ${shards(proof.unread_shards)} back`);
+    else if (proof.checked) this.sayVerdict("good", "Every write that was read back is there, once");
     else this.sayVerdict("wait", "Writing; the first check comes in seconds");
   }
 

@@ -209,14 +209,16 @@ export class Tables {
     const verdict = (run) => {
       if (run.state === "running") return h("span", { class: "badge wait" }, glyph("catching-up"), "running");
       if (run.state === "failed") return h("span", { class: "badge bad" }, glyph("down"), run.said);
-      return h("span", { class: run.ok ? "badge good" : "badge bad" }, glyph(run.ok ? "up" : "down"), run.ok ? "as expected" : "not as expected");
+      const [kind, icon, word] = run.ok ? ["good", "up", "held"] : run.result === "not_verified" ? ["wait", "paused", "not verified"] : ["bad", "down", "broken"];
+      return h("span", { class: `badge ${kind}` }, glyph(icon), run.reason ? `${word}: ${run.reason}` : word);
     };
-    const rows = runs.map((run) => [run.scenario, when(run.begun_ms), verdict(run), run.state === "done" ? `${count(run.acked)} acknowledged, ${count(run.lost)} lost` : "", run.gap_ms ? duration(run.gap_ms) : "",
+    const writes = (run) => (run.checked_writes ? `${count(run.lost)} lost of ${count(run.checked_writes)} checked` : run.checked_writes === 0 ? "none checked" : `${count(run.lost)} lost`);
+    const rows = runs.map((run) => [run.scenario, when(run.begun_ms), verdict(run), run.state === "done" ? writes(run) : "", run.gap_ms ? duration(run.gap_ms) : "",
       run.report ? h("a", { href: `/console/reports/${encodeURIComponent(run.run)}/${encodeURIComponent(run.report)}`, target: "_blank", rel: "noopener" }, "Report") : ""]);
     return [
       h("p", { class: "note" }, "A scenario starts a cluster of its own, breaks it as its file says, and checks what clients saw. Yours is not touched."),
-      rows.length ? table(["Run", "Begun", "Result", "Writes", "Longest gap", ""], rows) : null,
-      table(["Scenario", "What happens", "Takes", ""], scenarios.map((each) => [each.name, each.title, duration(each.duration_ms), start(each.name)])),
+      rows.length ? table(["Run", "Begun", "Result", "Writes", "Longest gap", ""], rows, "scenarios") : null,
+      table(["Scenario", "What happens", "Takes", ""], scenarios.map((each) => [each.name, each.title, duration(each.duration_ms), start(each.name)]), "scenarios"),
     ];
   }
 
