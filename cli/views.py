@@ -98,7 +98,7 @@ def status_table(overview: Mapping[str, Any], columns: Sequence[str]) -> Table:
     if paths:
         captions.append(f"{' and '.join(sorted(paths))} path")
     if served:
-        captions.append(f"served {min(served) / 1000:.1f} to {max(served) / 1000:.1f} s after their start")
+        captions.append(f"nodes took {min(served) / 1000:.1f} to {max(served) / 1000:.1f} s to start")
     if overview["isolated"]:
         captions.append(f"isolated: {', '.join(overview['isolated'])}")
     table.caption = "; ".join([*captions, *problems])

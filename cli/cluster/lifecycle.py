@@ -139,6 +139,10 @@ def print_up_result(launcher: Launcher, result: UpResult) -> None:
     for warning in result.warnings:
         click.echo(f"azimuth: unsafe, but allowed: {warning}", err=True)
     warn_about_settings_without_effect(launcher.config)
+    engines = (sum(not node.journal_only for node in shard.nodes) for shard in launcher.topology.shards)
+    if result.created and 1 in engines:
+        text = "without a replica, a shard stops serving while its primary's zone is down"
+        click.echo(f"azimuth: {text}; `azimuth replica add` adds one", err=True)
     nodes, directory = counted(len(result.started), "node"), launcher.directory
     is_async = launcher.config.durability == "async"
     if result.created:

@@ -118,6 +118,7 @@ class Done:
 
 
 @sim_group.command()
+@click.argument("name", metavar="[SCENARIO]", required=False)
 @click.option("--seed", type=seed_type, help="The seed of the run.  [default with a scenario: 1]")
 @scenario_option
 @shards_option
@@ -140,6 +141,7 @@ class Done:
 @click.pass_context
 def run(
     context: click.Context,
+    name: str | None,
     seed: int | None,
     scenario: str | None,
     shards: int | None,
@@ -153,9 +155,9 @@ def run(
 ) -> None:
     """Run one seed, and report what happened and whether every guarantee held.
 
-    Times of faults and operations count from the moment when the workloads begin. With several subjects a
-    table compares them. If azimuth is one of them, only its result decides the exit code, because the others
-    guarantee less.
+    SCENARIO is a name or a file, like --scenario. Times of faults and operations count from the moment when
+    the workloads begin. With several subjects a table compares them. If azimuth is one of them, only its
+    result decides the exit code, because the others guarantee less.
 
     \b
     Examples:
@@ -164,10 +166,12 @@ def run(
         azimuth sim run --scenario az_loss --subject azimuth --subject async
         azimuth sim run --scenario az_loss --shards 16
         azimuth sim run --replay small.json
-        azimuth sim run --scenario az_loss --report out
+        azimuth sim run az_loss --report out
         azimuth sim run --seed 42 --json | jq .verdict
     """
-    wanted = read_wanted(seed, scenario, replay, SizeOverride(shards, replicas))
+    if name is not None and scenario is not None:
+        raise click.UsageError("give the scenario once: as an argument, or with --scenario")
+    wanted = read_wanted(seed, scenario if name is None else name, replay, SizeOverride(shards, replicas))
     chosen = tuple(dict.fromkeys(subjects)) or (wanted.subject,)
     if history is not None and len(chosen) > 1:
         raise click.UsageError("--history takes one run: give only one --subject")

@@ -59,10 +59,11 @@ def outcome_view(outcome: Outcome, wall_s: float) -> RenderableType:
     Each violation is followed by the client operations that demonstrate it.
     """
     result = outcome.result
-    parts: list[RenderableType] = [
+    first = [check for check in result.unmet if check.verdict is result.verdict][:1]
+    parts: list[RenderableType] = [Text.assemble(verdict_text(outcome), *(f": {each}" for each in first))]
+    parts += [
         Text(f"  {step}", "dim" if step.status is StepStatus.DONE else "yellow") for step in result.steps
     ]
-    parts.append(verdict_text(outcome))
     for violation in outcome.violations[:VIOLATIONS_SHOWN_MAX]:
         parts.append(violation_text(violation))
         parts += [Text(f"    {line}") for line in proof_lines(outcome.observations, violation)]

@@ -1,7 +1,8 @@
 """Converts the results of `azimuth scenario run` to JUnit XML.
 
 Each run is a test suite, with one test case for its result and one for each expectation. "Not verified" is a
-failure and not a skip, because CI systems treat a skip as success.
+failure and not a skip, because CI systems treat a skip as success. Scaled limits and late steps are in the
+output of the result's test case.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,6 +11,7 @@ from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
 from azimuth.cluster.live.app.program import printable
 from azimuth.cluster.live.app.report import programs_of
+from azimuth.cluster.live.report.text import deviations, reason_of
 
 VIOLATIONS_LISTED_MAX = 50
 
@@ -42,15 +44,15 @@ def _suite(result: Result) -> Element:
         return suite
     if not result["ok"]:
         verdict = result["result"] if subject == "azimuth" else "not_as_expected"
-        SubElement(overall, "failure", type=verdict, message=verdict.replace("_", " ")).text = _details(
-            result
-        )
+        message = f"{verdict.replace('_', ' ')}: {reason_of(result)}"
+        SubElement(overall, "failure", type=verdict, message=message).text = f"{message}\n{_details(result)}"
     for check in result["expectations"]:
         case = SubElement(suite, "testcase", classname=name, name=check["what"])
         if not check["met"]:
             message = f"{check['result'].replace('_', ' ')}: {check['found'] or check['what']}"
             SubElement(case, "failure", type=check["result"], message=message)
-    outputs = [f"$ {program['command']}\n{program['output']}" for _, _, program in programs_of(result)]
+    outputs = deviations(result)
+    outputs += [f"$ {program['command']}\n{program['output']}" for _, _, program in programs_of(result)]
     if outputs:
         SubElement(overall, "system-out").text = "\n".join(outputs)
     return suite

@@ -17,9 +17,9 @@ from rich.text import Text
 
 from azimuth.cli.options import GivenPath
 from azimuth.cli.output import stderr_console
-from azimuth.cluster.az.topology import REPLICAS_MAX, SHARDS_MAX
+from azimuth.cluster.az.topology import REPLICAS_MAX, SHARDS_MAX, check_placement
 from azimuth.cluster.errors import ConfigError, one_line
-from azimuth.cluster.sim.scenario.schema import Subject
+from azimuth.cluster.sim.scenario.schema import Scenario, Subject
 from azimuth.cluster.sim.workloads.history import Violation
 
 EXIT_FAILED: Final = 1
@@ -101,6 +101,14 @@ def repeat(options: Sequence[str], subjects: Sequence[str], default_subject: str
     for subject in subjects if tuple(subjects) != (default_subject,) else ():
         words += ["--subject", subject]
     return shlex.join(words)
+
+
+def placement_problem(scenario: Scenario) -> str:
+    """Return why real nodes refuse the scenario's cluster, as `azimuth up` does, or "" if they do not."""
+    problems = check_placement(scenario.cluster.topology())
+    if not problems:
+        return ""
+    return f"{problems[0]}; real nodes refuse such a cluster, so use at least three zones, or --on sim"
 
 
 def check_writable(path: Path | None) -> None:

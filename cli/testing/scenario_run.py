@@ -25,6 +25,7 @@ from azimuth.cli.testing.run_options import (
     SCENARIO_SEED,
     NumberRange,
     history_option,
+    placement_problem,
     replicas_option,
     seed_type,
     shards_option,
@@ -69,6 +70,7 @@ class RunSettings:
     quiet: bool = False  # print no progress or summary
     ports: range | None = None  # the range of the nodes' client ports; None for any
     history: Path | None = None
+    no_scaling: bool = False
     app: AppSettings = field(default_factory=AppSettings)
 
 
@@ -128,6 +130,11 @@ report_option = click.option(
 @history_option
 @netns_option
 @click.option(
+    "--no-scaling",
+    is_flag=True,
+    help="Keep the nodes' timeouts and the file's limits as they are, even on a slow machine. Use it in CI.",
+)
+@click.option(
     "--times",
     type=click.IntRange(1, 10_000),
     default=1,
@@ -150,7 +157,7 @@ def run(
     context: click.Context, /, names: tuple[str, ...], everything: bool, on: str, seed: int,
     compare: str | None, report: Path | None, junit: Path | None, history: Path | None, netns: bool,
     times: int, jobs: int, ports: range | None, as_json: bool, shards: int | None, replicas: int | None,
-    **app_values: Any,
+    no_scaling: bool, **app_values: Any,
 ) -> None:  # fmt: skip
     """Run scenarios: break a cluster as the files say, and check what its clients saw.
 
@@ -195,7 +202,7 @@ def run(
     else:
         check_all(scenarios, netns=netns, compare=compare)
     make_report_directory(report)
-    how = RunSettings(on, compare, report, netns, as_json, ports, history, app)
+    how = RunSettings(on, compare, report, netns, as_json, ports, history, no_scaling, app)
     runs = [Run(path, scenario, each) for path, scenario in scenarios for each in range(seed, seed + times)]
     try:
         if len(runs) == 1:
@@ -289,6 +296,7 @@ def arguments_for(each: Run, how: RunSettings) -> list[str]:
     words += each.scenario.size_override.arguments()
     words += ["--compare", how.compare] if how.compare is not None else []
     words += ["--netns"] if how.netns else []
+    words += ["--no-scaling"] if how.no_scaling else []
     words += how.app.arguments()
     words += ["--report", str(how.report)] if how.report is not None else []
     return words
@@ -314,9 +322,9 @@ def check_all(scenarios: Sequence[tuple[Path, Scenario]], *, netns: bool, compar
 
     for _, scenario in scenarios:
         fault_tools_for(scenario, durability="journal", netns=netns)
+        if problem := placement_problem(scenario):
+            raise ConfigError(f"{scenario.name}: {problem}")
         if compare is not None:
-            if compare not in scenario.subjects:
-                raise ConfigError(f"{scenario.name}: the file does not name {compare} among its subjects")
             fault_tools_for(scenario, durability="async", netns=netns)
 
 
@@ -332,6 +340,8 @@ def run_one(each: Run, how: RunSettings) -> dict[str, Any]:
     """Run one scenario with one seed, print a summary, and return the result as a JSON object. With
     `--compare`, the object has two results, under "azimuth" and "async"."""
     scenario, seed = each.scenario, each.seed
+    if how.no_scaling:
+        scenario = replace(scenario, states_timeouts=True)
     if how.on == "sim":
         row = run_in_simulator(scenario, seed, how)
     elif how.compare is None:
@@ -482,6 +492,9 @@ def write_reports(row: dict[str, Any], directory: Path, name: str, seed: int) ->
 
 
 def in_one_line(result: dict[str, Any]) -> str:
+    """Return the line for one of several parallel runs, with its reason, scaled limits and late steps."""
+    from azimuth.cluster.live.report.text import reason_of, run_deviations
+
     subject = f" ({result['subject']})" if result.get("subject", "azimuth") != "azimuth" else ""
     gap = result["write_gap_ms"]["max"]
     longest = "" if gap is None else f", longest write gap {gap:,.0f} ms"
@@ -490,6 +503,9 @@ def in_one_line(result: dict[str, Any]) -> str:
     verdict = result["result"].replace("_", " ")
     if subject:
         verdict += ", as expected" if result["ok"] else ", NOT as expected"
+    if reason := reason_of(result):
+        verdict += f": {reason}"
+    scaled += "".join(f"; {line.removesuffix('.')}" for line in run_deviations(result))
     loss = loss_text(result["lost"], result["checked_writes"], result["acked_writes"])
     stale = stale_text(result["stale_reads"], result["checked_ops"])
     return (

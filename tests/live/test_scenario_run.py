@@ -296,14 +296,6 @@ def test_impossible_step_is_refused_before_anything_starts(short_path: Path) -> 
     assert_nothing_left(short_path)
 
 
-def test_comparison_is_refused_if_async_is_not_a_subject(short_path: Path) -> None:
-    path = write(short_path, SHORT.replace('subjects = ["azimuth", "async"]\n', ""))
-    done = run(short_path, "scenario", "run", str(path), "--compare", "async")
-    assert done.returncode == 1
-    assert "does not name async among its subjects" in done.stderr
-    assert len(done.stderr.splitlines()) == 1
-
-
 @pytest.mark.parametrize(
     "words",
     [

@@ -29,7 +29,7 @@ def test_stated_timeouts_are_not_scaled_even_if_they_equal_the_defaults(stated, 
     scenario = parse_scenario(f"{TEXT}[raft]\n{stated}", "t.toml")
     timeouts = LiveCluster(scenario, tmp_path, durability="journal", tools=FaultTools(), seed=1).timeouts
     assert (timeouts.raft, timeouts.scaled_by) == (scenario.raft, 1)
-    assert "as the file states, although this machine is 8 times slower" in timeouts.describe()
+    assert "not scaled, although this machine is 8 times slower" in timeouts.describe()
 
 
 def test_scaled_defaults_show_in_the_output_the_json_and_the_report(tmp_path):

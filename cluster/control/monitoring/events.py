@@ -249,7 +249,10 @@ class _History:
             self.events.append(Event(at, "failover_completed", message, shard, node))
         elif new == "rebuilding" and not is_new and node not in self._recovering:
             self._recovering.add(node)
-            self.events.append(Event(at, "node_recovering", f"Recovering nodes {node}", shard, node))
+            message = f"Recovering nodes {node}"
+            if line.get("old") in ("primary", "demoting"):
+                message = f"Node {node} is no longer the primary, and reloads its data to become a replica"
+            self.events.append(Event(at, "node_recovering", message, shard, node))
         elif new == "replica" and node in self._recovering:
             self._recovering.remove(node)
             message = f"Finished recovery for nodes {node}"

@@ -3,7 +3,7 @@
 The verdict and the figures come from `cluster/sim/result/`. This module adds the timeline and the description
 of the cluster. The **recovery time** runs from the end of the last fault until every shard served and every
 node had caught up. `acked`, `failed` and `in_doubt` include the operations of the clients' startup and of the
-probe clients.
+probe clients; the timeline and the throughput do not.
 """
 
 import json
@@ -190,7 +190,7 @@ class Record(Observations):
                 {"at_ms": self.at_ms(seen.at_us), "shard": seen.shard, "node": seen.node}
                 for seen in self.primaries
             ],
-            "timeline": self._timeline(ops),
+            "timeline": self._timeline([op for op in ops if not self.is_probe(op)]),
             "latency_ms": self._latencies(ops),
             "write_gap_ms": figures.write_gaps(self),
             "read_gap_ms": figures.read_gaps(self),

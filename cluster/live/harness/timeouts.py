@@ -1,14 +1,15 @@
 """Chooses the timeouts of a live run's nodes, and describes them for the output, JSON and report.
 
-A scenario file that sets a timeout in `[raft]` gets exactly its timeouts. Otherwise the defaults are
-multiplied by the machine's slowness (cluster/control/slowness.py), so that a busy machine causes no
-elections. The times of the steps are never scaled, so a short fault may then cause no failover.
+A scenario file that sets a timeout in `[raft]`, or that runs with `--no-scaling`, gets exactly its timeouts.
+Otherwise the defaults are multiplied by the machine's slowness (cluster/control/slowness.py), so that a busy
+machine causes no elections. The times of the steps are never scaled, so a short fault may then cause no
+failover.
 """
 
 from dataclasses import dataclass
 from typing import Any
 
-from azimuth.cluster.control.slowness import VARIABLE, slowness, with_scaled_timeouts
+from azimuth.cluster.control.slowness import slowness, with_scaled_timeouts
 from azimuth.cluster.raft.config import RaftConfig
 from azimuth.cluster.runtime.config import ClusterConfig, Durability, Limits
 from azimuth.cluster.sim.scenario.schema import Scenario
@@ -33,10 +34,10 @@ class Timeouts:
         if self.scaled_by > 1:
             return (
                 f"{times}: {self.scaled_by:g} times the default, because this machine is slow. Short "
-                f"faults may cause no failover; a [raft] table in the file, or {VARIABLE}=1, prevents this"
+                "faults may cause no failover; `scenario run --no-scaling` forbids this"
             )
         if self.slowness > 1:
-            return f"{times}, as the file states, although this machine is {self.slowness:g} times slower"
+            return f"{times}, not scaled, although this machine is {self.slowness:g} times slower"
         return times
 
     def as_json(self) -> dict[str, Any]:

@@ -35,11 +35,13 @@ from azimuth.cluster.live.report.latency import latency
 from azimuth.cluster.live.report.run_section import brand, drawing, field, plot, run_details, states_seen
 from azimuth.cluster.live.report.text import (
     MARKS,
-    MEASURES,
     NOTHING,
     Measure,
     Result,
+    deviations,
+    has_figure,
     is_comparison,
+    measures_of,
     name_of,
     repeat_commands,
     runs_of,
@@ -47,7 +49,6 @@ from azimuth.cluster.live.report.text import (
     timeouts_text,
     value_at,
     verdict,
-    was_scaled,
 )
 
 TILES: Final = (
@@ -195,9 +196,9 @@ def verdict_section(result: Result) -> Html:
     return tag(
         "section",
         drawing(found.verdict.value),
-        tag("h2", found.word, id="verdict"),
+        tag("h2", found.title, id="verdict"),
         tag("p", found.text),
-        *([tag("p", f"Timeouts were scaled: {timeouts_text(result)}.")] if was_scaled(result) else []),
+        *(tag("p", line, class_="deviation") for line in deviations(result)),
         class_=f"verdict {found.verdict.value}",
         aria_labelledby="verdict",
     )
@@ -239,9 +240,13 @@ def contrast(runs: Sequence[tuple[str, Result]]) -> Html:
 def measured(prefix: str, run: Result, measure: Measure) -> Html:
     value = value_at(run, measure.path)
     broken = value is False or (measure.bad_above_zero and isinstance(value, int) and value > 0)
+    fields = [
+        field(prefix + ".".join(path), value_at(run, path), "bad" if broken else None)
+        for path in measure.paths
+    ]
     return tag(
         "td",
-        field(prefix + ".".join(measure.path), value, "bad" if broken else None),
+        *(join("/" if number else "", each) for number, each in enumerate(fields)),
         tag("span", measure.unit, class_="unit") if measure.unit and value is not None else None,
         class_="number",
     )
@@ -249,10 +254,8 @@ def measured(prefix: str, run: Result, measure: Measure) -> Html:
 
 def measure_rows(runs: Sequence[tuple[str, str, Result]]) -> list[Html]:
     rows = []
-    for measure in MEASURES:
-        classes = "main" if measure is MEASURES[0] else "group" if measure.opens_group else None
-        if all(value_at(run, measure.path) is None for _, _, run in runs):
-            continue
+    for measure in measures_of([run for _, _, run in runs]):
+        classes = "main" if measure.path == ("lost",) else "group" if measure.opens_group else None
         cells = [measured(prefix, run, measure) for prefix, _, run in runs]
         rows.append(tag("tr", tag("th", measure.label, scope="row"), *cells, class_=classes))
     return rows
@@ -277,7 +280,8 @@ def comparison_section(runs: Sequence[tuple[str, Result]]) -> Html:
 
 def numbers_section(run: Result) -> Html:
     """Render the report section on a run's throughput and on the duration of its read and write outages."""
-    gap_keys = (("p50", "p50"), ("p99", "p99"), ("max", "longest"))
+    gap_keys = [(key, key) for key in ("p50", "p99") if has_figure(run, ("write_gap_ms", key))]
+    gap_keys.append(("max", "longest"))
     gap_rows = (("write_gap_ms", "no write, ms"), ("read_gap_ms", "no read, ms"))
     rate_keys = (("before", "before"), ("during", "during"), ("after", "after"))
     return tag(
@@ -441,13 +445,13 @@ def what_was_run(runs: Sequence[tuple[str, Result]], comparing: bool) -> Html:
         ),
     ]
     for subject, each in runs:
-        when = f"{each.get('began') or '–'}, for {seconds_text(each.get('duration_ms'))}"
+        when = f"{each.get('began') or '–'}, for {seconds_text(each.get('ran_ms', each.get('duration_ms')))}"
         facts.append((f"Began, {name_of(subject)}" if comparing else "Began", when))
     facts.append(
         ("Versions", ", ".join(f"{key} {value}" for key, value in (run.get("versions") or {}).items()) or "–")
     )
     if run.get("means"):
-        facts.append(("By which means", "; ".join(map(str, run["means"]))))
+        facts.append(("Fault injection", "; ".join(map(str, run["means"]))))
     if timeouts := timeouts_text(run):
         facts.append(("Timeouts", timeouts))
     pairs = [join(tag("dt", label), tag("dd", value)) for label, value in facts]

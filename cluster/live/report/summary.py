@@ -13,21 +13,21 @@ from rich.text import Text
 from azimuth.cluster.live.app.report import program_lines
 from azimuth.cluster.live.report.text import (
     MARKS,
-    MEASURES,
     STYLES,
     Measure,
     Result,
+    deviations,
     findings_of,
     is_comparison,
+    measures_of,
     name_of,
+    number_text,
     repeat_commands,
     runs_of,
     step_text,
-    timeouts_text,
     unmet,
     value_at,
     verdict,
-    was_scaled,
     with_unit,
 )
 from azimuth.cluster.sim.result.verdict import Verdict
@@ -37,18 +37,19 @@ STEPS_SHOWN = 20
 
 
 def summary(result: Result) -> RenderableType:
-    """Return the terminal summary of a result: title, metrics, verdict, failures, and how to repeat the
-    run."""
-    parts: list[RenderableType] = [heading(result), table(result), *step_lines(runs_of(result)[0][1]), ""]
-    parts += program_lines(runs_of(result)[0][1])
-    found = verdict(result)
-    parts.append(Text.assemble((f"{found.word}. ", STYLES[found.verdict]), found.text))
-    if was_scaled(result):
-        parts.append(Text(f"Timeouts were scaled: {timeouts_text(result)}.", style="yellow"))
+    """Return the terminal summary of a result: the verdict with its reason, the figures, the failures, and
+    how to repeat the run."""
+    found, first = verdict(result), runs_of(result)[0][1]
+    title = Text(f"{found.title}.", STYLES[found.verdict])
+    parts: list[RenderableType] = (
+        [title, Text(found.text)] if found.reason else [Text.assemble(title, " ", found.text)]
+    )
+    parts += [Text(line, style="yellow") for line in deviations(result)]
+    parts += ["", heading(result), table(result), *step_lines(first)]
+    details: list[RenderableType] = [*program_lines(first)]
     for subject, run in runs_of(result):
-        parts += failure_lines(subject if is_comparison(result) else "", run)
-    parts += hints(result)
-    return Group(*parts)
+        details += failure_lines(subject if is_comparison(result) else "", run)
+    return Group(*parts, *(["", *details] if details else []), *hints(result))
 
 
 def heading(result: Result) -> Text:
@@ -67,13 +68,14 @@ def table(result: Result) -> Table:
     shown.add_column("")
     for subject, _ in runs:
         shown.add_column(escape(name_of(subject)), justify="right")
-    for measure in MEASURES:
-        if any(value_at(run, measure.path) is not None for _, run in runs):
-            shown.add_row(measure.label, *(cell(run, measure) for _, run in runs))
+    for measure in measures_of([run for _, run in runs]):
+        shown.add_row(measure.label, *(cell(run, measure) for _, run in runs))
     return shown
 
 
 def cell(run: Result, measure: Measure) -> Text:
+    if measure.parts:
+        return Text(f"{'/'.join(number_text(value_at(run, path)) for path in measure.paths)} {measure.unit}")
     value = value_at(run, measure.path)
     broken = value is False or (measure.bad_above_zero and isinstance(value, int) and value > 0)
     return Text(with_unit(value, measure.unit), style="bold red" if broken else "")

@@ -40,33 +40,32 @@ class Measure:
     unit: str = ""
     bad_above_zero: bool = False  # a nonzero value violates Azimuth's guarantees
     opens_group: bool = False  # the row has extra space above it
+    parts: tuple[str, ...] = ()  # the keys below `path` whose values share the row
+
+    @property
+    def paths(self) -> list[tuple[str, ...]]:
+        return [(*self.path, part) for part in self.parts] or [self.path]
 
 
-MEASURES: Final = (
+# Only a comparison has these rows, because the headline of a single run states the same.
+GUARANTEES: Final = (
     Measure("Acknowledged writes lost", ("lost",), bad_above_zero=True),
     Measure("Writes checked for loss", ("checked_writes",)),
-    Measure("Writes acknowledged", ("acked_writes",)),
     Measure("Stale reads", ("stale_reads",), bad_above_zero=True),
     Measure("Linearizable", ("linearizable",)),
-    Measure("Write gap, p50", ("write_gap_ms", "p50"), "ms", opens_group=True),
-    Measure("Write gap, p99", ("write_gap_ms", "p99"), "ms"),
-    Measure("Write gap, longest", ("write_gap_ms", "max"), "ms"),
-    Measure("Read gap, p50", ("read_gap_ms", "p50"), "ms", opens_group=True),
-    Measure("Read gap, p99", ("read_gap_ms", "p99"), "ms"),
-    Measure("Read gap, longest", ("read_gap_ms", "max"), "ms"),
-    Measure("Planned failover, p50", ("planned_failover_ms", "p50"), "ms", opens_group=True),
-    Measure("Planned failover, longest", ("planned_failover_ms", "max"), "ms"),
-    Measure("Throughput before", ("throughput", "before"), "ops/s", opens_group=True),
-    Measure("Throughput during", ("throughput", "during"), "ops/s"),
-    Measure("Throughput after", ("throughput", "after"), "ops/s"),
-    Measure("Longest outage", ("longest_outage_ms",), "ms", opens_group=True),
-    Measure("Failovers", ("failovers",)),
-    Measure("Latency, p99", ("latency_ms", "all", "p99"), "ms"),
-    Measure("Recovery time", ("recovery_ms",), "ms"),
-    Measure("Operations acknowledged", ("acked",), opens_group=True),
-    Measure("Refused or failed", ("failed",)),
-    Measure("In doubt", ("in_doubt",)),
+    Measure("Operations acknowledged", ("acked",)),
 )
+AVAILABILITY: Final = (
+    Measure("Write gap, longest", ("write_gap_ms", "max"), "ms", opens_group=True),
+    Measure("Write gap, p50", ("write_gap_ms", "p50"), "ms"),
+    Measure("Planned failover, longest", ("planned_failover_ms", "max"), "ms"),
+    Measure("Longest outage", ("longest_outage_ms",), "ms"),
+    Measure("Failovers", ("failovers",)),
+    Measure("Throughput before/during/after", ("throughput",), "ops/s", parts=("before", "during", "after")),
+    Measure("Recovery time", ("recovery_ms",), "ms"),
+    Measure("Operations in doubt", ("in_doubt",)),
+)
+GAPS_MIN: Final = {"p50": 5, "p99": 100}  # with fewer gaps, the percentile says nothing new
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +75,13 @@ class Headline:
     verdict: Verdict
     word: str  # the verdict in one or two words
     text: str  # one sentence with the figures
+    reason: str = ""  # the first check that failed, or that held only because its limit was scaled
+
+    @property
+    def title(self) -> str:
+        """The first line of every view: the verdict and its reason."""
+        is_missed = self.verdict is Verdict.BROKEN
+        return f"{self.word}{'. Not met' if is_missed else ''}: {self.reason}" if self.reason else self.word
 
     @property
     def held(self) -> bool:
@@ -117,6 +123,19 @@ def value_at(run: Result, path: Sequence[str]) -> Any:
     return value
 
 
+def has_figure(run: Result, path: Sequence[str]) -> bool:
+    """Return whether the run has a value at `path`. A percentile of only a few gaps does not count."""
+    gaps = value_at(run, (path[0], "each"))
+    is_too_few = gaps is not None and len(gaps) < GAPS_MIN.get(path[-1], 0)
+    return value_at(run, path) is not None and not is_too_few
+
+
+def measures_of(runs: Sequence[Result]) -> list[Measure]:
+    """Return the rows of the table of figures, for one run or for several compared ones."""
+    rows = AVAILABILITY if len(runs) == 1 else (*GUARANTEES, *AVAILABILITY)
+    return [row for row in rows if any(has_figure(run, path) for run in runs for path in row.paths)]
+
+
 def number_text(value: object) -> str:
     if value is None:
         return NOTHING
@@ -154,6 +173,43 @@ def was_scaled(result: Result) -> bool:
     return bool((runs_of(result)[0][1].get("timeouts") or {}).get("scaled_by", 1) != 1)
 
 
+def deviations(result: Result) -> list[str]:
+    """Return a sentence for each way in which a run differed from its file: scaled timeouts, scaled limits
+    and late steps."""
+    found = [f"Timeouts were scaled: {timeouts_text(result)}."] if was_scaled(result) else []
+    for subject, run in runs_of(result):
+        found += run_deviations(run, f" ({name_of(subject)})" if is_comparison(result) else "")
+    return found
+
+
+def run_deviations(run: Result, label: str = "") -> list[str]:
+    """Return a sentence for each scaled limit and each late step of one run, which `label` names."""
+    limits = [each for each in run.get("expectations") or () if each.get("scaled_by", 1) != 1]
+    steps = [step for step in run.get("step_outcomes") or () if step.get("lateness")]
+    return [f"Scaled limit{label}: {expectation_text(each)}." for each in limits] + [
+        f"Late step{label}: line {step['line']}, {step['action']}: {step['lateness']}." for step in steps
+    ]
+
+
+def reason_of(result: Result) -> str:
+    """Return the check that decides the verdict, or "" if all checks held as the file states them.
+
+    A broken check comes before one that is not verified.
+    """
+    missed = [
+        (each, f"{name_of(subject)}: {text}" if is_comparison(result) else text)
+        for subject, run in runs_of(result)
+        for each, text in unmet(run)
+    ]
+    if missed:
+        _, text = min(missed, key=lambda pair: pair[0] is not Verdict.BROKEN)
+        more = f" (and {counted(len(missed) - 1, 'more check', 'more checks')})" if missed[1:] else ""
+        return f"{text}{more}"
+    checks = [each for _, run in runs_of(result) for each in run.get("expectations") or ()]
+    scaled = [str(each["name"]) for each in checks if each.get("needs_scaling")]
+    return f"only with the scaled {' and '.join(scaled)}" if scaled else ""
+
+
 def verdict_of(fields: Result, flag: str) -> Verdict:
     """Return the verdict of a run or an expectation. Reports of earlier releases have only the boolean
     `flag`."""
@@ -189,12 +245,11 @@ def verdict(result: Result) -> Headline:
     if is_comparison(result):
         found = worst(_compared_verdict(subject, run) for subject, run in runs)
         word = {Verdict.HELD: "As promised", Verdict.BROKEN: "Not as promised"}.get(found, "Not verified")
-        return Headline(found, word, _comparison_sentence(runs))
+        return Headline(found, word, _comparison_sentence(runs), reason_of(result))
     subject, run = runs[0]
     found, text = verdict_of(run, "ok"), _run_sentence(run)
-    return Headline(
-        found, found.text.capitalize(), text if subject == "azimuth" else f"{name_of(subject)}: {text}"
-    )
+    text = text if subject == "azimuth" else f"{name_of(subject)}: {text}"
+    return Headline(found, found.text.capitalize(), text, reason_of(result))
 
 
 def _compared_verdict(subject: str, run: Result) -> Verdict:
@@ -217,8 +272,7 @@ def _comparison_sentence(runs: Sequence[tuple[str, Result]]) -> str:
     text = "; ".join(
         f"{NAMES_IN_SENTENCES.get(subject, subject)}: {_loss_text(run)}" for subject, run in runs
     )
-    missed = [f"{name_of(subject)}: {what}" for subject, run in runs for _, what in unmet(run)]
-    return f"{text}. Not met: {'; '.join(missed)}." if missed else f"{text}."
+    return f"{text}."
 
 
 def _run_sentence(run: Result) -> str:
@@ -230,10 +284,6 @@ def _run_sentence(run: Result) -> str:
     linearizable = value_at(run, ("linearizable",))
     if linearizable is not None:
         facts.append("linearizable" if linearizable else "not linearizable")
-    missed = [each for each, _ in unmet(run)]
-    for kind, words in ((Verdict.BROKEN, "not met"), (Verdict.NOT_VERIFIED, "not verified")):
-        if kind in missed:
-            facts.append(counted(missed.count(kind), f"expectation {words}", f"expectations {words}"))
     return ", ".join(facts) + "."
 
 

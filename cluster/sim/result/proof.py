@@ -24,7 +24,8 @@ def describe_op(run: Observations, op: Op) -> str:
     if len(reply) > REPLY_CHARS_MAX:
         reply = f"{reply[: REPLY_CHARS_MAX // 2]} … {reply[-REPLY_CHARS_MAX // 2 :]}"
     text = f"#{op.number:<5} {began} to {ended} ms  client {op.client}  "
-    text += f"{op.command} {op.key}{argument} → {op.result.value} {reply}".rstrip()
+    request = f"SET {op.key}{argument} GET" if op.command == "SETGET" else f"{op.command} {op.key}{argument}"
+    text += f"{request} → {op.result.value} {reply}".rstrip()
     if op.number in run.answered_by:
         text += f" from {run.answered_by[op.number]}"
     return f"{text} (read in the end)" if op.final else text

@@ -37,6 +37,8 @@ class Check:
     what: str  # the expectation, such as "at most 0 acknowledged writes lost"
     verdict: Verdict
     found: str = ""  # the measurement, or the reason why there is none
+    scaled_by: float = 1.0  # the factor by which a slow machine has raised the file's limit
+    needs_scaling: bool = False  # the run met the scaled limit, but not the file's
 
     def __str__(self) -> str:
         return f"{self.what}: {self.found}" if self.found else self.what
@@ -48,6 +50,8 @@ class Check:
             "met": self.verdict is Verdict.HELD,
             "result": self.verdict.value,
             "found": self.found,
+            "scaled_by": self.scaled_by,
+            "needs_scaling": self.needs_scaling,
         }
 
 
@@ -68,6 +72,8 @@ class StepOutcome:
     status: StepStatus
     detail: str = ""  # the nodes that it affected, or the reason why it is not done
     optional: bool = False  # the file allows that it is not done
+    late_ms: int = 0  # the most by which it missed a time of the file; 0 if it was on time
+    lateness: str = ""  # such as "began 1,200 ms late"
 
     def __str__(self) -> str:
         text = f"line {self.line}, {self.action}: {self.status.value.replace('_', ' ')}"
@@ -80,6 +86,8 @@ class StepOutcome:
             "status": self.status.value,
             "detail": self.detail,
             "optional": self.optional,
+            "late_ms": self.late_ms,
+            "lateness": self.lateness,
         }
 
 

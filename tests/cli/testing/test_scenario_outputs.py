@@ -11,6 +11,7 @@ from azimuth.cli.testing import scenario_run
 from azimuth.cli.testing.app_options import AppSettings
 from azimuth.cli.testing.junit import junit_xml
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.live.harness.timeouts import timeouts_for
 from azimuth.testing import Scenario
 
 KILL = {"at_ms": 300, "action": "kill", "target": "az-a", "for_ms": 300}
@@ -19,6 +20,7 @@ FILES = {
     "held": HELD,
     "broken": HELD.replace(expect={"acked_min": 0, "failovers_max": 0}),
     "not_verified": HELD.replace(steps=[KILL, {"at_ms": 400, "action": "kill", "target": "az-a"}]),
+    "two_zones": HELD.replace(cluster={"shards": 1, "azs": ["az-a", "az-b"]}),
     "second_shard": HELD.replace(cluster={"shards": 2}, steps=[{**KILL, "target": "0002-001"}]),
 }
 
@@ -56,6 +58,25 @@ def test_a_run_that_cannot_finish_is_an_error_in_junit(monkeypatch):
     assert ElementTree.parse("junit.xml").find(".//error").get("message") == "no port\\x00 is <free>"
 
 
+def test_no_scaling_reaches_both_runs_of_a_comparison_that_the_file_does_not_name(monkeypatch):
+    factors = {}
+
+    def run_live(scenario, seed, durability, how):
+        factors[durability] = timeouts_for(scenario, durability).scaled_by
+        return scenario_run.run_in_simulator(scenario, seed, how)
+
+    monkeypatch.setenv("AZIMUTH_SLOWNESS", "8")
+    monkeypatch.setattr(scenario_run, "run_live", run_live)
+    result = json.loads(run("held.toml", "--compare", "async", "--no-scaling", "--json").stdout)
+    assert factors == {"journal": 1, "async": 1}
+    assert "--no-scaling" in result["azimuth"]["command"]
+
+
+def test_sim_run_takes_the_scenario_as_an_argument():
+    done = CliRunner().invoke(cli, ["sim", "run", "broken.toml"])
+    assert (done.exit_code, "at most 0 failovers" in done.stdout) == (1, True)
+
+
 def test_the_junit_file_of_an_earlier_run_does_not_survive_a_refusal(tmp_path):
     (tmp_path / "junit.xml").write_text(junit_xml([]))
     assert run("missing.toml", "--junit", "junit.xml").exit_code != 0
@@ -77,6 +98,7 @@ def test_a_simulated_run_writes_a_report_and_a_history(tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
+        (("two_zones.toml",), "use at least three zones, or --on sim"),
         (("held.toml", "--app", " "), "--app is empty"),
         (("held.toml", "--check", "true"), "need --app"),
         (("held.toml", "--app", "true", "--on", "sim"), "need real processes"),

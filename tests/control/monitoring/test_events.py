@@ -42,7 +42,7 @@ def test_planned_failover_uses_the_messages_of_memorydb() -> None:
         f"Node {A} is the primary of shard 0001",
         f"Planned failover of shard 0001 to node {B} started: an operator's command requested it",
         f"Failover from primary node {A} to replica node {B} completed",
-        f"Recovering nodes {A}",
+        f"Node {A} is no longer the primary, and reloads its data to become a replica",
         f"Finished recovery for nodes {A}",
     ]
     for seed in range(10):

@@ -234,7 +234,7 @@ def test_browser_shows_the_numbers_of_the_json_without_console_errors(
     assert verdict(result).text in seen.text
     shown = {path for path, _ in seen.fields}
     for prefix in {"single": [""], "comparison": ["azimuth.", "async."]}[kind]:
-        for path in ("lost", "stale_reads", "acked", "in_doubt", "write_gap_ms.p99", "read_gap_ms.p50"):
+        for path in ("lost", "stale_reads", "acked", "in_doubt", "write_gap_ms.max"):
             assert prefix + path in shown
         for path in ("throughput.during", "recovery_ms", "latency_ms.writes.p999", "linearizable"):
             assert prefix + path in shown

@@ -39,7 +39,7 @@ def test_comparison_shows_a_table_a_verdict_and_next_steps() -> None:
 def test_failed_run_lists_unmet_expectations_and_violations() -> None:
     broken = run("async", 7) | {"ok": False, "expectations": [{"what": "lost at most 0", "met": False}]}
     lines = printed(broken)
-    assert any(line.startswith("Broken. ") for line in lines)
+    assert lines[0] == "Broken. Not met: lost at most 0."
     assert "✕ not met: lost at most 0" in lines
     assert any(line.startswith("✕ lost_write register:{0001}:") for line in lines)
     assert any("and 19 more" in line for line in lines)
@@ -50,7 +50,7 @@ def test_markup_in_the_data_is_printed_literally() -> None:
     result["title"] = "[bold red]a zone[/] and [/nothing]"
     result["report"] = "[x]/report.html"
     lines = printed(result)
-    assert lines[0] == result["title"]
+    assert result["title"] in lines
     assert any("[x]/report.html" in line for line in lines)
 
 
@@ -59,7 +59,7 @@ def test_unmet_expectation_fails_the_verdict() -> None:
     both["async"] |= {"ok": False, "lost": 0, "expectations": [{"what": "lost at least 1", "met": False}]}
     found = verdict(both)
     assert not found.held
-    assert found.text.endswith("Not met: Async replication: lost at least 1.")
+    assert found.title == "Not as promised. Not met: Async replication: lost at least 1"
     assert not verdict({"scenario": "x", "lost": 0}).held
 
 

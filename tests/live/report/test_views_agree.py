@@ -4,13 +4,16 @@ import html
 import json
 import random
 import re
+from xml.etree import ElementTree
 
 import pytest
 from rich.console import Console
 
 from azimuth.cli.sim.views import outcome_view
+from azimuth.cli.testing.junit import junit_xml
+from azimuth.cli.testing.scenario_run import in_one_line
 from azimuth.cluster.live.report.page import body
-from azimuth.cluster.live.report.summary import summary
+from azimuth.cluster.live.report.summary import summary, table
 from azimuth.cluster.live.simulated import report_of
 from azimuth.cluster.sim.outcome import as_json
 from azimuth.cluster.sim.result.verdict import loss_text
@@ -72,6 +75,20 @@ def test_figures_are_plausible_and_equal_in_all_views(seed):
         assert f"{result.acked:,} operations acknowledged, {loss}" in text
         assert all(f"line {each.line}, {each.action}" in text for each in result.steps)
         assert result.subject != "azimuth" or all(str(check) in text for check in result.unmet)
+
+
+def test_first_line_of_every_view_names_the_broken_check_before_an_unverified_one():
+    outcome = simulate(step(300, "kill", "az-a"), acked_min=10_000, write_gap_ms_max=1)
+    report, reason = report_of(outcome), "the longest write gap is at most 1 ms"
+    for first_line in (
+        printed(summary(report)).splitlines()[0],
+        printed(outcome_view(outcome, 1.0)).splitlines()[0],
+        re.search('<h2 id="verdict">(.*?)</h2>', body(report, HEIGHTS))[1],
+        ElementTree.fromstring(junit_xml([report])).find(".//failure").get("message"),
+        in_one_line(report),
+    ):
+        assert reason in first_line and "10000" not in first_line
+    assert len(printed(table(report)).splitlines()) <= 6
 
 
 def test_no_view_claims_consistency_if_no_operation_was_checked():
