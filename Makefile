@@ -12,19 +12,35 @@ C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git l
 STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-features tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
+.PHONY: demo test test-features tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
 
+# Keeps a working environment. Otherwise checks $(PYTHON) before it creates anything, because pip's error for an old
+# Python names no version. `venv` does not replace the links to an earlier interpreter, so they are removed first.
+PYTHON_MIN := 3.11
+CHECK_VERSION := -c 'import sys; sys.exit(sys.version_info < tuple(map(int, "$(PYTHON_MIN)".split("."))))'
+define CREATE_VENV
+@if [ -x $(BIN)/pip ] && $(BIN)/python $(CHECK_VERSION) 2>/dev/null; then :; \
+elif $(PYTHON) $(CHECK_VERSION) 2>/dev/null; then rm -f $(BIN)/python $(BIN)/python3* && $(PYTHON) -m venv $(VENV); \
+else \
+	found=$$($(PYTHON) --version 2>&1) || found="not installed"; \
+	echo "error: Azimuth needs Python $(PYTHON_MIN) or newer, but $(PYTHON) is $$found." >&2; \
+	echo "Install a newer Python and name it, for example: make $(or $(MAKECMDGOALS),demo) PYTHON=python$(PYTHON_MIN)" >&2; \
+	exit 1; \
+fi
+endef
+
 $(VENV)/.installed: pyproject.toml constraints.txt setup.py cluster/native/build.py $(wildcard cluster/native/*/*.[ch])
-	$(PYTHON) -m venv $(VENV)
+	$(CREATE_VENV)
 	$(PIP_INSTALL) setuptools cffi
 	$(PIP_INSTALL) --no-build-isolation --editable .
 	@# pip does this for a wheel. Where Python writes no byte code, every node would compile its source again.
 	@$(BIN)/python -m compileall -q cluster cli
 	@$(BIN)/python -c "from azimuth.cluster.native import core; \
-		core or print('azimuth: no C compiler, so nodes run as plain Python (slower, otherwise the same)')"
+		core or print('azimuth: the C extension was not built, so nodes run as plain Python (slower, otherwise the', \
+		'same). It needs a C compiler and the headers of Python. To see the cause: $(BIN)/pip install -v -e .')"
 	touch $@
 
 $(VENV)/.installed-dev: $(VENV)/.installed
@@ -41,9 +57,9 @@ $(VENV)/.installed-docs: $(VENV)/.installed
 
 # Renews constraints.txt: read the difference, then run `make check test` before you commit it.
 lock:
-	$(PYTHON) -m venv $(VENV)
+	$(CREATE_VENV)
 	$(BIN)/pip install --quiet --disable-pip-version-check uv
-	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --all-extras --no-annotate \
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(PYTHON_MIN) --all-extras --no-annotate \
 		--no-emit-index-url --custom-compile-command 'make lock' pyproject.toml --output-file constraints.txt
 
 demo: $(VENV)/.installed
@@ -101,6 +117,16 @@ check: $(VENV)/.installed-dev
 		$(filter %.c,$(C_FILES))
 	$(BIN)/mypy
 	$(BIN)/pytest tests/test_layers.py
+
+# Compiles the C extension's sources for platforms on which no test runs. Zig brings Clang and their system headers.
+CROSS_TARGETS := aarch64-macos aarch64-linux-gnu
+cross-compile: $(VENV)/.installed
+	$(PIP_INSTALL) ziglang
+	@set -e; for target in $(CROSS_TARGETS); do \
+		echo "compiling for $$target"; mkdir -p $(VENV)/objects/$$target; \
+		(cd $(VENV)/objects/$$target && ZIG_GLOBAL_CACHE_DIR=../cache $(abspath $(BIN))/python -m ziglang cc -target $$target \
+			-std=gnu11 -O0 -g0 -Wall -Werror -I$(abspath cluster/native/include) -c $(abspath $(wildcard cluster/native/c/*.c))); \
+	done
 
 # Builds the manual as a searchable site in site/. Strict mode makes a broken link an error.
 docs: $(VENV)/.installed-docs

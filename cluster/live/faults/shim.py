@@ -55,6 +55,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.engine_clock import engine_environment
 from azimuth.cluster.live.faults.power_cut import SIDE_NAME, Lost, Recorder, lose_unsynced
 from azimuth.cluster.live.faults.shim_control import BOOTTIME, CONTROL_NAME, FULL_THIN, ShimControl
+from azimuth.cluster.runtime.system.directory import write_and_sync
 
 __all__ = ["Lost", "Shim", "ShimControl", "lose_unsynced", "main"]
 
@@ -515,15 +516,9 @@ def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
     """Write to a file on behalf of the node's C extension, so that injected disk faults affect its writes
     too.
 
-    Returns the number of bytes written. If `syncs` is true, the write is also made durable. This uses
-    RWF_DSYNC, or fdatasync on Python builds that lack the flag (such as conda-forge's). Works only on Linux.
+    Returns the number of bytes written. If `syncs` is true, the write is also made durable.
     """
-    if hasattr(os, "RWF_DSYNC"):
-        return os.pwritev(file, [data], position, os.RWF_DSYNC if syncs else 0)
-    written = os.pwrite(file, data, position)
-    if syncs:
-        os.fdatasync(file)
-    return written
+    return write_and_sync(file, data, position) if syncs else os.pwrite(file, data, position)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -180,7 +180,14 @@ __attribute__((target("sse4.2"))) static uint32_t crc32c_fast(uint32_t crc, cons
     return crc;
 }
 #elif defined(__AARCH64EL__)
+#ifdef __linux__
 #include <sys/auxv.h>
+#define HAS_CRC_INSTRUCTIONS (getauxval(AT_HWCAP) & HWCAP_CRC32)
+#elif defined(__ARM_FEATURE_CRC32) /* every processor of the target has them, as on Apple silicon */
+#define HAS_CRC_INSTRUCTIONS true
+#else
+#define HAS_CRC_INSTRUCTIONS false
+#endif
 
 /* The instructions are optional in ARMv8.0. Inline assembly enables them in the same way for GCC and Clang. */
 static uint32_t crc32c_fast(uint32_t crc, const uint8_t *data, size_t size) {
@@ -200,7 +207,7 @@ uint32_t crc32c(uint32_t crc, const void *data, size_t size) {
     if (__builtin_cpu_supports("sse4.2"))
         return ~crc32c_fast(~crc, at, size);
 #elif defined(__AARCH64EL__)
-    if (getauxval(AT_HWCAP) & HWCAP_CRC32)
+    if (HAS_CRC_INSTRUCTIONS)
         return ~crc32c_fast(~crc, at, size);
 #endif
     for (crc = ~crc; size > 0; size--)

@@ -22,18 +22,38 @@ int64_t now_us(void) {
     return (faults.clock_changes == NULL ? real_ns : faulty_ns(real_ns)) / 1000;
 }
 
+/* Return whether `error` is the refusal of a call or flag, like _UNSUPPORTED in runtime/system/directory.py. */
+static inline bool is_unsupported(int error) {
+    return error == EOPNOTSUPP || error == ENOTSUP || error == ENOSYS || error == EINVAL || error == EPERM;
+}
+
+static int sync_file(int file) {
+#ifdef F_FULLFSYNC /* macOS: fsync alone does not flush the drive's cache */
+    int result = fcntl(file, F_FULLFSYNC);
+    return result == -1 && is_unsupported(errno) ? fsync(file) : result;
+#else
+    return fdatasync(file);
+#endif
+}
+
 ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs) {
     if (faults.write_at != NULL)
         return faults.write_at(file, data, size, position, syncs);
 #ifdef RWF_DSYNC
-    ssize_t written = pwritev2(file, &(struct iovec){(void *)data, size}, 1, (off_t)position, syncs ? RWF_DSYNC : 0);
+    static _Thread_local bool lacks_dsync; /* gVisor and qemu-user refuse the flag */
+    if (syncs && !lacks_dsync) {
+        ssize_t written = pwritev2(file, &(struct iovec){(void *)data, size}, 1, (off_t)position, RWF_DSYNC);
+        if (written >= 0 || !is_unsupported(errno))
+            return written;
+        lacks_dsync = true;
+    }
+#endif
+    ssize_t written = pwrite(file, data, size, (off_t)position);
+#ifdef SYNC_FILE_RANGE_WRITE
     if (written > 0 && !syncs) /* start writeback now, so that the next sync is shorter */
         sync_file_range(file, (off_t)position, written, SYNC_FILE_RANGE_WRITE);
-    return written;
-#else
-    ssize_t written = pwrite(file, data, size, (off_t)position);
-    return written > 0 && syncs && fsync(file) != 0 ? -1 : written;
 #endif
+    return written > 0 && syncs && sync_file(file) == -1 ? -1 : written;
 }
 
 void signal_event(int descriptor) {

@@ -2,8 +2,8 @@
 
 Files have mode 0600 and directories 0700. Names are relative to a directory descriptor, symbolic links are
 not followed, and files are created exclusively. The directory is locked with flock while it is open, so that
-two processes cannot write one log. `write_durable` is one system call where RWF_DSYNC exists (Linux), because
-every return from a system call has to reacquire the GIL.
+two processes cannot write one log. `write_durable` is one system call where RWF_DSYNC works (most Linux
+systems), because every return from a system call has to reacquire the GIL.
 
 A directory keeps spare descriptors, so that the WAL can open its next segment even if connections have used
 up all others.
@@ -23,7 +23,10 @@ from pathlib import Path
 
 from azimuth.cluster.errors import ConfigError
 
-_DSYNC = getattr(os, "RWF_DSYNC", 0)
+_dsync_flag = getattr(os, "RWF_DSYNC", 0)  # becomes 0 once the system has refused it
+# How a kernel, a sandbox (gVisor, seccomp), an emulator (qemu-user) or a file system refuses a call or flag.
+# None of these reports lost data, so another call may be tried. cluster/native/c/system.c has the same list.
+_UNSUPPORTED = {errno.EOPNOTSUPP, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL, errno.EPERM}
 _FULL_SYNC = getattr(fcntl, "F_FULLFSYNC", None)  # macOS: fsync alone does not flush the drive's cache
 _SET_LEASE = getattr(fcntl, "F_SETLEASE", None)  # Linux
 SPARE_DESCRIPTORS = 32
@@ -34,10 +37,37 @@ _FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 
 def sync_file(descriptor: int) -> None:
     """Flush the file's data and size to disk."""
-    if _FULL_SYNC is not None:
-        fcntl.fcntl(descriptor, _FULL_SYNC)
-    else:
+    if _FULL_SYNC is None:
         os.fdatasync(descriptor)
+    else:
+        _sync_with_metadata(descriptor)
+
+
+def _sync_with_metadata(descriptor: int) -> None:
+    """Flush a file or directory to disk, with all its metadata."""
+    os.fsync(descriptor)  # also where F_FULLFSYNC follows, because live/faults/shim.py sees only this call
+    if _FULL_SYNC is not None:
+        try:
+            fcntl.fcntl(descriptor, _FULL_SYNC)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:  # network file systems have only fsync
+                raise
+
+
+def write_and_sync(descriptor: int, data: bytes, position: int) -> int:
+    """Write `data` at `position` like `os.pwrite`, and return the number of bytes written. These bytes are on
+    disk when the function returns."""
+    global _dsync_flag
+    if flag := _dsync_flag:  # read once, because another thread may clear it
+        try:
+            return os.pwritev(descriptor, [data], position, flag)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+        _dsync_flag = 0
+    count = os.pwrite(descriptor, data, position)
+    sync_file(descriptor)
+    return count
 
 
 class RealFile:
@@ -86,11 +116,7 @@ class RealFile:
             position += count
 
     def write_durable(self, position: int, data: bytes) -> None:
-        if not _DSYNC:
-            self.write(position, data)
-            self.sync()
-            return
-        count = os.pwritev(self._descriptor, [data], position, _DSYNC)
+        count = write_and_sync(self._descriptor, data, position)
         if count < len(data):  # a short write (nearly full disk, or a signal): write the rest
             self.write_durable(position + count, data[count:])
 
@@ -183,7 +209,7 @@ class RealDirectory:
                 os.close(descriptor)
 
     def sync_dir(self) -> None:
-        os.fsync(self._descriptor)
+        _sync_with_metadata(self._descriptor)
 
     def close(self) -> None:
         """Close the directory and release its lock. Idempotent."""
@@ -242,7 +268,7 @@ def sync_directory(path: Path) -> None:
     """Flush the entries of the directory `path` to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        os.fsync(descriptor)
+        _sync_with_metadata(descriptor)
     finally:
         os.close(descriptor)
 
@@ -257,7 +283,7 @@ def save_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
         try:  # no file object: live/faults/shim.py must see each call
             while data:
                 data = data[os.write(file, data) :]
-            os.fsync(file)
+            _sync_with_metadata(file)
         finally:
             os.close(file)
         os.replace(temporary, path)

@@ -1,4 +1,4 @@
-"""Test real directories: locking, spare descriptors, and the gradual removal of large files."""
+"""Test real directories: locking, spare descriptors, syncing, and the gradual removal of large files."""
 
 import errno
 import os
@@ -6,6 +6,7 @@ import resource
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -138,3 +139,71 @@ def test_existing_directories_are_not_created_again(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(os, "mkdir", remember)
     make_directories(tmp_path / "a" / "b")
     assert made == [tmp_path / "a", tmp_path / "a" / "b"]
+
+
+@pytest.fixture
+def syncs(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the calls of fsync and fdatasync instead of making them."""
+    calls: list[str] = []
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, lambda _, name=name: calls.append(name), raising=False)
+    return calls
+
+
+def fail_with(code: int, calls: list[str], name: str):
+    """Return a function that adds `name` to `calls` and raises the OSError for `code`."""
+
+    def fail(*_: object) -> None:
+        calls.append(name)
+        raise OSError(code, os.strerror(code))
+
+    return fail
+
+
+def refuse_dsync(monkeypatch: pytest.MonkeyPatch, code: int, calls: list[str]) -> None:
+    monkeypatch.setattr(files, "_FULL_SYNC", None)
+    monkeypatch.setattr(files, "_dsync_flag", 2)
+    monkeypatch.setattr(os, "pwritev", fail_with(code, calls, "pwritev"))
+
+
+@pytest.mark.parametrize("code", [errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL, errno.EPERM])
+def test_every_durable_write_is_synced_where_rwf_dsync_is_refused(tmp_path, monkeypatch, syncs, code):
+    refuse_dsync(monkeypatch, code, syncs)
+    with closing(RealDirectory(tmp_path)) as directory, closing(directory.create("log", 6)) as file:
+        file.write_durable(0, b"one")
+        file.write_durable(3, b"two")
+    assert syncs == ["pwritev", "fdatasync", "fdatasync"]
+    assert (tmp_path / "log").read_bytes() == b"onetwo"
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
+def test_a_disk_error_of_a_durable_write_is_not_retried(tmp_path, monkeypatch, syncs, code):
+    refuse_dsync(monkeypatch, code, syncs)
+    with (
+        closing(RealDirectory(tmp_path)) as directory,
+        closing(directory.create("log", 6)) as file,
+        pytest.raises(OSError, match=os.strerror(code)),
+    ):
+        file.write_durable(0, b"one")
+    assert syncs == ["pwritev"]
+
+
+def test_files_and_directories_are_synced_with_f_fullfsync_where_it_exists(tmp_path, monkeypatch, syncs):
+    monkeypatch.setattr(files, "_FULL_SYNC", "F_FULLFSYNC")
+    monkeypatch.setattr(files, "_dsync_flag", 0)
+    monkeypatch.setattr("fcntl.fcntl", lambda _, command: syncs.append(command))
+    files.save_atomically(tmp_path / "settings", b"new")  # syncs the file and its directory
+    with closing(RealDirectory(tmp_path)) as directory, closing(directory.create("log", 3)) as file:
+        file.write_durable(0, b"one")
+        directory.sync_dir()
+    assert syncs == ["fsync", "F_FULLFSYNC"] * 4
+
+
+def test_fsync_suffices_if_f_fullfsync_is_unsupported_but_not_if_it_fails(tmp_path, monkeypatch, syncs):
+    monkeypatch.setattr(files, "_FULL_SYNC", "F_FULLFSYNC")
+    monkeypatch.setattr("fcntl.fcntl", fail_with(errno.ENOTSUP, syncs, "unsupported"))
+    files.sync_directory(tmp_path)
+    monkeypatch.setattr("fcntl.fcntl", fail_with(errno.EIO, syncs, "failed"))
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        files.sync_directory(tmp_path)
+    assert syncs == ["fsync", "unsupported", "fsync", "failed"]
