@@ -6,13 +6,13 @@ still space for the undo, and for the snapshots that let the logs be compacted.
 
 import math
 import shutil
+import sys
 from collections.abc import Collection
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.memory.limits import memory_pools
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.types import ShardId
 
@@ -22,14 +22,9 @@ UNDO_BYTES: Final = 64  # log bytes for deleting one key, besides the key itself
 
 
 def memory_bytes() -> int:
-    """Return the available memory in bytes, within the container's limit if there is one. Returns 0 if it is
+    """Return the available memory in bytes, within the limits of this process's cgroups. Returns 0 if it is
     unknown."""
-    free = 0
-    with suppress(OSError, ValueError, IndexError):  # a container's limit may be absent, or "max"
-        free = int(Path("/proc/meminfo").read_bytes().split(b"MemAvailable:")[1].split()[0]) << 10
-        most, used = (int(Path(f"/sys/fs/cgroup/memory.{it}").read_bytes()) for it in ("max", "current"))
-        free = min(free, most - used)
-    return free
+    return min(pool.available_bytes for pool in memory_pools()) if sys.platform == "linux" else 0
 
 
 def memory_limits(launcher: Launcher) -> dict[ShardId, float]:
