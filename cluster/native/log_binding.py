@@ -70,7 +70,7 @@ class HandoffLog(Guarded):
         log.round, log.first_round = raft.round, raft.round + 1
         log.received_us = raft.leader_contact_us
         log.heartbeat_us, log.lease_us = raft.heartbeat_us, raft.lease_us
-        log.entry_interval_us = raft.entry_interval_us
+        log.entry_interval_us, log.unfetched_us_max = raft.entry_interval_us, raft.unfetched_us_max
 
         log.seed, log.position, log.segment_end = wal.seed, wal.position, wal.segment_end
         log.encrypts = bool(self._disk.encryptor.cipher)

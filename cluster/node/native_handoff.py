@@ -8,7 +8,8 @@ writer.
 
 The log is handed off whenever nothing unusual is in progress, whether the node is busy or idle. C also sends
 and answers heartbeats, so an idle node hardly uses the interpreter. C wakes Python (`on_called`) for work
-that cannot wait for the next tick.
+that cannot wait for the next tick. A leader's heartbeats end if Python stops running, so that the shard elects
+a primary that can accept connections.
 
 The shell supplies the I/O: a thread with sockets (cluster/runtime), or a simulation.
 """
@@ -38,6 +39,9 @@ from azimuth.cluster.wal.writer import Place
 RETRY_US = 2_000  # retry delay after a failed handoff
 PAUSE_MIN_US, PAUSE_MAX_US = 10_000, 1_000_000  # backoff between a reclaim and the next handoff
 LONG_HANDOFF_US = 100_000  # a handoff that lasts this long resets the backoff
+# An event loop that has not fetched for this long counts as blocked: longer than an idle node waits between
+# two ticks, and some maximum election timeouts more.
+BLOCKED_AFTER_US, BLOCKED_AFTER_TIMEOUTS = 1_000_000, 3
 
 
 class Link(Protocol):
@@ -210,7 +214,7 @@ class LogHandoff:
         if stream is None:
             return None
         wal = WalState(place.seed, place.position, place.zeroed, place.end, place.descriptor)
-        self._core.hand_off_log(_raft_state(terms), wal, peers, stream)
+        self._core.hand_off_log(_raft_state(terms, raft.clock.timeout_max_us), wal, peers, stream)
         return _Handoff(self._now_us(), place, {peer: links[peer] for peer in terms.peers}, tap)
 
     def _hand_off_stream(self, tap: Tap | None, undo: ExitStack) -> EffectStream | None:
@@ -290,7 +294,7 @@ class LogHandoff:
             self._links.deliver(peers[number], message)
 
 
-def _raft_state(terms: native_handoff.Handoff) -> RaftState:
+def _raft_state(terms: native_handoff.Handoff, election_timeout_max_us: int) -> RaftState:
     return RaftState(
         leads=terms.leads,
         term=terms.term,
@@ -301,4 +305,5 @@ def _raft_state(terms: native_handoff.Handoff) -> RaftState:
         heartbeat_us=terms.heartbeat_us,
         lease_us=terms.lease_us,
         entry_interval_us=terms.entry_interval_us,
+        unfetched_us_max=BLOCKED_AFTER_US + BLOCKED_AFTER_TIMEOUTS * election_timeout_max_us,
     )

@@ -4,6 +4,7 @@ from tests.mutants import Mutant
 
 LOG, ENCRYPT = "cluster/native/c/log.c", "cluster/native/c/encrypt.c"
 LOG_TESTS, ENCRYPT_TESTS = "tests/native/test_log_bytes.py::", "tests/native/test_encrypt.py::"
+CONTACT_TESTS = "tests/native/test_leader_contact.py::"
 COMMIT_TEST = LOG_TESTS + "test_commit_needs_a_majority_of_disks"
 UNSUPPORTED_TEST = LOG_TESTS + "test_unsupported_input_is_returned_to_python_unchanged"
 READABLE_TEST = (
@@ -11,6 +12,20 @@ READABLE_TEST = (
 )
 
 MUTANTS = (
+    Mutant(
+        why="any message from a former leader makes a follower refuse votes",
+        file="cluster/native/c/thread.c",
+        old="log_receive(log, peer, now_us());",
+        new="log_receive(log, peer, log->received_us = now_us());",
+        test=CONTACT_TESTS + "test_only_an_accepted_append_is_contact_with_the_leader",
+    ),
+    Mutant(
+        why="a leader whose event loop is blocked keeps its leadership",
+        file=LOG,
+        old="now_us > log->fetched_us + log->unfetched_us_max",
+        new="false",
+        test=CONTACT_TESTS + "test_leader_sends_heartbeats_only_while_python_runs",
+    ),
     Mutant(
         why="a minority commits an entry",
         file=LOG,

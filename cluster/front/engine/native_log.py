@@ -45,6 +45,7 @@ class RaftState(NamedTuple):
     heartbeat_us: int
     lease_us: int
     entry_interval_us: int = 0  # see `RaftConfig.entry_interval_us`
+    unfetched_us_max: int = 1 << 60  # a leader's heartbeats end if Python has not fetched for this long
 
 
 class WalState(NamedTuple):

@@ -407,6 +407,10 @@ void log_turn(Log *log, int64_t now_us) {
         send_heartbeat(log, now_us);
     if (now_us > log->lease_until_us)
         log->stops = "no majority answers";
+    if (log->fetched_us == 0) /* the first turn of this handoff */
+        log->fetched_us = now_us;
+    if (log->stops == NULL && now_us > log->fetched_us + log->unfetched_us_max)
+        log->stops = "the event loop is blocked"; /* and only it accepts connections */
 }
 
 void log_written(Log *log) {

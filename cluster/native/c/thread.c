@@ -239,8 +239,7 @@ static void read_tap(DataThread *thread) {
 
 static void read_peer(Log *log, Peer *peer) {
     WireState state = wire_receive(&peer->wire, &peer->input, LOG_READ_BYTES_MAX);
-    log->received_us = now_us(); /* part of a large message also counts as contact */
-    log_receive(log, peer, log->received_us);
+    log_receive(log, peer, now_us());
     if (state != WIRE_OPEN)
         log->stops = CLOSED;
 }

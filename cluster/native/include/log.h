@@ -58,7 +58,9 @@ typedef struct {
     int peers_count;
     uint64_t round;
     int64_t heartbeat_us;
-    int64_t received_us; /* when data last arrived from the leader */
+    /* When the last AppendEntries was accepted. Other messages do not count, because a node that has stepped down
+       sends them too. */
+    int64_t received_us;
     /* Time since then, as of the last turn (`turned_us`); a clock jump counts as only one step */
     int64_t quiet_us, turned_us;
     uint64_t fetched; /* the index that was committed and durable at Python's last fetch, at `fetched_us` */
@@ -77,6 +79,7 @@ typedef struct {
     uint64_t writing_last;
     int64_t disk_idle_us; /* when the disk last had nothing to write */
     /* Used on the leader: */
+    int64_t unfetched_us_max; /* heartbeats end if Python has not fetched for this long */
     uint64_t reported; /* the file offset up to which `log_unreported` has returned records */
     uint64_t first_round, sent_commit; /* `sent_commit` is the commit index last sent to the followers */
     uint64_t awaited_commit;         /* a commit index that is sent without delay, because a client is in WAIT */
