@@ -245,3 +245,12 @@ def test_write_that_is_not_settled_without_a_limit_is_reported(
     monkeypatch.setattr(owner, name, replacement)
     (violation,), _ = lose_a_write()
     assert violation.startswith(UNSETTLED) and symptom in violation
+
+
+def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration() -> None:
+    """The seed cuts a recovering follower off from its leader while the cluster follows another server."""
+    config = swarm.draw_config(7340026)
+    assert config.sources
+    outcome = Simulation(config).run()
+    assert outcome.violations == []
+    assert outcome.marks["limit_no_primary"]

@@ -171,7 +171,9 @@ class SettlementCheck:
         """Check that `node` may answer a command of `op` with the error `code`."""
         if code == "INDOUBT":
             self.on_disconnected(node, address, op)
-        elif code in OUTAGE_ERRORS and not self.sim.config.sources:  # a migration refuses writes
+        elif code == "READONLY" and self.sim.config.sources:
+            return  # a migration refuses writes
+        elif code in OUTAGE_ERRORS:
             wait_us = PRIMARY_WAIT_US if node == ROUTER else self.sim.config.unavailable_wait_us
             # Commands share the timeout of an earlier command that waited for a primary.
             lacks_primary = self._was_unreachable(node, self.sim.world.now - op.began_us + wait_us)
@@ -179,7 +181,8 @@ class SettlementCheck:
             if isinstance(running, AzimuthNode) and not running.settled:
                 self.on_limit(node, address, Limit.OWN_ENGINE)
             elif lacks_primary or wait_us < WAIT_US_MIN:
-                # Recorded, because the node closes the connection if AUTH or SELECT fails
+                # Recorded, because the node closes the connection if AUTH or SELECT fails, or if it has
+                # been without a leader for long (node/clients/availability.py)
                 self.on_limit(node, address, Limit.NO_PRIMARY)
             self._judge(node, address, op, f"answered {code} to", op.began_us, lacks_primary=False)
 
