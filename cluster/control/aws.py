@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from azimuth.cluster.errors import AzimuthError, ConfigError, one_line
+from azimuth.cluster.runtime.aws_client import AwsClient
 from azimuth.cluster.runtime.aws_errors import is_transient
 
 
@@ -24,12 +25,12 @@ def aws_client(service: str, endpoint_url: str | None) -> Any:
     """Return a boto3 client. Raises ConfigError if boto3 is missing, no region is set, or the endpoint URL is
     invalid."""
     try:
-        import boto3
+        import boto3  # noqa: F401  # only to report that it is missing
         import botocore.exceptions
     except ImportError:
         raise ConfigError(f"{service} needs boto3: pip install 'azimuth-db[s3]'") from None
     try:
-        return boto3.client(service, endpoint_url=endpoint_url)
+        return AwsClient(service, endpoint_url=endpoint_url)
     except (botocore.exceptions.BotoCoreError, ValueError) as error:
         raise ConfigError(f"{service}: {one_line(str(error))}") from None
 

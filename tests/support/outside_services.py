@@ -57,6 +57,7 @@ class Kms(ThreadingHTTPServer):
         self.error: tuple[int, str] | None = None  # the HTTP status and the code of every answer
         self.is_down = False  # closes each connection without an answer
         self.requests = 0
+        self.authorization = ""  # that header of the last request
 
     def throttle(self) -> None:
         self.error = 400, "ThrottlingException"
@@ -79,6 +80,7 @@ class _KmsHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.requests += 1
+        self.server.authorization = self.headers.get("Authorization", "")
         time.sleep(self.server.latency_s)
         if self.server.is_down:
             return

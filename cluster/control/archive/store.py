@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.control.snapshots.store import ObjectExists, ObjectMissing, SnapshotRepository
 
 
@@ -13,10 +12,6 @@ class RepositoryStore:
     def __init__(self, repository: SnapshotRepository) -> None:
         self._repository = repository
         self.location = repository.location
-
-    def reconnect(self) -> None:
-        """Open the store again, with the credentials that are current now. Raises ConfigError."""
-        self._repository = open_repository(self.location)
 
     def names(self, folder: str) -> list[str]:
         return [each.key for each in self._repository.list(folder)]

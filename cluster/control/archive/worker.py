@@ -28,17 +28,15 @@ def serve(connection: Connection) -> None:
     location, cluster, shard, key_provider = connection.recv()
     if key_provider:
         leave_no_core()
-    writer, repository, store, next_cleanup_s = None, None, None, time.monotonic()
+    writer, repository, next_cleanup_s = None, None, time.monotonic()
     while True:
         work = connection.recv()
         try:
-            if writer is None or store is None:
+            if writer is None:
                 repository = open_repository(location)
                 store = RepositoryStore(repository)
                 key = StoredKey(store, cluster.cluster_id, key_provider)
                 writer = ShardWriter(store, cluster, shard, key, ArchivePolicy())
-            elif work is ShardWriter.resume:  # after a failure, which new credentials may have ended
-                store.reconnect()
             connection.send(work(writer))
         except AzimuthError as error:
             connection.send(AzimuthError(str(error)))

@@ -25,6 +25,7 @@ from azimuth.cluster.control.snapshots.store import (
     checked_size,
 )
 from azimuth.cluster.errors import ConfigError, one_line
+from azimuth.cluster.runtime.aws_client import AwsClient
 
 _URL = re.compile(r"s3://([a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?:/([A-Za-z0-9._/-]*))?")
 _MISSING = {"404", "NoSuchKey", "NotFound", "NoSuchUpload"}
@@ -52,7 +53,7 @@ class S3Repository:
         if found is None:
             raise ConfigError(f"{url}: must be s3://BUCKET/PREFIX")
         try:
-            import boto3
+            import boto3  # noqa: F401  # only to report that it is missing
             import botocore.config
             import botocore.exceptions
         except ImportError:
@@ -63,10 +64,9 @@ class S3Repository:
             retries=None if "AWS_RETRY_MODE" in os.environ else {"mode": "standard"},
         )
         try:
-            client = boto3.Session().client("s3", config=config)  # a new session reads the credentials again
+            client = AwsClient("s3", {"needs-retry.s3": _pause_if_busy}, config=config)
         except (botocore.exceptions.BotoCoreError, ValueError) as error:
             raise ConfigError(f"{url}: {one_line(str(error))}") from None
-        client.meta.events.register("needs-retry.s3", _pause_if_busy)
         return cls(client, found[1], (found[2] or "").strip("/"))
 
     @property

@@ -56,7 +56,6 @@ def test_new_credentials_are_used_without_a_restart(s3, store, monkeypatch) -> N
     with pytest.raises(StoreError, match="InvalidAccessKeyId"):
         store.write("archive.c1/cluster", b"")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "renewed")
-    store.reconnect()
     store.write("archive.c1/cluster", b"")
 
 
