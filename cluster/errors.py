@@ -43,7 +43,7 @@ class ConfigError(AzimuthError):
 
 
 class ServiceError(ConfigError):
-    """A failure of an outside service, such as a name server or a KMS, that may pass without a change of the
+    """A failure of a name server, a KMS or the host itself that may pass without a change of the
     configuration. `is_transient` is True if it certainly is an outage, and False if it may also be a wrong
     setting."""
 

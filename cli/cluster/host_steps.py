@@ -14,9 +14,11 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.plan_hosts import DATA, pack
 
 # Shell commands to run as root. The systemd unit is enabled where it was copied.
-PREPARE = "useradd --system azimuth; chown -R azimuth /etc/azimuth"
+# The service's user may only read /etc/azimuth, because systemd loads the units there as root.
+SET_PERMISSIONS = "chown -R root:azimuth /etc/azimuth; chmod -R u=rwX,g=rX,o= /etc/azimuth"
+PREPARE = f"useradd --system --user-group azimuth; {SET_PERMISSIONS}"
 START = f"{PREPARE}; systemctl enable --now /etc/azimuth/azimuth*.service"
-START_RESTORED = START.replace(PREPARE, f"{PREPARE} {DATA}")
+START_RESTORED = START.replace(PREPARE, f"{PREPARE}; chown -R azimuth {DATA}")
 
 
 def print_how_to_start(launcher: Launcher, node: NodeSpec) -> None:
@@ -41,7 +43,7 @@ def copy_steps(folders: Iterable[Path]) -> list[str]:
     return [
         step
         for packed in folders
-        for step in (_copy(packed), f"ssh root@{packed.name} chown -R azimuth /etc/azimuth")
+        for step in (_copy(packed), f"ssh root@{packed.name} {quote(SET_PERMISSIONS)}")
     ]
 
 

@@ -18,7 +18,7 @@ Rules:
 2. An engine that would restart as a primary waits, for at most COME_UP_EMPTY_AFTER_S, until a replica with
    data has replaced it (async_failover.py). ElastiCache also replaces such a node and does not let it lead.
 3. If the engine dies without ever answering, its options or its port are wrong. The wrapper then prints one
-   line and exits with code 64.
+   line and exits with code 75, because the port may become free.
 4. The engines open their own connections, so `Isolate` refuses to cut links. A tool that cuts links must act
    as a proxy between the nodes and pass `--links FILE` (`load_links`). Each engine then announces the proxy's
    address and connects from a source address that identifies it.
@@ -42,7 +42,7 @@ import grpc
 import uvloop
 
 from azimuth.cluster.az.topology import redis_node_id
-from azimuth.cluster.errors import AzimuthError, ConfigError, EngineError
+from azimuth.cluster.errors import AzimuthError, ConfigError, EngineError, ServiceError
 from azimuth.cluster.runtime.async_failover import (
     FAILED,
     TAKEOVER_AFTER_S,
@@ -67,6 +67,7 @@ from azimuth.cluster.runtime.config import (
     load,
 )
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
+from azimuth.cluster.runtime.startup import restartable_host_errors
 from azimuth.cluster.runtime.system.process_setup import JsonLog, exit_code_of, now_us
 from azimuth.cluster.runtime.valkey.binary import GUARD, describe_exit, find_engine, guarded
 from azimuth.cluster.runtime.valkey.process import open_engine_log
@@ -411,8 +412,8 @@ def run(config_path: Path, node_id: str, data: Path | None, links: Path | None =
         (directory / "engine").mkdir(mode=0o700, parents=True, exist_ok=True)
         os.chdir(directory / "engine")  # the engine's socket path is relative (async_valkey.py)
     except OSError as error:
-        raise ConfigError(f"--data {directory}: {error.strerror}") from None
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        raise ServiceError(f"--data {directory}: {error.strerror}") from None  # it may not be mounted yet
+    with restartable_host_errors(), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(serve(config, NodeId(node_id), directory, addresses))
 
 

@@ -25,6 +25,7 @@ from azimuth.cluster.runtime.config import (
 from azimuth.cluster.runtime.net.listener import bind
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.readiness import ReadinessPort
+from azimuth.cluster.runtime.startup import restartable_host_errors
 from azimuth.cluster.runtime.system.process_setup import Stderr, exit_code_of, keep_memory
 from azimuth.cluster.types import NodeId
 
@@ -37,7 +38,8 @@ SWITCH_INTERVAL_S: Final = 0.0005
 async def serve(
     config: ClusterConfig, config_path: Path, node_id: NodeId, data: Path, ready_port: int | None = None
 ) -> int:
-    process = NodeProcess(config, config_path, node_id, data)
+    with restartable_host_errors():
+        process = NodeProcess(config, config_path, node_id, data)
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         # This also replaces handlers that raise, which uvloop does not survive. `nohup` is respected.
@@ -45,10 +47,11 @@ async def serve(
             loop.add_signal_handler(number, process.leave if number == signal.SIGTERM else process.stop)
     probes = None
     try:
-        await process.start(partial(register_admin, process))
-        if ready_port is not None:
-            bound = bind(process.spec.peer_listener[0], ready_port)
-            probes = await ReadinessPort(AdminService(process).status).start(bound)
+        with restartable_host_errors():
+            await process.start(partial(register_admin, process))
+            if ready_port is not None:
+                bound = bind(process.spec.peer_listener[0], ready_port)
+                probes = await ReadinessPort(AdminService(process).status).start(bound)
         # The existing objects live as long as the process, so exclude them from later collections.
         gc.collect()
         gc.freeze()

@@ -1,19 +1,20 @@
 """The steps of a node's start that depend on outside services: name servers and the key provider.
 
 After a power cut these services may come back later than the node. The node then waits for them, because an
-exit would leave it down until somebody restarts it.
+exit would leave it down until somebody restarts it. If a failure may as well be a wrong setting, the node
+exits with the code for ServiceError, after which supervisors restart it.
 """
 
 import asyncio
 import ipaddress
 import random
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.errors import ConfigError, ServiceError
+from azimuth.cluster.errors import ConfigError, EngineError, NewerFormat, ServiceError
 from azimuth.cluster.runtime.net.resolver import Resolver, is_ip_address
 from azimuth.cluster.types import Log
 
@@ -21,6 +22,27 @@ BACKOFF_MIN_S: Final = 0.25
 BACKOFF_MAX_S: Final = 10.0
 
 T = TypeVar("T")
+
+
+@contextmanager
+def restartable_host_errors() -> Iterator[None]:
+    """Convert the errors that a host can cause while it boots into ServiceError, with the same message.
+
+    These are all errors of the engine's executable and modules, and every ConfigError that a failed system
+    call has caused: an address is not assigned yet, a port or a lock is still in use, a volume is not
+    mounted, or a certificate or a key has not been delivered.
+    """
+    try:
+        yield
+    except (ServiceError, NewerFormat):
+        raise
+    except (ConfigError, EngineError) as error:
+        cause: BaseException | None = error
+        while cause is not None and not isinstance(cause, (OSError, EngineError)):
+            cause = cause.__context__
+        if cause is None:
+            raise
+        raise ServiceError(str(error)) from None
 
 
 async def retry_while_unavailable(
@@ -54,9 +76,9 @@ async def retry_while_unavailable(
 async def listen_address(node: NodeSpec, topology: Topology, resolver: Resolver) -> str:
     """Return the IP address on which `node` listens.
 
-    Raises ServiceError if its name cannot be looked up. Raises ConfigError if the name gives a loopback
-    address although other nodes run on other machines, and ServiceError while that is unknown. Debian often
-    maps a machine's own name to 127.0.1.1 in /etc/hosts, which works without a name server.
+    Raises ServiceError if its name cannot be looked up, or gives a loopback address although other nodes may
+    run on other machines. Debian often maps a machine's own name to 127.0.1.1 in /etc/hosts, and systemd maps
+    it to 127.0.0.2 until the machine has an address.
     """
     host = node.bind_host or node.host
     address = (await _addresses(resolver, host))[0]
@@ -70,7 +92,7 @@ async def listen_address(node: NodeSpec, topology: Topology, resolver: Resolver)
             failures.append(error)
             continue
         if not _is_loopback(other_address):
-            raise ConfigError(
+            raise ServiceError(
                 f"{host} is {address} on this machine, a loopback address that {other} cannot reach: "
                 "correct /etc/hosts, or set bind_host of this node (--bind-host) to its real address"
             )

@@ -104,12 +104,12 @@ def test_port_in_use_gives_a_one_line_error_and_creates_nothing(
     port = load(directory / "cluster.toml").topology.nodes[0].port + offset
     with socket.create_server(("127.0.0.1", port)):
         process = start_node()
-        assert process.wait(DEADLINE_S) == 64
+        assert process.wait(DEADLINE_S) == 75
     (complaint,) = [line for line in stderr_lines(directory) if not line.startswith("{")]
     assert complaint.startswith("azimuth: cannot listen on 127.0.0.1:")
     assert [event["exit_code"] for event in events(directory) if event["event"] == "node_stopped"] in (
         [],
-        [64],
+        [75],
     )
     assert sorted(path.name for path in directory.iterdir()) == ["cluster.toml", "stderr"]
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster.errors import ConfigError, ServiceError
+from azimuth.cluster.errors import ServiceError
 from azimuth.cluster.runtime import startup
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.master_keys import KeyUnavailable, provider_of
@@ -42,12 +42,13 @@ def failure_of(provider: str) -> tuple[int, bool]:
         ((400, "ThrottlingException"), (75, True)),
         ((500, "KMSInternalException"), (75, True)),
         ((400, "ExpiredTokenException"), (75, False)),
-        ((400, "AccessDeniedException"), (64, False)),
-        ((400, "DisabledException"), (64, False)),
+        ((400, "AccessDeniedException"), (75, False)),
+        ((400, "DisabledException"), (75, False)),
+        ((400, "InvalidCiphertextException"), (64, False)),
     ],
     ids=str,
 )
-def test_only_a_refusal_by_kms_forbids_a_restart(kms, error, outcome) -> None:
+def test_only_a_wrong_kms_key_forbids_a_restart(kms, error, outcome) -> None:
     kms.error, kms.is_down = error, error is None
     assert failure_of("kms:one") == outcome
 
@@ -99,7 +100,7 @@ async def address_of_first_node(names: dict[str, str], **own: str) -> str:
 
 async def test_own_name_on_loopback_is_refused_if_a_peer_is_on_another_machine() -> None:
     names = {"db1": "127.0.1.1", "db3": "192.0.2.3"}
-    with pytest.raises(ConfigError, match=r"db1 is 127\.0\.1\.1 .* db3 cannot reach.*bind_host"):
+    with pytest.raises(ServiceError, match=r"db1 is 127\.0\.1\.1 .* db3 cannot reach.*bind_host"):
         await address_of_first_node(names)
     assert await address_of_first_node(names, bind_host="192.0.2.1") == "192.0.2.1"
     assert await address_of_first_node(names | {"db3": "127.0.0.3"}) == "127.0.1.1"

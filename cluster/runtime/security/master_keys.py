@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
 from azimuth.cluster.errors import ConfigError, ServiceError
+from azimuth.cluster.runtime.aws_client import AwsClient
 from azimuth.cluster.runtime.aws_errors import is_transient
 from azimuth.cluster.runtime.system.directory import expanded, make_directories, save_atomically
 from azimuth.cluster.runtime.system.text_files import decode_text
@@ -34,14 +35,12 @@ KINDS: Final = ("file", "kms", "command")
 COMMAND_S: Final = 30.0
 CONNECT_S: Final = 5
 KMS_ATTEMPTS: Final = 3  # of one request, with boto3's backoff; a starting node then repeats the request
-# KMS has judged the key or the data, so only an operator can change the answer.
+# The key or the data are wrong, so no retry can succeed. Other refusals can end without a change on this
+# host: a new policy takes effect, a key is enabled again, or its key store reconnects.
 _KMS_REFUSALS: Final = (
-    "AccessDeniedException",
-    "DisabledException",
     "IncorrectKeyException",
     "InvalidCiphertextException",
     "InvalidKeyUsageException",
-    "KMSInvalidStateException",
     "NotFoundException",
 )
 _KMS_CONTEXT: Final = {"application": "azimuth"}
@@ -56,7 +55,7 @@ class KeyUnavailable(ConfigError):
 
 
 class KeyServiceError(KeyUnavailable, ServiceError):
-    """A failure of a KMS or a key command that may pass, unlike a refusal of the key."""
+    """A failure of a key provider that may pass, unlike a refusal of the key."""
 
 
 class KeyProvider(Protocol):
@@ -234,7 +233,7 @@ class FileProvider:
         source = f"key file {self._path}"
         texts = [line.strip() for line in lines if line.strip() and not line.lstrip().startswith("#")]
         if not texts:
-            raise KeyUnavailable(f"{source}: has no key")
+            raise KeyServiceError(f"{source}: has no key")  # it may be being written
         return [_checked_key(_decoded(text, f"{source}: a line"), source) for text in texts]
 
     def _save(self, keys: Sequence[bytes]) -> None:
@@ -281,7 +280,7 @@ class KmsProvider:
 
     def _ask(self, action: str, **words: Any) -> Any:
         try:
-            import boto3
+            import boto3  # noqa: F401  # only to report that it is missing
             import botocore.config
             import botocore.exceptions
             import botocore.parsers
@@ -294,7 +293,7 @@ class KmsProvider:
         parts = self._key_id.split(":")  # an ARN includes the region
         region = parts[3] if parts[0] == "arn" and len(parts) > 3 else None
         try:
-            client = boto3.client("kms", region_name=region, config=timeouts)
+            client = AwsClient("kms", region_name=region, config=timeouts)
             return getattr(client, action)(**words)
         except (
             botocore.exceptions.BotoCoreError,
@@ -306,7 +305,7 @@ class KmsProvider:
             if isinstance(error, botocore.exceptions.ClientError):
                 is_refusal = error.response.get("Error", {}).get("Code") in _KMS_REFUSALS
             else:
-                is_refusal = isinstance(error, (botocore.exceptions.NoRegionError, ValueError))
+                is_refusal = isinstance(error, ValueError)
             if is_refusal:
                 raise KeyUnavailable(message) from None
             raise KeyServiceError(message, is_transient=is_transient(error)) from None
