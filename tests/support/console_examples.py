@@ -17,7 +17,7 @@ VARYING = re.compile(
     r"""
       \b[0-9a-f]{16}\b                                         # a cluster's id
     | \d{4}-\d\d-\d\dT[\d:]+Z                                  # a time
-    | \d[\d,.]*(?=\ (?:s|bytes|operations|checked|visits)\b)   # a duration, a size or a count
+    | \d[\d,.]*(?=\ (?:s|bytes|operations|checked)\b)   # a duration, a size or a count
     | (?:primary|replica)(?:\ \d+){4}                          # a node's role, term and offsets
     | (?<=replica\ node\ )\d{4}-\d{3}                          # the winner of an election
     """,
