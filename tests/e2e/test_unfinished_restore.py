@@ -33,6 +33,7 @@ def test_killed_import_is_marked_everywhere_until_it_is_repeated(step, rdb, make
 
     status = azimuth(cluster, "status")
     assert "has not finished" in " ".join(status.split()) and "refused" not in status
+    assert status.startswith("degraded: ") and "backups do not verify" in cluster.overview()["reason"]
     assert azimuth_json(cluster, "snapshot", "create", "partial")["incomplete_data"] == UNFINISHED_RESTORE
     assert UNFINISHED_RESTORE in refusal(cluster, "snapshot", "verify", "--to-time", marked_time)
 

@@ -26,8 +26,8 @@ The result has the form of `azimuth status --json`:
 * `modules`: the version of each module in the engine. `modules_not_loaded` names those that the node has,
   but that wait for other nodes.
 * `verdict`: `down` if some shard serves no writes, `degraded` if all serve but a member is missing or has a
-  problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots. `reason` explains the
-  verdict.
+  problem, and otherwise `ok`. It is never `ok` unless the listed shards own all slots and the data are
+  complete. `reason` explains the verdict.
 
 A cluster that follows another server has the field `replication` (migration/report.py).
 A cluster with regions has further fields, which region_status.py describes.
@@ -46,7 +46,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import ProcessRef, is_stopped
 from azimuth.cluster.control.local.region_status import with_regions
 from azimuth.cluster.control.local.up import counted
-from azimuth.cluster.control.migration.report import migration_for_status
+from azimuth.cluster.control.migration.report import UNFINISHED_RESTORE, migration_for_status
 from azimuth.cluster.control.modules import add_module_status
 from azimuth.cluster.control.regions import effective_topology
 from azimuth.cluster.runtime.delayed_start import describe_delay
@@ -114,6 +114,9 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         else:  # the old owner reports the end of a slot move before the new owner does
             verdict = "degraded"
             reason = f"no shard reports slots {missing}, which may be moving{others}"
+    migration = migration_for_status({it["id"]: seen.answers.get(it["primary"]) for it in shards})
+    incomplete = UNFINISHED_RESTORE if launcher.half_restored else (migration or {}).get("incomplete_data")
+    verdict, reason = with_incomplete_data(verdict, reason, incomplete)
     overview = {
         "name": topology.name,
         "cluster_id": topology.cluster_id,
@@ -124,7 +127,7 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         "plain": launcher.config.plain,
         "shards": shards,
     }
-    if migration := migration_for_status({it["id"]: seen.answers.get(it["primary"]) for it in shards}):
+    if migration:
         overview["replication"] = migration
     if not topology.regions:
         return overview
@@ -135,6 +138,15 @@ def describe(launcher: Launcher, seen: PolledStatus) -> dict[str, Any]:
         if node["role"] in SERVING_ROLES and not node["recovering"] and node["az"] not in isolated
     }
     return with_regions(overview, topology, working, launcher.config.raft.round_trip_ms)
+
+
+def with_incomplete_data(verdict: str, reason: str, incomplete: str | None) -> tuple[str, str]:
+    """Return the `verdict` and its `reason` for a cluster whose data lack a part for the reason `incomplete`,
+    if any. Such a cluster is never ok, because its backups fail `verify`."""
+    if not incomplete:
+        return verdict, reason
+    problem = f"the data are incomplete ({incomplete}), so backups do not verify"
+    return ("degraded", problem) if verdict == "ok" else (verdict, f"{reason}; {problem}")
 
 
 def unowned_slots(shards: Sequence[Mapping[str, Any]]) -> list[SlotRange]:
