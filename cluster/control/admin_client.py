@@ -298,7 +298,7 @@ class AdminClient:
         return self._ask_all(nodes, lambda stub: stub.Source, request, timeout_s)
 
     def snapshot(
-        self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 600.0
+        self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 60.0
     ) -> None:
         """Ask `node` to take a snapshot of its shard, and pass each streamed reply to `on_reply`.
 

@@ -9,6 +9,7 @@ import asyncio
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -86,11 +87,22 @@ class WorkerProcess:
                 argv = [sys.executable, "-P", "-m", "azimuth.cluster.control.archive.worker"]
                 self._child = subprocess.Popen(argv, stdin=theirs.fileno()), ours, self._config()
             ours.send(self._child[2])
-        connection = self._child[1]
-        connection.send(work)
-        if not connection.poll(REQUEST_S):
-            raise TimeoutError(f"the store has not responded for {REQUEST_S:g} s")
-        return connection.recv()
+        process, connection, _ = self._child
+        # Killing the child also ends a transfer that blocks because the child has stopped.
+        deadline = threading.Timer(REQUEST_S, process.kill)
+        deadline.daemon = True
+        began_s = time.monotonic()
+        deadline.start()
+        try:
+            connection.send(work)
+            if connection.poll(REQUEST_S):
+                return connection.recv()
+        except (OSError, EOFError):
+            if time.monotonic() - began_s < REQUEST_S:
+                raise
+        finally:
+            deadline.cancel()
+        raise TimeoutError(f"the store has not responded for {REQUEST_S:g} s")
 
     def _end_child(self) -> None:
         if self._child is not None:

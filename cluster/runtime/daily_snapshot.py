@@ -16,11 +16,14 @@ from datetime import UTC, date, datetime
 from pathlib import Path
 
 from azimuth.cluster.runtime.config import SnapshotSettings
-from azimuth.cluster.runtime.valkey.binary import GUARD, guarded
+from azimuth.cluster.runtime.valkey.binary import GUARD, guarded, used_s
 from azimuth.cluster.types import Log, NodeId
 
 POLL_S = 5.0
 RETRY_S_MIN, RETRY_S_MAX = 15.0, 600.0  # the delay doubles after each failed snapshot
+STALL_S = 90.0  # a child that neither reports progress nor computes for this long is hung
+WORK_FRACTION = 0.01  # of that time; a waiting child uses less
+OUTPUT_BYTES = 64 << 10
 
 
 class DailySnapshots:
@@ -90,10 +93,16 @@ class DailySnapshots:
         except OSError as error:
             self._failed(f"it cannot be started: {error.strerror}")
             return
-        assert process.stdout is not None
         try:
-            output = (await process.stdout.read()).decode(errors="replace").strip()
+            output = (await _output_of(process)).decode(errors="replace").strip()
             code = await process.wait()
+        except TimeoutError:
+            with suppress(ProcessLookupError):
+                process.kill()
+            with suppress(TimeoutError):  # a process that waits for a hung disk ends later
+                await asyncio.wait_for(process.wait(), POLL_S)
+            self._failed(f"it made no progress for {STALL_S:g} s")
+            return
         except asyncio.CancelledError:
             process.kill()
             raise
@@ -112,3 +121,21 @@ class DailySnapshots:
         self._backoff_s = min(max(RETRY_S_MIN, 2 * self._backoff_s), RETRY_S_MAX)
         self._not_before_s = time.monotonic() + self._backoff_s
         self._log.warning("daily_snapshot_failed", reason=reason)
+
+
+async def _output_of(process: asyncio.subprocess.Process) -> bytes:
+    """Read the output of `process` to its end, and return the last part. Raises TimeoutError if the process
+    neither prints nor computes for `STALL_S`."""
+    assert process.stdout is not None
+    output = b""
+    while True:
+        before_s = used_s(process.pid)
+        try:
+            data = await asyncio.wait_for(process.stdout.read(OUTPUT_BYTES), STALL_S)
+        except TimeoutError:
+            if used_s(process.pid) - before_s < WORK_FRACTION * STALL_S:
+                raise
+            continue
+        if not data:
+            return output
+        output = (output + data)[-OUTPUT_BYTES:]

@@ -2,12 +2,14 @@
 
 runtime/daily_snapshot.py starts it as `python -m azimuth.cluster.control.snapshots.daily CONFIG SCRATCH
 NODE DAILY_AT RETENTION_DAYS STORE`. The last three are the cluster-wide settings in effect, which may differ
-from those in CONFIG. It prints one JSON object, or a one-line error with exit code 1.
+from those in CONFIG. It prints one JSON object, or a one-line error with exit code 1. Before that it
+prints empty lines, which show the node that it makes progress.
 """
 
 import json
 import os
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -16,7 +18,6 @@ from pathlib import Path
 
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.layout import current_topology
-from azimuth.cluster.control.snapshots.catalog import no_report
 from azimuth.cluster.control.snapshots.create import create_automatic
 from azimuth.cluster.control.snapshots.locations import open_repository
 from azimuth.cluster.errors import AzimuthError
@@ -37,6 +38,18 @@ class ConfiguredCluster:
     half_restored: str = ""  # a node sees an unfinished restore only by the mark in the shards' logs
 
 
+class _Heartbeat:
+    """A `Report` that prints an empty line, at most once a second."""
+
+    def __init__(self) -> None:
+        self._next_s = 0.0
+
+    def __call__(self, what: str, done: int, total: int) -> None:
+        if time.monotonic() >= self._next_s:
+            self._next_s = time.monotonic() + 1
+            print(flush=True)
+
+
 def main(argv: Sequence[str]) -> int:
     path, scratch, node = Path(argv[0]), Path(argv[1]), argv[2]
     os.nice(NICE)
@@ -50,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
             # This host's cluster.toml may be older than the cluster.
             config = replace(config, topology=current_topology(admin, config.topology))
             done = create_automatic(
-                store, ConfiguredCluster(config, path, scratch), admin, no_report, datetime.now(UTC)
+                store, ConfiguredCluster(config, path, scratch), admin, _Heartbeat(), datetime.now(UTC)
             )
     except AzimuthError as error:
         print(error)

@@ -1,0 +1,17 @@
+"""Test that a daily snapshot which hangs counts as failed."""
+
+import asyncio
+from datetime import date
+
+from azimuth.cluster.runtime import daily_snapshot
+from azimuth.cluster.runtime.config import SnapshotSettings
+from azimuth.cluster.types import NullLog
+
+
+def test_child_that_neither_prints_nor_computes_is_ended(tmp_path, monkeypatch):
+    monkeypatch.setattr(daily_snapshot, "STALL_S", 0.3)
+    settings = SnapshotSettings(retention_days=1)
+    daily = daily_snapshot.DailySnapshots(lambda: settings, tmp_path, tmp_path, "n", lambda: True, NullLog())
+    daily._argv = ["/bin/sh", "-c", "exec sleep 600"]
+    asyncio.run(daily._make(date(2026, 1, 1), settings))
+    assert daily.problems() == ["the daily snapshot failed (it made no progress for 0.3 s)"]
