@@ -79,6 +79,7 @@ nav:
       - reference/settings.md
       - reference/hosts.md
       - reference/kubernetes.md
+      - reference/log-compaction.md
       - reference/log-archive.md
       - reference/followers.md
       - reference/consistency.md

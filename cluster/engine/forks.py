@@ -9,15 +9,26 @@ from azimuth.cluster.types import Offset
 ENDED_BY_COMMAND: Final = "a client's command has ended the engine's child process"
 
 
-class DumpCheck(Protocol):
-    """A validator that reads one snapshot file as a stream, in constant memory. It may run on any thread."""
+class CheckIncomplete(OSError):
+    """A part of a snapshot file could not be checked, so it is unknown whether an engine can load it."""
 
-    def feed(self, data: bytes) -> None:
-        """Read the next bytes of the file. May raise SnapshotInvalid."""
+
+class DumpCheck(Protocol):
+    """A validator that reads one snapshot file as a stream, with memory for one value at a time. It runs on
+    the thread for file operations."""
+
+    @property
+    def progress(self) -> int:
+        """A number that grows while a long call is still working. Any thread may read it."""
         ...
 
-    def finish(self) -> None:
-        """Raise SnapshotInvalid unless the bytes read so far are a whole, undamaged snapshot."""
+    def feed(self, data: bytes) -> None:
+        """Read the next bytes of the file. May raise SnapshotInvalid or CheckIncomplete."""
+        ...
+
+    def finish(self) -> bool:
+        """Return True if the bytes read so far are a whole snapshot that an engine can load, and False if the
+        validator must be fed the file once more. Raises SnapshotInvalid or CheckIncomplete otherwise."""
         ...
 
     def close(self) -> None:

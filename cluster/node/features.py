@@ -31,6 +31,7 @@ class Feature(StrEnum):
     NODE_TOKEN = "node-token"  # front/engine/node_tokens.py
     SNAPSHOT_COPIES = "snapshot-copies"  # snapshot_copies.py
     HEALTH = "health"  # health/monitor.py
+    DISK = "disk"  # disk_guard.py
     COMPLETIONS = "completions"  # shard/ledger.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.engine.forks import EngineForks
+from azimuth.cluster.engine.forks import DumpCheck, EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.front.commands.sentinel import DEFAULT_MASTER_NAME
 from azimuth.cluster.front.engine.memory_meter import CLIENT_MEMORY_BYTES_MAX
@@ -17,6 +17,7 @@ from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
+from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
 
@@ -127,6 +128,7 @@ class SnapshotSetup:
     recovering: bool = False  # its disk was lost: cluster/raft/recovery.py
     history_store: HistoryStore | None = None  # None if the shell has formed the shard itself
     forks: EngineForks | None = None  # None: every snapshot is built in a second engine
+    check_copy: Callable[[Snapshot], DumpCheck] | None = None  # None: a sender's own check is trusted
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,6 +42,7 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
+from azimuth.cluster.node.disk_guard import DiskGuard
 from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.flush_log import FlushLog
 from azimuth.cluster.node.gossip import Gossiping
@@ -202,6 +203,9 @@ class Node(NodeContext):
         gossip.add_handler(Feature.SNAPSHOT_COPIES, self.snapshot_copies.on_request)
         self.health = HealthMonitor(self, self._sender_for(Feature.HEALTH), disk_totals)
         gossip.add_handler(Feature.HEALTH, self.health.on_message)
+        self.disk_guard = DiskGuard(self, self._sender_for(Feature.DISK))
+        self.disk_guard.on_refusal_changed.add(self._on_disk_refusal_changed)
+        gossip.add_handler(Feature.DISK, self.disk_guard.on_message)
 
         sessions: dict[int, Session] = {}
         turns = Turns(host.call_soon, self.grace.expect)
@@ -271,6 +275,7 @@ class Node(NodeContext):
             settlement,
             self._applied,
             self.health,
+            self.disk_guard,
             SlowPrimaryHandover(self, self.health, lambda: settings.values),
             Balancing(self, self.health, self._rng, self.transfer, lambda: settings.values),
             self.auto_replace,
@@ -281,6 +286,10 @@ class Node(NodeContext):
             cross_shard,
             self.archiver,
         )
+
+    def _on_disk_refusal_changed(self, refusal: str) -> None:
+        self.clients.disk_refusal = refusal
+        self.touch()  # updates the native path's policy
 
     def _wake_native_path(self) -> None:
         if self.clients.native_path is not None:
@@ -349,6 +358,7 @@ class Node(NodeContext):
                 replica=self.replica,
                 forks=self._snapshot_setup.forks,
                 copies=self.snapshot_copies,
+                check_copy=self._snapshot_setup.check_copy,
                 spread=self._snapshot_spread(),
                 log=log,
             )

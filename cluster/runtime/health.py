@@ -62,14 +62,17 @@ def engine_problems(node: Node, engine: ValkeyEngine, crash_loop: CrashLoop) -> 
 
 
 def snapshot_problems(node: Node) -> list[str]:
-    """Return a status message if this node's last snapshot failed, else []. Without snapshots, the Raft log
-    grows until the disk is full."""
+    """Return a status message if this node's last snapshot failed or its log is overdue, else []. Without
+    snapshots, the Raft log grows until the disk is full."""
     snapshots = node.snapshots
-    if snapshots is None or not snapshots.failures_in_a_row:
+    if snapshots is None:
         return []
-    count = snapshots.failures_in_a_row
-    which = "its last snapshot" if count == 1 else f"its last {count} snapshots"
-    return [f"{which} failed ({snapshots.last_failure})"]
+    if count := snapshots.failures_in_a_row:
+        which = "its last snapshot" if count == 1 else f"its last {count} snapshots"
+        return [f"{which} failed ({snapshots.last_failure})"]
+    if size := snapshots.overdue_log_bytes:
+        return [f"its log is overdue for compaction ({size >> 20} MB since its last snapshot)"]
+    return []
 
 
 def follower_problems(node: Node) -> list[str]:

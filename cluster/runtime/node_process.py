@@ -344,6 +344,7 @@ class NodeProcess:
                 opened.recovering,
                 self._history_files,
                 forks=self.snapshots.forks,
+                check_copy=self.snapshots.check_copy,
             ),
             make_native_path=None if native.core is None else make_native_path,
             connect=self._fronts.connect if config.plain else None,
@@ -377,6 +378,8 @@ class NodeProcess:
         memory.start(self.node.parameters.memory, self.loop)
         release_client_memory(self.node.clients.memory_budget, self.loop)
         self.snapshots.follow(self.node)
+        self.node.disk_guard.on_refusal_changed.add(memory.refuse_writes)
+        self.node.disk_guard.enable(None if self.engine is None else self.engine.ask_info)
         links = self.node.migration.links = SourceLinks(
             lambda: self.topology, self._binary, [one.file for one in self.modules], self.node.migration
         )
@@ -637,6 +640,7 @@ class NodeProcess:
     def problems(self) -> list[str]:
         """Describe what is broken on this node, one phrase for each cause."""
         found = [
+            *self.node.disk_guard.problems(),
             *snapshot_problems(self.node),
             *follower_problems(self.node),
             *gray_failure_problems(self.node.health),
@@ -750,6 +754,7 @@ def snapshot_policy(settings: SnapshotSettings) -> SnapshotPolicy:
         size_fraction=settings.size_fraction,
         age_us=settings.age_s * 1_000_000 if settings.enabled else NEVER,
         retries_failed=settings.enabled,
+        is_automatic=settings.enabled,
         rate_bytes_s=settings.rate_mb_s << 20,
         reserve_bytes=settings.reserve_bytes,
     )

@@ -112,7 +112,7 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            storage: 20Gi  # six times the data, and 300 MB
+            storage: 20Gi  # six times the data, and 500 MB
 ---
 # Names for the nodes, also before they are ready: they need each other to become so.
 apiVersion: v1

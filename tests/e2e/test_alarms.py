@@ -240,7 +240,7 @@ def replica_behind(cluster: RunningCluster) -> Iterator[None]:
 
 @contextmanager
 def small_disk(cluster: RunningCluster, node: NodeId) -> Iterator[None]:
-    """Run `node` on a small disk that is almost full."""
+    """Run `node` on a small disk that is so full that not even the log's reserve has room for a snapshot."""
     directory = cluster.launcher.node_directory(node)
     aside = directory.with_suffix(".aside")
     cluster.launcher.stop([node])
@@ -250,7 +250,7 @@ def small_disk(cluster: RunningCluster, node: NodeId) -> Iterator[None]:
         shutil.copytree(aside, directory, dirs_exist_ok=True, ignore=engines)
         cluster.launcher.start([node])
         cluster.wait_caught_up()
-        (directory / "filler").write_bytes(bytes(disk.free_bytes - (DISK_MB << 20) // 20))
+        (directory / "filler").write_bytes(bytes(disk.free_bytes - (1 << 20)))
         yield
         cluster.launcher.stop([node])
 

@@ -44,8 +44,8 @@ MUTANTS = (
     Mutant(
         why="a fork's file is not validated",
         file="cluster/shard/snapshot/store.py",
-        old="        self._check.finish()\n",
-        new="",
+        old="        if self._check is not None and not self._check.finish():",
+        new="        if False:",
         test=regression(44),
     ),
     Mutant(

@@ -29,7 +29,7 @@ MUTANTS = (
     Mutant(
         why="a snapshot may take the last free space",
         file="cluster/shard/snapshot/manager.py",
-        old="        return self._host.free_bytes() - size >= self._policy.reserve_bytes",
+        old="        return self._host.free_bytes() - size >= reserve_bytes",
         new="        return True",
         test=regression(10),
     ),
@@ -87,7 +87,7 @@ MUTANTS = (
     Mutant(
         why="two snapshots are kept, and the log behind both, where there is no room for a third",
         file="cluster/shard/snapshot/manager.py",
-        old="        keeps = 1 if can_recover and not self._has_space_for_next() else store.KEPT",
+        old="        keeps = 1 if is_last_resort or (can_recover and not self._has_space_for_next()) else store.KEPT",
         new="        keeps = store.KEPT",
         test=regression(40),
         not_swept="it costs time and no promise",

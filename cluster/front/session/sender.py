@@ -4,6 +4,7 @@ from functools import partial
 
 from azimuth.cluster.errors import Err, ReadOnly
 from azimuth.cluster.front.commands import module_rewrites, read_only
+from azimuth.cluster.front.commands.disk_full import check_disk_space
 from azimuth.cluster.front.commands.script_cache import ScriptCache
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.commands.slot_scan import SlotScan
@@ -77,6 +78,7 @@ class Sender:
             return False
         if route is Route.LEADER:
             return self._forward(command, spec)
+        check_disk_space(spec, host.server_state.disk_refusal())
         return self._send_to_engine(command, spec, route, dedicated=dedicated)
 
     def _send_to_engine(self, command: Command, spec: CommandSpec, route: Route, *, dedicated: bool) -> bool:

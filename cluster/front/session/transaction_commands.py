@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.errors import ClusterDown, CrossSlot, Err, ExecAbort, NoPermission, ReplyError
+from azimuth.cluster.front.commands.disk_full import check_disk_space
 from azimuth.cluster.front.commands.slot_scan import SlotScan
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_state import Client
@@ -222,6 +223,7 @@ class TransactionCommands:
         if slot is not None:
             # Only check that the slot is served here. A serving engine is not needed until EXEC.
             host.route(slot, write=spec.is_write, readonly=self._client.readonly)
+        check_disk_space(spec, host.server_state.disk_refusal())
         writes = host.server_state.scripts.may_write(command, spec)
         # A pipelining client continues regardless of this reply, so do not delay it for an error that EXEC
         # will also report.

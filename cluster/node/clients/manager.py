@@ -117,6 +117,7 @@ class Clients(Part):
         self._settlement = settlement
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
+        self.disk_refusal = ""  # set while disks are full (node/disk_guard.py)
         self.write_refusal = ""  # set during a migration from another server (node/migration/manager.py)
         host, is_plain = context.host, not context.cluster_enabled
         self.replicas = Replicas(context, applied, partial(psync.info, of_all_members=is_plain))
@@ -162,6 +163,7 @@ class Clients(Part):
             scripts=scripts,
             answered=self.info.answered,
             logs_all=self._logs_all,
+            disk_refusal=lambda: self.disk_refusal,
             memory_check=self._memory_check,
             script_loader=loader,
             execute_in=lanes.execute_in,
@@ -785,7 +787,7 @@ class Clients(Part):
             or (replica.engine is not None and bool(replica.engine.busy_reply))
             or bool(self.monitors)
             or self._logs_all(),  # the native path can record only some commands for SLOWLOG
-            holds_writes=bool(self.write_refusal) and self.is_primary,
+            holds_writes=bool(self.write_refusal or self.disk_refusal) and self.is_primary,
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
             holds_publishers=self.cross_shard.publications.is_full,
             may_be_busy=self.may_be_busy,

@@ -19,9 +19,10 @@ from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.modules import InstalledModule
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
+from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
-from azimuth.cluster.types import Index
+from azimuth.cluster.types import Index, Offset
 from azimuth.cluster.wal.encryption import FileKeys
 
 ENGINE_NICE = 10  # a tenth of the CPU share of a serving engine when they compete
@@ -100,6 +101,11 @@ class ProcessSnapshots:
         self.engine.use_modules(dict(self._present().origin.modules))
         return self.engine
 
+    def check_copy(self, snapshot: Snapshot) -> RdbCheck:
+        """Create the check for a snapshot that was received from another member."""
+        modules = [module.file for module in self._modules if module.identity in dict(snapshot.modules)]
+        return RdbCheck(self._binary, modules, Offset(snapshot.offset))
+
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
         self._wal.mark_snapshot(mark, on_durable)
 
@@ -165,7 +171,7 @@ class ProcessSnapshots:
                 asked.set_result(snapshot)
 
         try:
-            snapshots.take(on_done, needs_digest=needs_digest)
+            snapshots.take(on_done, needs_digest=needs_digest, is_urgent=True)
             while not asked.done():
                 if snapshots.job is not None:
                     progress(snapshots.job.phase.value, snapshots.job.done_bytes, snapshots.job.total_bytes)

@@ -87,7 +87,7 @@ class ValkeyForks:
     def new_check(self, offset: Offset) -> RdbCheck:
         dump = self._dump
         assert dump is not None, "no file has been written"
-        return RdbCheck(dump.executable, dump.path, dump.engine.keys, offset)
+        return RdbCheck(dump.engine.binary, dump.engine.modules, offset, executable=dump.executable)
 
     def has_memory_for_replay(self, snapshot_bytes: int) -> bool:
         engine = self._engine()

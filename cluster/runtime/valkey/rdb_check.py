@@ -1,97 +1,142 @@
-"""Checks an RDB file as a stream, in a child process with bounded memory. Implements `DumpCheck`.
+"""Checks as a stream that an engine can load an RDB file. Implements `DumpCheck`.
 
-The checker is the engine's own executable, started as `valkey-check-rdb`. It decodes and validates each value
-with the code that would load it, and compares the CRC-64. It checks only the framing of a module's values.
+A file passes only if the engine's own code has decoded all of it. Child processes do that, each with memory
+for one value at a time:
 
-That checker holds one whole value at a time. If a value exceeds its memory limit, or the executable has no
-checker, a second pass uses our parser (rdb_structure.py), which checks the structure and the CRC-64.
+1. The checker is the engine's executable, started as `valkey-check-rdb`. It validates each value and compares
+   the CRC-64, but neither compiles functions nor loads modules.
+2. So a trial engine with the node's modules loads the function libraries and all data of modules
+   (cluster/rdb/trial_file.py).
+3. If a value exceeds the checker's memory, or the executable has no checker, a trial engine loads the whole
+   file in a second pass, with large collections in pieces.
 
-A checker's output may contain keys, so it is kept in memory and never logged.
+If that is not possible either, the check raises `CheckIncomplete`. So it does if a child stops working.
+
+The children's output may contain keys, so only known messages are taken from it.
 """
 
+import errno
+import os
 import re
 import resource
+import select
+import shutil
 import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Sequence
-from contextlib import closing, suppress
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Final
 
-from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.engine.forks import CheckIncomplete
+from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.rdb.encoding import RdbError
-from azimuth.cluster.rdb.parser import Aux, Parser
-from azimuth.cluster.runtime.memory.limits import DataLimit, prefer_for_oom_kill
-from azimuth.cluster.runtime.valkey import rdb_structure
-from azimuth.cluster.runtime.valkey.rdb_transfer import PIECE_BYTES, open_data_file
+from azimuth.cluster.rdb.parser import Aux, Library, Parser, Records
+from azimuth.cluster.rdb.trial_file import Keys
+from azimuth.cluster.runtime.memory.limits import DataLimit, memory_pools, prefer_for_oom_kill, process_memory
+from azimuth.cluster.runtime.valkey import rdb_filter, trial
+from azimuth.cluster.runtime.valkey.binary import parse_info, used_s
+from azimuth.cluster.runtime.valkey.connections import command
+from azimuth.cluster.runtime.valkey.modules import ModuleFile
 from azimuth.cluster.types import Offset
-from azimuth.cluster.wal.encryption import FileKeys
 
-CHECKER_BYTES_MAX = 192 << 20  # enough for the largest string, both compressed and decompressed
+VALUE_BYTES_MIN: Final = 192 << 20  # enough for the largest string, both compressed and decompressed
+MEMORY_FRACTION: Final = 0.75  # of the available memory, if that is more
+STALL_S = 12.0  # a child that neither reads nor computes for this long is hung
+WORK_FRACTION: Final = 0.02  # of that time; an idle engine uses less
+WORK_S_MAX: Final = 600.0  # a child that computes for this long without reading is hung too
+POLL_S: Final = 0.005
 HEADER_BYTES: Final = 4096  # the auxiliary fields at the start of a file are shorter
 OUTPUT_BYTES: Final = 64 << 10
 _CHECKER_NAME: Final = "valkey-check-rdb,redis-check-rdb"  # each product looks for its own name in argv[0]
 _STARTED: Final = b"[offset 0] Checking RDB file"
 _PASSED: Final = re.compile(rb"^\[offset (\d+)\] \\o/ RDB looks OK", re.MULTILINE)
 _FAILED: Final = re.compile(rb"^--- RDB ERROR DETECTED ---\n\[offset (\d+)\] ([ -~]{0,120})", re.MULTILINE)
-_NO_MEMORY: Final = re.compile(rb"failed allocating|Out [Oo]f [Mm]emory|OOM in ")
+_REFUSED: Final = re.compile(
+    rb"(?:Internal error in RDB .*? -> |(?=Failed loading library|The RDB file contains))([ -~]{0,120})"
+)
+_NO_MEMORY: Final = re.compile(rb"failed allocating|Out [Oo]f [Mm]emory|OOM in |memory allocation of")
 
 
 class RdbCheck:
-    """A check of the file `path`, which an engine with the program `executable` wrote at `offset`. The caller
-    feeds it the file's decrypted content. All methods block."""
+    """A check of a file that an engine wrote at `offset`. The caller feeds it the file's decrypted content.
+    All methods block, and must be called from one thread that outlives the check."""
 
-    def __init__(self, executable: Path, path: Path, keys: FileKeys | None, offset: Offset) -> None:
-        self._executable = executable
-        self._path = path
-        self._keys = keys
+    def __init__(
+        self, binary: Path, modules: Sequence[ModuleFile], offset: Offset, *, executable: Path | None = None
+    ) -> None:
+        """Create the check for the engine `binary` with `modules`. If `binary` is a wrapper script,
+        `executable` is the program that it starts."""
+        self._binary = binary
+        self._executable = executable or binary
+        self._modules = modules
         self._offset = offset
         self._header = b""
         self._size = 0
-        self._checker: _Checker | None = None
+        self._is_second_pass = False
+        self._watchdog = _Watchdog()
+        self._checker: _Child | None = None
+        self._trial: _TrialLoad | None = None
+
+    @property
+    def progress(self) -> int:
+        return self._watchdog.progress
 
     def feed(self, data: bytes) -> None:
         if data and not self._size:
-            with suppress(OSError):  # `finish` uses the parser instead
-                self._checker = _Checker(self._executable, [_CHECKER_NAME, "/dev/stdin"], CHECKER_BYTES_MAX)
+            self._start(data[:HEADER_BYTES])
         self._header += data[: HEADER_BYTES - len(self._header)]
         self._size += len(data)
-        if self._checker is not None:
-            self._checker.write(data)
+        for reader in (self._checker, self._trial):
+            if reader is not None:
+                reader.write(data)
 
-    def finish(self) -> None:
-        """Raise SnapshotInvalid unless the file is whole and has the expected offset. Raises OSError if it
-        cannot be checked."""
-        code, output = (None, b"") if self._checker is None else self._checker.wait()
+    def _start(self, header: bytes) -> None:
+        """Start the child processes for a pass over the file that begins with `header`."""
+        if self._is_second_pass:
+            self._trial = _TrialLoad(self._binary, self._modules, Keys.ALL, self._watchdog)
+            return
+        with suppress(OSError):  # the second pass replaces it
+            self._checker = _Child(self._executable, [_CHECKER_NAME, "/dev/stdin"], self._watchdog)
+            _limit_memory(self._checker.pid, 0)
+        if self._modules or _may_have_functions(header):
+            keys = Keys.OF_MODULES if self._modules else Keys.NONE
+            self._trial = _TrialLoad(self._binary, self._modules, keys, self._watchdog)
+
+    def finish(self) -> bool:
         if (offset := _offset_in(self._header)) != b"%d" % self._offset:
             raise SnapshotInvalid(f"the file has the offset {offset.decode()!r} instead of {self._offset}")
+        if not self._is_second_pass and not self._finish_checker():
+            self.close()
+            self._is_second_pass, self._header, self._size = True, b"", 0
+            return False
+        if self._trial is not None:
+            self._trial.finish()
+        return True
+
+    def _finish_checker(self) -> bool:
+        """Wait for the checker, and return whether it has read the whole file. Raises SnapshotInvalid if it
+        has found a defect."""
+        code, output = (None, b"") if self._checker is None else self._checker.wait()
         if code == 0 and (passed := _PASSED.search(output)):
             if int(passed[1]) != self._size:
                 raise SnapshotInvalid(f"the file has {self._size - int(passed[1])} bytes after its end")
-        elif _STARTED not in output or _NO_MEMORY.search(output) or code == -signal.SIGKILL:
-            self._check_structure()
-        elif failed := _FAILED.search(output):
+            return True
+        if _STARTED not in output or _NO_MEMORY.search(output) or code == -signal.SIGKILL:
+            return False
+        if failed := _FAILED.search(output):
             raise SnapshotInvalid(f"the file is damaged at byte {int(failed[1])}: {failed[2].decode()}")
-        else:
-            raise SnapshotInvalid(f"the file is damaged: the engine's checker ended with exit code {code}")
+        raise SnapshotInvalid(f"the file is damaged: the engine's checker ended with exit code {code}")
 
     def close(self) -> None:
-        """Kill the checker if it is still running. Idempotent."""
-        if self._checker is not None:
-            self._checker.close()
-
-    def _check_structure(self) -> None:
-        parser = _Checker(Path(sys.executable), [sys.executable, "-P", "-m", rdb_structure.__name__], None)
-        with closing(parser), closing(open_data_file(self._path, self._keys)) as file:
-            for position in range(0, file.size(), PIECE_BYTES):
-                parser.write(file.read(position, PIECE_BYTES))
-            code, output = parser.wait()
-        if code == rdb_structure.EXIT_DAMAGED:
-            raise SnapshotInvalid(f"the file is damaged {output.decode(errors='replace').strip()}")
-        if code != 0:
-            raise OSError(f"the RDB parser ended with exit code {code}")
+        """Kill the child processes that are still running. Idempotent."""
+        for reader in (self._checker, self._trial):
+            if reader is not None:
+                reader.close()
+        self._checker = self._trial = None
 
 
 def _offset_in(header: bytes) -> bytes:
@@ -103,45 +148,186 @@ def _offset_in(header: bytes) -> bytes:
     return b""
 
 
-class _Checker:
+def _may_have_functions(header: bytes) -> bool:
+    """Return False only if the first bytes of an RDB file show that it has no function library. An engine
+    writes libraries in front of all keys."""
+    parser = Parser()
+    with suppress(RdbError):
+        for event in parser.feed(header):
+            if isinstance(event, (Library, Records)):
+                return isinstance(event, Library)
+    return not (parser.declared_keys or parser.is_complete)
+
+
+def value_bytes_max() -> int:
+    """Return how much memory a child process may use for one value now."""
+    return max(VALUE_BYTES_MIN, int(MEMORY_FRACTION * min(pool.available_bytes for pool in memory_pools())))
+
+
+def _limit_memory(pid: int, used_bytes: int) -> None:
+    """Make process `pid`, which needs `used_bytes` for itself, end before it exhausts the node's memory."""
+    prefer_for_oom_kill(pid)
+    DataLimit(pid).lower(used_bytes + value_bytes_max())
+    if sys.platform == "linux":
+        with suppress(OSError):  # an engine aborts when it reaches the memory limit
+            resource.prlimit(pid, resource.RLIMIT_CORE, (0, 0))
+
+
+class _Watchdog:
+    """The deadline for the child processes `pids` of one check. `progress` grows while they compute."""
+
+    def __init__(self) -> None:
+        self.pids: list[int] = []
+        self.progress = 0
+
+    def wait(self, is_ready: Callable[[float], bool]) -> None:
+        """Call `is_ready(timeout_s)` until it returns True. Raises CheckIncomplete if the children hang."""
+        if is_ready(POLL_S):
+            return
+        for _ in range(round(WORK_S_MAX / STALL_S)):
+            before_s = sum(map(used_s, self.pids))
+            # In two steps, so that a pause of the whole machine does not look like a hung child.
+            if is_ready(STALL_S / 2) or is_ready(STALL_S / 2):
+                return
+            if abs(sum(map(used_s, self.pids)) - before_s) < WORK_FRACTION * STALL_S:
+                raise CheckIncomplete(f"the check made no progress for {STALL_S:g} s")
+            self.progress += 1
+        raise CheckIncomplete(f"the check of one value took more than {WORK_S_MAX:g} s")
+
+
+def _is_ready(descriptor: int, event: int, timeout_s: float) -> bool:
+    poll = select.poll()
+    poll.register(descriptor, event)
+    return bool(poll.poll(timeout_s * 1000))
+
+
+class _Child:
     """A child process that reads a file from its standard input. It exits when that pipe closes, so it cannot
     outlive the node."""
 
-    def __init__(self, executable: Path, argv: Sequence[str], data_bytes_max: int | None) -> None:
+    def __init__(
+        self, executable: Path, argv: Sequence[str], watchdog: _Watchdog, stdout: int | None = None
+    ) -> None:
+        """Start the process. Its messages are collected, and so is its standard output without `stdout`."""
         self._process = subprocess.Popen(
-            argv, executable=executable, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT, cwd="/",
+            argv, executable=executable, stdin=subprocess.PIPE, cwd="/", bufsize=0,
+            stdout=subprocess.PIPE if stdout is None else stdout,
+            stderr=subprocess.STDOUT if stdout is None else subprocess.PIPE,
         )  # fmt: skip
-        prefer_for_oom_kill(self._process.pid)
-        if data_bytes_max is not None:
-            DataLimit(self._process.pid).lower(data_bytes_max)
-        if sys.platform == "linux":
-            with suppress(OSError):  # an engine aborts when it reaches the memory limit
-                resource.prlimit(self._process.pid, resource.RLIMIT_CORE, (0, 0))
+        assert self._process.stdin is not None
+        self.pid = self._process.pid
+        self._input = self._process.stdin
+        os.set_blocking(self._input.fileno(), False)
+        self._watchdog = watchdog
+        watchdog.pids.append(self.pid)
         self._output = b""
         self._reader = threading.Thread(target=self._read_output, name="rdb-check", daemon=True)
         self._reader.start()
 
     def _read_output(self) -> None:
-        assert self._process.stdout is not None
-        with self._process.stdout as output:
-            self._output = output.read(OUTPUT_BYTES)
-            while output.read(OUTPUT_BYTES):
-                pass  # or the process would block
+        output = self._process.stdout or self._process.stderr
+        assert output is not None
+        with output:
+            while data := output.read(OUTPUT_BYTES):  # to its end, or the process would block
+                self._output += data[: OUTPUT_BYTES - len(self._output)]
 
     def write(self, data: bytes) -> None:
-        assert self._process.stdin is not None
+        descriptor, rest = self._input.fileno(), memoryview(data)
         with suppress(BrokenPipeError):  # `wait` returns the reason
-            self._process.stdin.write(data)
+            while rest:
+                try:
+                    rest = rest[os.write(descriptor, rest) :]
+                except BlockingIOError:
+                    self._watchdog.wait(lambda timeout_s: _is_ready(descriptor, select.POLLOUT, timeout_s))
 
     def wait(self) -> tuple[int, bytes]:
         """End the input, and return the process's exit code and the beginning of its output."""
-        assert self._process.stdin is not None
-        with suppress(BrokenPipeError):
-            self._process.stdin.close()
-        self._reader.join()
+        self._input.close()
+        self._watchdog.wait(self._has_ended)
         return self._process.wait(), self._output
 
+    def _has_ended(self, timeout_s: float) -> bool:
+        self._reader.join(timeout_s)
+        return not self._reader.is_alive()
+
     def close(self) -> None:
+        self._input.close()
         self._process.kill()
-        self.wait()
+        self._process.wait()
+
+
+class _TrialLoad:
+    """An empty engine that loads a trial file from a named pipe, and the filter that writes that file."""
+
+    def __init__(self, binary: Path, modules: Sequence[ModuleFile], keys: Keys, watchdog: _Watchdog) -> None:
+        """Start both processes. Raises CheckIncomplete if that fails."""
+        self._watchdog = watchdog
+        with ExitStack() as cleanup:
+            try:
+                pipe = self._start_engine(binary, modules, cleanup)
+                try:
+                    argv = [sys.executable, "-P", "-m", rdb_filter.__name__, keys.value]
+                    self._filter = _Child(Path(sys.executable), argv, watchdog, pipe)
+                finally:
+                    os.close(pipe)
+            except (OSError, EngineError) as error:
+                raise CheckIncomplete(f"no engine could be started for the check: {error}") from None
+            cleanup.enter_context(closing(self._filter))
+            self._cleanup = cleanup.pop_all()
+
+    def _start_engine(self, binary: Path, modules: Sequence[ModuleFile], cleanup: ExitStack) -> int:
+        """Start an engine that waits for its RDB file, and return the descriptor to write that file to."""
+        socket_path = cleanup.enter_context(trial.trial_engine(binary, 2 * STALL_S, modules))
+        directory = socket_path.parent
+        pid = int(parse_info(trial.ask(socket_path, b"INFO", b"server"))["process_id"])
+        self._watchdog.pids.append(pid)
+        _limit_memory(pid, process_memory(pid).data_bytes)
+        trial.ask(socket_path, b"CONFIG", b"SET", b"crash-log-enabled", b"no", b"loglevel", b"verbose")
+        self._log = os.open(directory / "engine.log", os.O_RDONLY | os.O_CLOEXEC)
+        cleanup.callback(os.close, self._log)
+        os.mkfifo(directory / "dump.rdb", 0o600)
+        self._link = cleanup.enter_context(trial.connect(socket_path))
+        self._link.sendall(command("DEBUG", "RELOAD", "NOSAVE"))
+        pipe = _open_when_read(directory / "dump.rdb")
+        # Nothing remains if the node is killed. The engine also opens the path again, and must not block.
+        shutil.rmtree(directory, ignore_errors=True)
+        return pipe
+
+    def write(self, data: bytes) -> None:
+        self._filter.write(data)
+
+    def finish(self) -> None:
+        """Wait until the engine has loaded the file. Raises SnapshotInvalid or CheckIncomplete otherwise."""
+        code, output = self._filter.wait()
+        if code == rdb_filter.EXIT_DAMAGED:
+            raise SnapshotInvalid(f"the file is damaged {output.decode(errors='replace').strip()}")
+        self._watchdog.wait(lambda timeout_s: _is_ready(self._link.fileno(), select.POLLIN, timeout_s))
+        reply: object = None
+        with suppress(OSError):
+            reply = trial.receive(self._link)
+        if reply == b"OK" and code == 0:
+            return
+        messages = os.pread(self._log, OUTPUT_BYTES, 0)
+        if _NO_MEMORY.search(messages):
+            raise CheckIncomplete("a value is larger than the free memory: add memory, or split that value")
+        if refused := _REFUSED.search(messages):
+            raise SnapshotInvalid(f"the engine cannot load it: {refused[1].decode()}")
+        raise CheckIncomplete("a trial engine ended or gave up before it had loaded the file")
+
+    def close(self) -> None:
+        self._cleanup.close()
+
+
+def _open_when_read(pipe: Path) -> int:
+    """Wait until another process opens the named pipe `pipe`, and return a descriptor for writing to it."""
+    for _ in range(round(STALL_S / POLL_S)):
+        try:
+            descriptor = os.open(pipe, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            time.sleep(POLL_S)
+        else:
+            os.set_blocking(descriptor, True)
+            return descriptor
+    raise EngineError("it does not open its RDB file")

@@ -11,7 +11,8 @@
 3. To make the fork fall on the end of an entry, a replica pauses its feed there. A primary proposes no new
    entries until it knows the offset, and then ends an entry at it. The pause ends if the fork or the commit
    takes longer than `PAUSE_US_MAX`. Rule 1 does not rely on it.
-4. The whole file is read and validated before it is published. One that fails is quarantined and reported.
+4. A file is published only after a check has shown that an engine can load all of it. One that fails is
+   quarantined and reported. One that cannot be checked is removed and reported.
 """
 
 from collections.abc import Callable
@@ -19,12 +20,10 @@ from dataclasses import replace
 from functools import partial
 
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND, EngineForks
-from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.job import JobServices, Phase, SnapshotJob, Target
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
-from azimuth.cluster.shard.snapshot.store import Checksums, DumpValidation
 from azimuth.cluster.types import Offset
 
 OFFSET_POLL_US = 1_000
@@ -154,25 +153,10 @@ class ForkJob(SnapshotJob):
             self.on_committed()
 
     def _check_file(self, target: Target) -> None:
-        self.phase = Phase.CHECKSUM
         # The engine may have loaded a module after `target`, and the file then needs that module too.
         target = replace(target, origin=replace(target.origin, modules=self._committed().origin.modules))
-        validation = DumpValidation(self._temporary, self._forks.new_check(target.point.offset))
-        self._files.run(validation.step, partial(self._on_checked, target, validation))
-
-    def _on_checked(
-        self, target: Target, validation: DumpValidation, result: Checksums | Exception | None
-    ) -> None:
-        if result is None and not self.over:
-            self._files.run(validation.step, partial(self._on_checked, target, validation))
-            return
-        self._files.run(validation.close, self._on_cleaned_up)
-        if result is None or self.over:
-            return
-        if isinstance(result, SnapshotInvalid):
-            self._quarantine(index=target.point.index, reason=str(result))
-            self._fail(f"its file is damaged: {result}")
-        elif isinstance(result, Exception):
-            self._fail(f"it could not be made durable: {result}")
-        else:
-            self._publish(self._make_manifest(target, result, NO_DIGEST, self._version))
+        self._validate(
+            self._temporary,
+            self._forks.new_check(target.point.offset),
+            lambda file: self._publish(self._make_manifest(target, file, NO_DIGEST, self._version)),
+        )

@@ -1,9 +1,10 @@
-"""The steps shared by the two ways of creating a snapshot, fork_job.py and replay_job.py. Pure.
+"""The steps shared by the ways of getting a snapshot: fork_job.py, replay_job.py and copy_check.py. Pure.
 
 1. A file counts only after it has been synced, checksummed and given a manifest.
 2. A failed job removes its files. The files of an aborted job are removed by the next job before it starts.
 3. A job that makes no progress for `STALL_US` fails, because a job that never ends would block all later
-   ones.
+   ones. An engine reports no progress while it digests or saves, so its CPU time counts too, for at most
+   `WORK_US_MAX`.
 4. While a job writes, a timer checks that the log has enough free space. If not, the job fails.
 
 Left out: resuming a job after a restart of the node. It starts over.
@@ -15,15 +16,19 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import ClassVar
 
+from azimuth.cluster.engine.forks import CheckIncomplete, DumpCheck
+from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
-from azimuth.cluster.shard.snapshot.store import Checksums, SnapshotFiles
+from azimuth.cluster.shard.snapshot.store import Checksums, DumpValidation, SnapshotFiles
 from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.format import Directory
 
 FREE_SPACE_POLL_US = 50_000  # even a fast disk cannot use up the log's reserve in this interval
-# Digesting and dumping a large data set take minutes and report no progress
-STALL_US = 1_800_000_000
+STALL_US = 30_000_000
+WORK_US_MAX = 1_800_000_000
+PROGRESS_POLL_US = 5_000_000
+WORK_US_MIN = PROGRESS_POLL_US // 100  # CPU time in one interval; an idle engine uses less
 
 
 class Phase(Enum):
@@ -89,8 +94,11 @@ class SnapshotJob(ABC):
         self._files = services.files
         self._call_later = services.call_later
         self._log = services.log
+        self._index = index
         self._temporary = store.temporary_name(index)
         self._published: Snapshot | None = None  # set once the files begin to get their final names
+        self._validation: DumpValidation | None = None
+        self._written_bytes = 0  # of the data file, when it was last measured
 
     @abstractmethod
     def _begin(self) -> None:
@@ -114,21 +122,71 @@ class SnapshotJob(ABC):
         self._stop_engine()
 
     def _watch(self) -> None:
-        """Fail the job if it makes no progress for `STALL_US`."""
-        before = self._progress()
+        """Fail the job if it makes no progress for `STALL_US`.
+
+        Time is counted in polls, so that a pause of this process does not look like a hung job.
+        """
+        progress, cpu_us, idle_us, working_us = self._progress(), 0, 0, 0
 
         def check() -> None:
+            nonlocal progress, cpu_us, idle_us, working_us
             if self.over:
                 return
-            if self._progress() == before:
-                self._fail("it made no progress for 30 minutes")
+            before, progress = progress, self._progress()
+            cpu_before_us, cpu_us = cpu_us, self._cpu_us()
+            if progress != before:
+                idle_us = working_us = 0
+            elif cpu_us - cpu_before_us >= WORK_US_MIN:
+                idle_us, working_us = 0, working_us + PROGRESS_POLL_US
             else:
-                self._watch()
+                idle_us += PROGRESS_POLL_US
+            if idle_us >= STALL_US or working_us >= WORK_US_MAX:
+                self._fail(f"it made no progress for {(idle_us + working_us) // 1_000_000} s")
+                return
+            if self.phase is Phase.DUMP:
+                self._files.run(store.temporary_bytes, self._on_measured)
+            self._call_later(PROGRESS_POLL_US, check)
 
-        self._call_later(STALL_US, check)
+        self._call_later(PROGRESS_POLL_US, check)
+
+    def _on_measured(self, size: int | Exception) -> None:
+        if isinstance(size, int):
+            self._written_bytes = size
 
     def _progress(self) -> tuple[object, ...]:
-        return self.phase, self.done_bytes
+        """Return a value that changes as long as the job advances."""
+        validated = None if self._validation is None else self._validation.progress
+        return self.phase, self.done_bytes, self._written_bytes, validated
+
+    def _cpu_us(self) -> int:
+        """Return the CPU time of the engine that works only for this job, or 0 if there is none."""
+        return 0
+
+    def _validate(self, name: str, check: DumpCheck | None, on_valid: Callable[[Checksums], None]) -> None:
+        """Sync and checksum the file `name`, and run `check` on it. Calls `on_valid` only if the check has
+        passed, and fails the job otherwise."""
+        self.phase = Phase.CHECKSUM
+        validation = self._validation = DumpValidation(name, check)
+
+        def on_step(result: Checksums | Exception | None) -> None:
+            if result is None and not self.over:
+                self._files.run(validation.step, on_step)
+                return
+            if check is not None:
+                self._files.run(validation.close, self._on_cleaned_up)
+            if result is None or self.over:
+                return
+            if isinstance(result, SnapshotInvalid):
+                self._quarantine(name, index=self._index, reason=str(result))
+                self._fail(f"its file is damaged: {result}")
+            elif isinstance(result, CheckIncomplete):
+                self._fail(f"its file could not be checked: {result}")
+            elif isinstance(result, Exception):
+                self._fail(f"it could not be made durable: {result}")
+            else:
+                on_valid(result)
+
+        self._files.run(validation.step, on_step)
 
     def _maybe_begin_writing(self, expected_bytes: int) -> bool:
         """Start watching the free disk space, or fail the job if `expected_bytes` do not fit. Returns whether
@@ -181,10 +239,10 @@ class SnapshotJob(ABC):
         if isinstance(result, Exception):
             self._log.warning("snapshot_leftovers", reason=str(result))
 
-    def _quarantine(self, **details: object) -> None:
-        """Keep the data file for inspection under a name that is never used, because it failed a check."""
+    def _quarantine(self, name: str, **details: object) -> None:
+        """Keep the file `name` for inspection under a name that is never used, because it failed a check."""
         self._log.error("snapshot_quarantined", **details)
-        self._files.run(lambda directory: store.set_aside(directory, self._temporary), self._on_cleaned_up)
+        self._files.run(lambda directory: store.set_aside(directory, name), self._on_cleaned_up)
 
     def _make_manifest(self, target: Target, file: Checksums, digest: str, engine_version: str) -> Snapshot:
         point, origin = target.point, target.origin

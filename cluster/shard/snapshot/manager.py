@@ -10,7 +10,8 @@
    is damaged can start from the other, and a follower that was down for less than one snapshot interval needs
    no transfer.
 3. The log is compacted only after it durably records that a verified snapshot covers the removed entries.
-   Until then a new snapshot does not replace an older one.
+   Until then a new snapshot does not replace an older one. A snapshot is verified if an engine is known to
+   load it. A copy of another member's file is checked here again (copy_check.py).
 4. A leader offers its newest snapshot to every follower whose next entry was compacted (transfer.py). If
    damage has left it none to offer, it transfers leadership to another member.
 5. A snapshot that a follower is fetching is kept with the log after it, or no transfer over a slow link would
@@ -23,20 +24,25 @@
    exits. It restarts as a member that lost its disk (cluster/raft/recovery.py). In a shard that is too small
    for such a recovery it keeps running without an engine, because its vote and its log are needed.
 8. A snapshot must not use the disk space reserved for the log (`reserve_bytes`), because a full disk stops
-   the node. A job starts only if a snapshot as large as the last one fits. A snapshot that runs into the
-   reserve is deleted, whether it was created here or received.
+   the node. A job starts only if its snapshot is expected to fit (`_expected_bytes`). A snapshot that runs
+   into the reserve is deleted, whether it was created here or received.
 9. While disk space is low, only one snapshot and the log after it are kept, provided that the node could
    recover from the other members. A snapshot that lacked space is retried as soon as there is enough, because
-   the growing log would soon use it up.
+   the growing log would soon use it up. After that, older files are no longer held for readers.
+10. If that does not help, the disk is full and the shard refuses writes (node/disk_guard.py). A snapshot is
+    then the only way to free space, so it is due after any change and may use the reserve.
+11. Requests of followers and of the archive respect the delay after a failure, and wait for a running copy.
+    Otherwise they could keep the node from ever compacting its log.
 """
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from azimuth.cluster.engine.forks import EngineForks
+from azimuth.cluster.engine.forks import DumpCheck, EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.raft import RaftNode
@@ -55,8 +61,9 @@ from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import parse_slot_range
 from azimuth.cluster.shard.snapshot import store
+from azimuth.cluster.shard.snapshot.copy_check import CopyCheck
 from azimuth.cluster.shard.snapshot.fork_job import ForkJob, can_fork
-from azimuth.cluster.shard.snapshot.job import JobServices, Origin, Phase, Target
+from azimuth.cluster.shard.snapshot.job import JobServices, Origin, Phase, SnapshotJob, Target
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
 from azimuth.cluster.shard.snapshot.replay_job import ReplayJob
 from azimuth.cluster.shard.snapshot.store import SnapshotFiles
@@ -71,8 +78,19 @@ SENDING_US = 30_000_000  # a follower that requests nothing for this long has gi
 SENDING_FACTOR = 8  # log kept for a fetching follower, as a multiple of the log size that triggers a snapshot
 FALLBACK_POLL_US = 1_000_000  # interval of requests for a copy, and of checks for free memory
 FAILED_FORKS_MAX = 2  # after so many in a row, the next snapshot is replayed
-OVERDUE_FACTOR = 4  # a node that cannot fork replays once its log is this many times longer than wanted
+OVERDUE_FACTOR = 4  # a log is overdue if it is this many times longer than wanted
+JOB_POLL_US = 100_000  # a received snapshot waits for the end of a running job
+FREEING_US = 2_000_000  # the time until deleted files show up as free space
+LAST_RESERVE_DIVISOR = 64  # this part of the reserve stays free even on a full disk
 ENTRY_BYTES = 64  # overhead of a log entry besides its effects
+
+
+class DiskSpace(StrEnum):
+    """The state of a node's disk. The values are sent to peers, so they never change."""
+
+    AMPLE = "ample"  # large enough for the log and the snapshots of the present data
+    LOW = "low"  # too small for that, or nearly so
+    FULL = "full"  # the log can hardly grow, or the snapshot that would free space does not fit
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +104,17 @@ class SnapshotPolicy:
     retry_us: int = 30_000_000  # delay after a failure
     # Retry even if none is due, because the node reports the failure until one succeeds
     retries_failed: bool = False
+    is_automatic: bool = True  # False: not even a full disk makes a snapshot due
     chunk_bytes: int = 256 << 10
     note_bytes: int = 16 << 20
     rate_bytes_s: int = 200 << 20
     reserve_bytes: int = 128 << 20  # free disk space reserved for the log: two segments
+
+    @property
+    def full_bytes(self) -> int:
+        """The free space below which a disk is full: the log's next segment, and a quarter of one for a
+        snapshot after that. The log still has at least half a segment for deletions then."""
+        return self.reserve_bytes * 5 // 8
 
 
 class SnapshotsHost(Protocol):
@@ -138,6 +163,7 @@ class CopySources(Protocol):
 class _Request(NamedTuple):
     on_done: Callable[[Snapshot | None, str], None]
     needs_digest: bool
+    is_urgent: bool
 
 
 class ShardSnapshots:
@@ -155,11 +181,16 @@ class ShardSnapshots:
         copies: CopySources,
         spread: float,
         log: Log,
+        check_copy: Callable[[Snapshot], DumpCheck] | None = None,
     ) -> None:
         """Create the manager with the snapshots in `found`, oldest first. `spread` in [0, 1) staggers this
-        node's snapshots against those of other nodes. If `forks` is None, every snapshot is replayed."""
+        node's snapshots against those of other nodes. If `forks` is None, every snapshot is replayed.
+        `check_copy` creates the check for a received file; without it, the sender's check is trusted."""
         self.kept = list(found)
-        self.job: ForkJob | ReplayJob | None = None
+        self.job: SnapshotJob | None = None
+        # Both are set by node/disk_guard.py.
+        self.needs_room = False  # this node's disk is full, or the shard refuses writes for another's
+        self.data_bytes: int | None = None  # the size of the data in the engine, while disk space is low
         self.failures = 0
         self.failures_in_a_row = 0
         self.last_failure = ""
@@ -172,12 +203,17 @@ class ShardSnapshots:
         self._replica = replica
         self._forks = forks
         self._copies = copies
+        self._check_copy = check_copy
         self._spread = spread
         self._log = log
         self._last_us = host.now_us()
         self._not_before_us = 0
         self._lacked_space = False  # the last job failed for lack of disk space
         self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
+        self._estimated_data_bytes: int | None = None  # `data_bytes` when that multiple was set
+        self._freeing_until_us = 0  # files are being deleted
+        self._overdue_since_us: int | None = None
+        self._no_copy_before_us = 0  # after a copy has failed its check
         self._next_offer_us = 0
         self._next_transfer_us = 0
         self._next_fallback_us = 0
@@ -188,6 +224,7 @@ class ShardSnapshots:
         self._joining: list[_Request] = []  # for the running job
         self._held: dict[str, int] = {}
         self._marked = 0  # the log durably records that a snapshot covers this index
+        self._has_marked = False  # some snapshot has been passed to the log since the start
         self._sending: dict[str, int] = {}  # snapshot name -> time of a follower's last fetch
         # (peer, snapshot name) whose last chunk was requested
         self._sent_all: set[tuple[NodeId, str]] = set()
@@ -242,17 +279,23 @@ class ShardSnapshots:
             self._next_offer_us = now_us + OFFER_US
             self._offer()
             self._prune()  # a snapshot that was in use may be free now
+        if self.needs_room:
+            self._free_space()
+        if not self._is_log_too_long():
+            self._overdue_since_us = None
+        elif self._overdue_since_us is None:
+            self._overdue_since_us = now_us
         receiving = self.receiver.snapshot
         if self.is_copying:
-            if self._wanted:
+            if any(request.is_urgent for request in self._wanted):
                 self.receiver.drop()
         elif receiving is not None and receiving.index <= self._raft.commit_index:
             self.receiver.drop()  # the log has caught up
         if self.job is not None or self.is_copying:  # both could publish files of the same name
             return
         if self._wanted:
-            self._begin_requested()
-        elif self._is_due(now_us):
+            self._begin_requested(now_us)
+        if self.job is None and not self._wanted and self._is_due(now_us):
             self._begin_due(now_us)
 
     def on_committed(self) -> None:
@@ -270,12 +313,14 @@ class ShardSnapshots:
         """Whether this node is downloading a snapshot in place of taking its own."""
         return self.receiver.busy and self.receiver.snapshot == self._copy
 
-    def _begin_requested(self) -> None:
+    def _begin_requested(self, now_us: int) -> None:
         self._joining, self._wanted = self._wanted, []
         needs_digest, newest = any(request.needs_digest for request in self._joining), self.newest
         is_current = newest is not None and newest.index >= self._replica.stream.whole_index
         if newest is not None and is_current and (newest.has_digest or not needs_digest):
             self._notify_waiters(newest, "")
+        elif not self._may_begin(now_us) and not any(request.is_urgent for request in self._joining):
+            self._notify_waiters(None, f"the last one failed ({self.last_failure}); try again later")
         elif needs_digest or self._forks is None or self._needs_replay(self._forks, is_overdue=True):
             self._begin_replay()
         elif can_fork(self._replica):
@@ -305,7 +350,8 @@ class ShardSnapshots:
                 self._request_copy(now_us)
 
     def _request_copy(self, now_us: int) -> None:
-        if not self._has_space_for_next():
+        self._lacked_space = not self._has_space_for_next()
+        if self._lacked_space:
             self._prune()
         if self._is_overdue(now_us) and not self.failures_in_a_row:
             reason = "no copy of another member's snapshot has arrived"
@@ -314,8 +360,18 @@ class ShardSnapshots:
         self._copies.request(0 if self.newest is None else self.newest.index)
 
     def _is_overdue(self, now_us: int) -> bool:
-        has_waited = now_us - self._last_us >= self._policy.retry_us
-        return has_waited and self._behind(self.newest) >= OVERDUE_FACTOR * self._log_bytes_wanted
+        return now_us - self._last_us >= self._policy.retry_us and self._is_log_too_long()
+
+    def _is_log_too_long(self) -> bool:
+        return self._behind(self.newest) >= OVERDUE_FACTOR * self._log_bytes_wanted
+
+    @property
+    def overdue_log_bytes(self) -> int:
+        """The size of the log after the newest snapshot if it has been far too long for a while, whatever the
+        cause; otherwise 0."""
+        since_us = self._overdue_since_us
+        is_overdue = since_us is not None and self._host.now_us() - since_us >= self._policy.retry_us
+        return self._behind(self.newest) if is_overdue else 0
 
     def _needs_replay(self, forks: EngineForks, *, is_overdue: bool) -> bool:
         """Return whether to fall back to a second engine, because forks keep failing, or because none is
@@ -335,10 +391,51 @@ class ShardSnapshots:
     def _may_begin(self, now_us: int) -> bool:
         if now_us < self._not_before_us:
             return False
-        return not self._lacked_space or self._has_space_for_next()
+        # The multiple is only a guess, which must not keep a shard from accepting writes for long.
+        is_last_resort = self.needs_room and now_us >= self._not_before_us + self._policy.retry_us
+        takes = 1 if is_last_resort else self._next_takes
+        return not self._lacked_space or self.has_free_space(takes * self._expected_bytes())
 
     def _has_space_for_next(self) -> bool:
-        return self.has_free_space(0 if self.newest is None else self._next_takes * self.newest.size)
+        """Return whether the next snapshot is expected to fit beside the log's whole reserve."""
+        needed_bytes = self._next_takes * self._expected_bytes() + self._policy.reserve_bytes
+        return self._host.free_bytes() >= needed_bytes
+
+    def _expected_bytes(self) -> int:
+        """Estimate the size of the next snapshot: that of the newest one, or less if the data have shrunk."""
+        size, now, then = (
+            0 if self.newest is None else self.newest.size,
+            self.data_bytes,
+            self._estimated_data_bytes,
+        )
+        if now is None:
+            return size
+        return min(size, size * now // then if then else now)
+
+    def disk_space(self) -> DiskSpace:
+        """Measure the node's disk."""
+        policy, free_bytes = self._policy, self._host.free_bytes()
+        is_waiting = self._lacked_space and self._host.now_us() >= self._freeing_until_us
+        if free_bytes < policy.full_bytes or (is_waiting and not self._has_space_for_next()):
+            return DiskSpace.FULL
+        if not policy.is_automatic:
+            return DiskSpace.AMPLE if free_bytes >= 2 * policy.reserve_bytes else DiskSpace.LOW
+        # The node's own files count as space, because snapshots and compaction replace them.
+        size, oldest = 0 if self.newest is None else self.newest.size, self.kept[0] if self.kept else None
+        own_bytes = sum(one.size for one in self.kept) + self._behind(oldest) + (size if self.job else 0)
+        needed_bytes = 2 * (size + self._log_bytes_wanted + policy.reserve_bytes)
+        return DiskSpace.AMPLE if free_bytes + own_bytes >= needed_bytes else DiskSpace.LOW
+
+    def _free_space(self) -> None:
+        """Delete the files that a node with a full disk can do without.
+
+        After a restart no snapshot is verified yet. The one from which the engine was filled is, once the
+        engine serves.
+        """
+        loaded = self._replica.filled_from
+        if not self._has_marked and can_fork(self._replica) and loaded in self.kept:
+            self._keep(loaded)
+        self._prune()
 
     def _is_due(self, now_us: int) -> bool:
         if self._replica.outdated:
@@ -350,6 +447,10 @@ class ShardSnapshots:
             return False  # the data are unchanged, and recorded replies have not filled the log either
         if self.failures_in_a_row and self._policy.retries_failed:
             return True
+        if self.needs_room and self._policy.is_automatic:
+            is_own = self.disk_space() is DiskSpace.FULL  # otherwise a member may wait for a copy
+            if now_us - self._last_us >= (FREEING_US if is_own else self._policy.retry_us):
+                return True
         wanted = int(self._log_bytes_wanted * spread)
         if self._replica.is_loading and self.has_free_space(wanted + (0 if newest is None else newest.size)):
             wanted *= 2
@@ -370,20 +471,28 @@ class ShardSnapshots:
         newest, policy = self.newest, self._policy
         return max(policy.log_bytes, policy.size_fraction * (0 if newest is None else newest.size))
 
-    def take(self, on_done: Callable[[Snapshot | None, str], None], *, needs_digest: bool = True) -> None:
+    def take(
+        self,
+        on_done: Callable[[Snapshot | None, str], None],
+        *,
+        needs_digest: bool = True,
+        is_urgent: bool = False,
+    ) -> None:
         """Request a snapshot that covers everything committed now. It is kept until `release` is called.
 
         `on_done` gets the snapshot, or None and a reason. It may be called synchronously. A digest needs a
-        second engine, and memory for a second copy of the data.
+        second engine, and memory for a second copy of the data. An operator's request `is_urgent`: it
+        ignores the delay after a failure, and cancels a running copy.
         """
         if self._stopped:
             on_done(None, "the node is shutting down or installing a snapshot")
             return
-        self._wanted.append(_Request(on_done, needs_digest))
+        self._wanted.append(_Request(on_done, needs_digest, is_urgent))
         self.on_tick()
 
     def hold(self, snapshot: Snapshot) -> None:
-        """Keep the files of one of the `kept` snapshots until `release` is called."""
+        """Keep the files of one of the `kept` snapshots until `release` is called, or the disk has no room
+        for the next snapshot."""
         self._held[snapshot.name] = self._held.get(snapshot.name, 0) + 1
 
     def release(self, snapshot: Snapshot) -> None:
@@ -404,14 +513,19 @@ class ShardSnapshots:
         self._files.run(partial(store.read_chunk, snapshot=snapshot, position=position, size=size), on_done)
 
     def _begin_fork(self, forks: EngineForks) -> None:
-        self.job = ForkJob(
+        job = ForkJob(
             self._services,
             forks=forks,
             replica=self._replica,
             committed=self._committed_target,
-            expected_bytes=0 if self.newest is None else self.newest.size,
+            expected_bytes=self._expected_bytes(),
         )
-        self.job.start()
+        self._start(job)
+
+    def _start(self, job: SnapshotJob) -> None:
+        self._lacked_space = self._lacked_space and not self._has_space_for_next()
+        self.job = job
+        job.start()
 
     def _begin_replay(self) -> None:
         if self._replica.outdated:
@@ -431,14 +545,14 @@ class ShardSnapshots:
         if newest is not None and newest.index >= target.point.index:
             target = replace(target, point=newest.point)
         self._failed_forks = 0
-        self.job = ReplayJob(
+        job = ReplayJob(
             self._services,
             make_engine=self._host.make_snapshot_engine,
             base=newest,
             target=target,
             read=self._raft.entries,
         )
-        self.job.start()
+        self._start(job)
 
     def _committed_target(self) -> Target:
         """Return the end of the committed stream, with the shard's state there."""
@@ -470,8 +584,9 @@ class ShardSnapshots:
 
     def has_free_space(self, size: int = 0) -> bool:
         """Return whether `size` more bytes fit on the disk without using the space reserved for the Raft
-        log."""
-        return self._host.free_bytes() - size >= self._policy.reserve_bytes
+        log. On a full disk, most of that reserve may be used."""
+        reserve_bytes = self._policy.reserve_bytes // (LAST_RESERVE_DIVISOR if self.needs_room else 1)
+        return self._host.free_bytes() - size >= reserve_bytes
 
     @property
     def load_bytes_max(self) -> int:
@@ -496,6 +611,8 @@ class ShardSnapshots:
         # Without an earlier snapshot to estimate the size from, the job would be retried again and again.
         self._lacked_space = job.lacked_space or (job.outgrew_space and self.newest is not None)
         self._next_takes = 2 if job.outgrew_space else 1
+        if job.outgrew_space or (snapshot is not None and snapshot not in self.kept):
+            self._estimated_data_bytes = self.data_bytes
         if snapshot is None:
             self._count_failure(reason)
             self._not_before_us = now_us + (SPACE_RETRY_US if self._lacked_space else self._policy.retry_us)
@@ -503,7 +620,9 @@ class ShardSnapshots:
                 self._prune()
             if isinstance(job, ForkJob):
                 self._failed_forks += not (job.lacked_space or job.outgrew_space)
-            elif job.base is not None and job.failed_in is Phase.FILL:
+            elif isinstance(job, CopyCheck):
+                self._no_copy_before_us = self._not_before_us
+            elif isinstance(job, ReplayJob) and job.base is not None and job.failed_in is Phase.FILL:
                 self.reverify(job.base)
             self._notify_waiters(None, reason)
             return
@@ -514,6 +633,7 @@ class ShardSnapshots:
 
     def _count_success(self) -> None:
         self.made += 1
+        self._lacked_space = False
         self.failures_in_a_row = self._failed_forks = 0
         self._last_us = self._host.now_us()
 
@@ -529,6 +649,7 @@ class ShardSnapshots:
         self.kept = sorted([*others, snapshot], key=lambda one: one.index)
         mark = SnapshotMark(Index(snapshot.index), Term(snapshot.term))
         self._begin_engines_from_newest()
+        self._has_marked = True
         self._host.mark_snapshot(mark, partial(self._on_marked, snapshot.index))
 
     def _on_marked(self, index: int) -> None:
@@ -550,15 +671,22 @@ class ShardSnapshots:
         needed.
 
         Normally the two newest snapshots are kept. Only one is kept if disk space is low and the shard has
-        enough voters to restore this node. Snapshots that are not yet durably recorded in the log are neither
-        counted nor deleted.
+        enough voters to restore this node, or if writes would otherwise stay refused. Snapshots that are not
+        yet durably recorded in the log are neither counted nor deleted.
         """
         settled = [one for one in self.kept if one.index <= self._marked]
         can_recover = len(self._raft.membership.voters) >= VOTERS_MIN
-        keeps = 1 if can_recover and not self._has_space_for_next() else store.KEPT
+        is_last_resort = self.needs_room and (
+            self._host.free_bytes() < self._policy.full_bytes
+            or not self.has_free_space(self._expected_bytes())
+        )
+        keeps = 1 if is_last_resort or (can_recover and not self._has_space_for_next()) else store.KEPT
         surplus, due = settled[:-keeps], settled[-keeps:]
         in_use = [one for one in surplus if self._is_in_use(one)]
-        gone = [one for one in surplus if one not in in_use and not self._held.get(one.name)]
+        held = {} if self._is_short_of_space() else self._held
+        gone = [one for one in surplus if one not in in_use and not held.get(one.name)]
+        if gone:
+            self._freeing_until_us = self._host.now_us() + FREEING_US
         for snapshot in gone:
             self.kept.remove(snapshot)
             self._sending.pop(snapshot.name, None)
@@ -573,6 +701,10 @@ class ShardSnapshots:
             self._replica.stream.forget_before(oldest.point)
             self._compact(Index(oldest.index))
 
+    def _is_short_of_space(self) -> bool:
+        """Return whether a snapshot is needed and does not fit."""
+        return (self._lacked_space or self.needs_room) and not self._has_space_for_next()
+
     def _compact(self, up_to: Index) -> None:
         """Compact the log up to `up_to`, but keep the entries that an open reader needs, unless that reader
         is too far behind or disk space is low."""
@@ -585,18 +717,22 @@ class ShardSnapshots:
         if needed and self._has_space_for_next():
             up_to = min(up_to, *needed)
         if up_to >= first_index:
+            self._freeing_until_us = self._host.now_us() + FREEING_US
             self._host.compact(up_to)
 
     def _is_in_use(self, snapshot: Snapshot) -> bool:
         """Return whether `snapshot` is in use and must not be deleted.
 
         It is in use while a new snapshot is being built from it or a follower is downloading it. A download
-        blocks log compaction, so it protects the snapshot only until the log has grown too large.
+        blocks log compaction, so it protects the snapshot only until the log has grown too large, or the
+        disk is full.
         """
         if isinstance(self.job, ReplayJob) and self.job.base == snapshot:
             return True
         asked_us = self._sending.get(snapshot.name)
         if asked_us is None or self._host.now_us() - asked_us > SENDING_US:
+            return False
+        if self.needs_room and not self._has_space_for_next():
             return False
         return self._behind(snapshot) <= SENDING_FACTOR * self._log_bytes_wanted
 
@@ -605,7 +741,7 @@ class ShardSnapshots:
 
     def reverify(self, snapshot: Snapshot) -> None:
         """Verify a suspect snapshot in the background, and quarantine it if it is damaged."""
-        if self._reverifying is None and not self._stopped:
+        if self._reverifying is None and not self._stopped and self.kept_as(snapshot.name) is not None:
             self._reverifying = snapshot.name
             self._files.run(partial(_check, snapshot), partial(self._on_checked, snapshot))
 
@@ -711,6 +847,8 @@ class ShardSnapshots:
         replica, newest = self._replica, self.newest
         if self._forks is None or self.job is not None or self.receiver.busy:
             return False
+        if self._host.now_us() < self._no_copy_before_us:
+            return False
         covered = max(self._raft.first_index - 1, 0 if newest is None else newest.index)
         return (
             (replica.serving is Serving.JOURNAL or self._failed_forks > 0)
@@ -731,11 +869,22 @@ class ShardSnapshots:
         if snapshot.index > self._raft.commit_index:
             self._host.install_snapshot(snapshot)
         elif snapshot.index <= self._replica.stream.index:
-            if snapshot == self._copy:
-                self._count_success()
-            self._keep(snapshot)  # a copy, or the log caught up meanwhile
+            self._accept_copy(snapshot)  # a copy, or the log caught up meanwhile
         else:  # Wait: a kept snapshot allows compaction of entries that the stream has not read yet.
             self._host.call_later(APPLIED_POLL_US, partial(self.on_received, snapshot))
+
+    def _accept_copy(self, snapshot: Snapshot) -> None:
+        """Keep a received snapshot of entries that this node has, once it has passed its check."""
+        if self._check_copy is None:
+            if snapshot == self._copy:
+                self._count_success()
+            self._keep(snapshot)
+        elif self._stopped:
+            return
+        elif self.job is not None:
+            self._host.call_later(JOB_POLL_US, partial(self._accept_copy, snapshot))
+        elif self.kept_as(snapshot.name) is None:
+            self._start(CopyCheck(self._services, snapshot, self._check_copy(snapshot)))
 
 
 def _remove(snapshot: Snapshot, directory: Directory) -> None:

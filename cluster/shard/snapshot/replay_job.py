@@ -20,7 +20,6 @@ from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.engine_version import UNKNOWN, can_apply, major_minor_of, major_minor_text
-from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.job import JobServices, Phase, SnapshotJob, Target
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
 from azimuth.cluster.shard.snapshot.store import Checksums
@@ -79,7 +78,10 @@ class ReplayJob(SnapshotJob, EngineEvents):
         self._engine.kill()
 
     def _progress(self) -> tuple[object, ...]:
-        return self.phase, self.done_bytes, self._offset, self._engine.loaded_bytes
+        return *super()._progress(), self._offset, self._engine.loaded_bytes
+
+    def _cpu_us(self) -> int:
+        return self._engine.cpu_us()
 
     # -- filling the engine, and loading what it wrote ---------------------------------------------------
 
@@ -191,17 +193,9 @@ class ReplayJob(SnapshotJob, EngineEvents):
         if reason:
             self._fail(f"the engine could not write it: {reason}")
             return
-        self.phase = Phase.CHECKSUM
-        self._files.run(
-            lambda directory: store.checksum_and_sync(directory, self._temporary), self._on_checksummed
-        )
+        self._validate(self._temporary, None, self._on_checksummed)  # the rehearsal is its check
 
-    def _on_checksummed(self, result: Checksums | Exception) -> None:
-        if self.over:
-            return
-        if isinstance(result, Exception):
-            self._fail(f"it could not be made durable: {result}")
-            return
+    def _on_checksummed(self, result: Checksums) -> None:
         self._snapshot = self._make_manifest(self._target, result, self._digest, self._version)
         self.phase = Phase.REHEARSE
         self._feeding = False
@@ -216,7 +210,7 @@ class ReplayJob(SnapshotJob, EngineEvents):
         snapshot = self._snapshot
         assert snapshot is not None
         if digest != self._digest:
-            self._quarantine(index=snapshot.index, digest=digest, wanted=self._digest)
+            self._quarantine(self._temporary, index=snapshot.index, digest=digest, wanted=self._digest)
             self._fail("its data differ after reloading it")
             return
         self._engine.kill()
@@ -232,7 +226,7 @@ class ReplayJob(SnapshotJob, EngineEvents):
         snapshot = self._snapshot
         if self.phase is Phase.REHEARSE and snapshot is not None:
             # The engine may be at fault rather than the file, but an unverified snapshot must not be used.
-            self._quarantine(index=snapshot.index, reason=reason)
+            self._quarantine(self._temporary, index=snapshot.index, reason=reason)
         self._fail(f"the engine died: {reason}")
 
     def on_promoted(self, offset: Offset) -> None:

@@ -209,21 +209,29 @@ def checksum_and_sync(directory: Directory, name: str) -> Checksums:
 
 
 class DumpValidation:
-    """One pass over an engine's dump, which syncs, checksums and validates it.
+    """A reader of an engine's dump, which syncs, checksums and validates it.
 
     It works in steps, because a large file takes a minute, and transfers need `SnapshotFiles` meanwhile.
     """
 
-    def __init__(self, name: str, check: DumpCheck, step_bytes: int = VALIDATION_STEP_BYTES) -> None:
-        self._position = 0
+    def __init__(self, name: str, check: DumpCheck | None, step_bytes: int = VALIDATION_STEP_BYTES) -> None:
+        """Prepare the validation of the file `name`. Without `check`, it is only synced and checksummed."""
+        self._position = self._steps = 0
         self._name = name
         self._check = check
         self._step_bytes = step_bytes
         self._sha256, self._crc = hashlib.sha256(), 0
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """A value that changes as long as the validation advances."""
+        return self._steps, 0 if self._check is None else self._check.progress
+
     def step(self, directory: Directory) -> Checksums | None:
         """Read the next part of the file. Returns its checksums after the last part, and None before. Raises
-        SnapshotInvalid if the check rejects the bytes that were checksummed."""
+        SnapshotInvalid if the check rejects the bytes that were checksummed, and CheckIncomplete if it
+        cannot decide."""
+        self._steps += 1
         with closing(directory.open(self._name)) as file:
             if self._position == 0:
                 file.sync()
@@ -231,15 +239,19 @@ class DumpValidation:
             for data in _pieces(file, self._position, min(size, self._position + self._step_bytes)):
                 self._sha256.update(data)
                 self._crc = google_crc32c.extend(self._crc, data)
-                self._check.feed(data)
+                if self._check is not None:
+                    self._check.feed(data)
         self._position = min(size, self._position + self._step_bytes)
         if self._position < size:
             return None
-        self._check.finish()
+        if self._check is not None and not self._check.finish():
+            self._position, self._sha256, self._crc = 0, hashlib.sha256(), 0
+            return None
         return Checksums(size, self._sha256.hexdigest(), self._crc)
 
     def close(self, directory: Directory) -> None:
-        self._check.close()
+        if self._check is not None:
+            self._check.close()
 
 
 def publish(directory: Directory, temporary: str, snapshot: Snapshot) -> None:
@@ -420,6 +432,11 @@ def drop_part(directory: Directory, snapshot: Snapshot) -> None:
         if snapshot.name + suffix in names:
             directory.unlink(snapshot.name + suffix)
             directory.sync_dir()
+
+
+def temporary_bytes(directory: Directory) -> int:
+    """Return the total size of the files that engines are writing."""
+    return sum(_size(directory, name) for name in directory.list() if name.endswith(TEMPORARY_SUFFIX))
 
 
 def temporary_name(index: int) -> str:

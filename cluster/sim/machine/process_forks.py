@@ -18,19 +18,22 @@ FAULTS = ("late", "refused", "abandoned", "truncated", "flipped")
 class ModelDumpCheck:
     """The `DumpCheck` for the model engine's files."""
 
+    progress = 0
+
     def __init__(self) -> None:
         self._data = bytearray()
 
     def feed(self, data: bytes) -> None:
         self._data += data
 
-    def finish(self) -> None:
+    def finish(self) -> bool:
         try:
             model_snapshot.load(
                 Keyspace(lambda members, count: members[:count]), bytes(self._data), newer=True
             )
         except EngineError as error:
             raise SnapshotInvalid(str(error)) from None
+        return True
 
     def close(self) -> None:
         self._data.clear()

@@ -70,7 +70,7 @@ config: {}
 
 # Fixed.
 persistence:
-  # Six times a shard's data, and 300 MB.
+  # Six times a shard's data, and 500 MB.
   size: 20Gi
   # Default: the cluster's default class. It must have volumeBindingMode: WaitForFirstConsumer.
   storageClass: ""

@@ -10,15 +10,13 @@ import psutil
 import pytest
 
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
-from azimuth.cluster.errors import EngineError, SnapshotInvalid
+from azimuth.cluster.errors import EngineError
 from azimuth.cluster.rdb.encoding import crc64
 from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.valkey import forks as forks_module
-from azimuth.cluster.runtime.valkey import rdb_check, rdb_version
-from azimuth.cluster.runtime.valkey.binary import find_engine
+from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.forks import ValkeyForks
 from azimuth.cluster.runtime.valkey.process import EngineProcess
-from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file, receive_rdb
 from tests.support.engine_driver import (
     DEADLINE_S,
@@ -26,7 +24,6 @@ from tests.support.engine_driver import (
     Client,
     digest_of,
     engines,
-    fake_engine,
     feed_empty,
     new_primary,
     pack,
@@ -58,7 +55,7 @@ class Fork:
             data = file.read(0, file.size())
         with closing(self.forks.new_check(self.forked.result())) as check:
             check.feed(data)
-            check.finish()
+            assert check.finish()
         return data
 
 
@@ -399,66 +396,3 @@ def test_exhausted_memory_abandons_the_fork_of_a_primary(tmp_path, monkeypatch):
             assert await client.call("SET", "a", 1) == b"OK"
 
     run(test())
-
-
-# -- the check
-
-HEADER = b"REDIS0011\xfa\x0brepl-offset\xc0\x07\xfe\x00"
-RECORD = b"\x00\x06secret\x05value"
-
-
-def rdb(body):
-    data = HEADER + body + b"\xff"
-    return data + crc64(data).to_bytes(8, "little")
-
-
-def check(path, data, executable=None, offset=7):
-    path.write_bytes(data)
-    with closing(RdbCheck(executable or find_engine(None), path, None, offset)) as checker:
-        for position in range(0, len(data), MB):
-            checker.feed(data[position : position + MB])
-        checker.finish()
-
-
-DAMAGED = {
-    "truncated": rdb(RECORD)[:-12],
-    "changed": rdb(RECORD).replace(b"value", b"valve"),
-    "extended": rdb(RECORD) + b"x",
-    "unknown type": rdb(b"\x63" + RECORD[1:]),
-    "empty": b"",
-}
-
-
-@pytest.mark.parametrize("has_checker", [True, False])
-@pytest.mark.parametrize("damage", DAMAGED)
-def test_damaged_file_is_refused_without_naming_a_key(tmp_path, damage, has_checker):
-    with pytest.raises(SnapshotInvalid) as caught:
-        check(tmp_path / NAME, DAMAGED[damage], None if has_checker else tmp_path / "missing")
-    assert "secret" not in str(caught.value)
-
-
-def test_value_that_the_engine_would_not_load_is_refused(tmp_path):
-    set_with_duplicate = b"\x02\x01s\x02\x01a\x01a"
-    with pytest.raises(SnapshotInvalid, match="Duplicate set members"):
-        check(tmp_path / NAME, rdb(set_with_duplicate))
-
-
-def test_file_of_another_offset_is_refused(tmp_path):
-    with pytest.raises(SnapshotInvalid, match="offset '7' instead of 8"):
-        check(tmp_path / NAME, rdb(RECORD), offset=8)
-
-
-def test_program_without_a_checker_proves_nothing_by_its_exit_code(tmp_path):
-    program = fake_engine(tmp_path, "ok")
-    check(tmp_path / NAME, rdb(RECORD), program)
-    with pytest.raises(SnapshotInvalid):
-        check(tmp_path / NAME, DAMAGED["changed"], program)
-
-
-def test_value_larger_than_the_checkers_memory_is_checked_by_the_parser(tmp_path: Path, monkeypatch):
-    monkeypatch.setattr(rdb_check, "CHECKER_BYTES_MAX", 16 * MB)
-    members = (b"\x80" + MB.to_bytes(4, "big") + bytes([number]) * MB for number in range(24))
-    data = rdb(b"\x02\x01s\x18" + b"".join(members))
-    check(tmp_path / NAME, data)
-    with pytest.raises(SnapshotInvalid, match="within its first"):
-        check(tmp_path / NAME, data[:-20] + b"x" + data[-19:])

@@ -52,7 +52,7 @@ class StallingEngine(ModelEngine):
 class Follower:
     """`Host` and `SnapshotShell` of one node, whose leader is the test."""
 
-    def __init__(self) -> None:
+    def __init__(self, forks=None, check_copy=None) -> None:
         self.world, self.disk = new_disk()
         self._files = Files(self.world, self.disk)
         self.storage = MemoryStorage()
@@ -84,6 +84,8 @@ class Follower:
                     log_bytes=LOG_BYTES, size_fraction=0, retry_us=100_000, reserve_bytes=RESERVE_BYTES
                 ),
                 store.open_store(self.disk, self.storage, CLUSTER, "0001"),
+                forks=forks,
+                check_copy=check_copy,
             ),
         )
         self.node.start()

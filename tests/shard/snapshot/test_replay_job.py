@@ -335,7 +335,7 @@ def test_unresponsive_engine_fails_the_job_after_a_timeout() -> None:
     job = bench.job()
     bench.run(job, lambda: job.phase is Phase.DIGEST)
     bench.world.run_until(bench.world.now + 3 * STALL_US)
-    assert failed(bench) == "it made no progress for 30 minutes"
+    assert failed(bench) == "it made no progress for 30 s"
 
 
 def test_leftovers_of_an_earlier_job_are_gone_before_the_engine_writes() -> None:

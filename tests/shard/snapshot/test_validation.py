@@ -14,15 +14,18 @@ DATA = random.Random(1).randbytes(1000)
 class ExpectsData:
     """A `DumpCheck` that accepts only `DATA`."""
 
+    progress = 0
+
     def __init__(self) -> None:
         self.data = b""
 
     def feed(self, data: bytes) -> None:
         self.data += data
 
-    def finish(self) -> None:
+    def finish(self) -> bool:
         if self.data != DATA:
             raise SnapshotInvalid("other data")
+        return True
 
     def close(self) -> None: ...
 

@@ -1,0 +1,204 @@
+"""Tests that a node compacts its log only behind checked files, ends hung jobs, and frees a full disk."""
+
+from dataclasses import replace
+
+import pytest
+
+from azimuth.cluster.engine.forks import CheckIncomplete
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.runtime.health import snapshot_problems
+from azimuth.cluster.shard.snapshot.job import STALL_US
+from azimuth.cluster.shard.snapshot.manager import DiskSpace
+from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
+from tests.shard.snapshot.harness import files_of
+from tests.shard.snapshot.test_manager import LEADER, RESERVE_BYTES, Follower
+
+RETRY_US = 30_000_000
+FAILED_CHECKS = [SnapshotInvalid("a bad stream"), CheckIncomplete("no memory")]
+
+
+class Check:
+    """A `DumpCheck` that raises `error`, or passes after `passes` readings of the file."""
+
+    progress = 0
+
+    def __init__(self, error=None, passes=1):
+        self.error, self.passes, self.fed = error, passes, b""
+
+    def feed(self, data):
+        self.fed += data
+
+    def finish(self):
+        self.passes -= 1
+        if self.error is not None and not self.passes:
+            raise self.error
+        return not self.passes
+
+    def close(self): ...
+
+
+class Forks:
+    """The `EngineForks` of a follower. A fork fails with `error`, and never ends while `hangs` is set."""
+
+    def __init__(self):
+        self.follower = Follower(forks=self, check_copy=lambda snapshot: self.new_check(snapshot.offset))
+        self.follower.snapshots._policy = replace(self.follower.snapshots._policy, retry_us=RETRY_US)
+        self.new_check = lambda offset: Check()
+        self.error, self.hangs, self.count, self.name = "", False, 0, ""
+
+    def fork_dump(self, name, on_forked, on_dumped):
+        follower, self.name = self.follower, name
+        self.count += 1
+        follower.call_soon(lambda: on_forked(follower.node.replica.applied_offset))
+        if self.error:
+            follower.call_later(100, lambda: on_dumped(self.error))
+        elif not self.hangs:
+            follower.call_later(20, lambda: follower.engines[0].dump(name, on_dumped))
+
+    def cancel_dump(self): ...
+
+    def has_memory_for_replay(self, snapshot_bytes):
+        return False
+
+
+def wait(follower, duration_us):
+    """Let time pass while the leader sends heartbeats."""
+    for _ in range(duration_us // 100_000):
+        follower.run_for(100_000)
+        follower.tell(follower.told)
+
+
+def leave_free(follower, size):
+    follower.disk.capacity_bytes = follower.disk.bytes_used + size
+
+
+@pytest.mark.parametrize("passes", [1, 2])
+@pytest.mark.parametrize("error", FAILED_CHECKS, ids=["failed", "incomplete"])
+def test_log_is_kept_unless_the_check_has_passed(error, passes):
+    forks = Forks()
+    follower, forks.new_check = forks.follower, lambda offset: Check(error, passes)
+    follower.tell(60)
+    follower.until(lambda: follower.snapshots.failures == 1)
+    assert (follower.snapshots.kept, follower.storage.first_index) == ([], 1)
+    assert str(error) in snapshot_problems(follower.node)[0]
+
+
+def test_check_that_needs_a_second_pass_gets_the_whole_file_again():
+    forks, check = Forks(), Check(passes=2)
+    forks.new_check = lambda offset: check
+    forks.follower.snapshot()
+    newest = forks.follower.snapshots.newest
+    assert check.fed == 2 * forks.follower.disk.open(newest.name + ".rdb").read(0, newest.size)
+
+
+@pytest.mark.parametrize("error", [None, *FAILED_CHECKS], ids=["passed", "failed", "incomplete"])
+def test_copy_counts_only_after_its_own_check(error):
+    sender, forks = Follower(), Forks()
+    sender.snapshot()
+    copy, follower = replace(sender.snapshots.newest, digest=NO_DIGEST), forks.follower
+    forks.error, forks.new_check = "no memory", lambda offset: Check(error)
+    follower.tell(sender.told)
+    follower.until(lambda: follower.snapshots.failures == 1)
+    for name in files_of(copy):
+        file = sender.disk.open(name)
+        follower.disk.put(name, file.read(0, file.size()))
+    follower.snapshots.on_received(copy)
+    wait(follower, 1_000_000)
+    assert follower.snapshots.kept == ([] if error else [copy])
+    assert [name for name in follower.disk.list() if not name.endswith(".bad")] == files_of(
+        *follower.snapshots.kept
+    )
+    assert bool(snapshot_problems(follower.node)) == bool(error)
+
+
+def test_fork_fails_when_its_file_stops_growing():
+    forks = Forks()
+    follower, forks.hangs = forks.follower, True
+    follower.tell(60)
+    follower.until(lambda: forks.count == 1)
+    for size in range(1, 5):
+        follower.disk.put(forks.name, bytes(size))
+        wait(follower, STALL_US // 2)
+    assert follower.snapshots.failures == 0
+    wait(follower, STALL_US)
+    assert snapshot_problems(follower.node) == ["its last snapshot failed (it made no progress for 30 s)"]
+
+
+def test_overdue_log_is_reported_although_no_snapshot_has_failed():
+    forks = Forks()
+    follower, forks.hangs = forks.follower, True
+    follower.snapshots._policy = replace(follower.snapshots._policy, retry_us=1_000_000)
+    follower.tell(400)
+    wait(follower, 500_000)
+    assert snapshot_problems(follower.node) == []
+    wait(follower, 1_000_000)
+    assert "overdue" in snapshot_problems(follower.node)[0]
+
+
+def test_requests_of_followers_respect_the_delay_after_a_failure():
+    forks, reasons = Forks(), []
+    follower, forks.error = forks.follower, "no memory"
+    follower.tell(10)
+    follower.until(follower.in_step)
+    for _ in range(5):
+        follower.snapshots.take(lambda snapshot, reason: reasons.append(reason), needs_digest=False)
+        wait(follower, 500_000)
+    assert forks.count == 1 and len(reasons) == 5 and all("no memory" in reason for reason in reasons)
+    follower.snapshots.take(lambda snapshot, reason: None, needs_digest=False, is_urgent=True)
+    follower.until(lambda: forks.count == 2)
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_only_an_urgent_request_cancels_a_running_copy(is_urgent):
+    sender, follower = Follower(), Forks().follower
+    sender.snapshot()
+    snapshots = follower.snapshots
+    snapshots._copy = sender.snapshots.newest
+    snapshots.receiver.on_offer(LEADER, snapshots._copy)
+    snapshots.take(lambda snapshot, reason: None, needs_digest=False, is_urgent=is_urgent)
+    assert snapshots.is_copying != is_urgent
+
+
+def test_held_snapshot_is_deleted_only_when_the_next_one_has_no_room():
+    follower = Forks().follower
+    follower.snapshot()
+    held = follower.snapshots.newest
+    follower.snapshots.hold(held)
+    for _ in range(3):
+        follower.snapshot()
+    assert held in follower.snapshots.kept
+    leave_free(follower, RESERVE_BYTES)
+    follower.snapshot()
+    assert held not in follower.snapshots.kept
+    follower.snapshots.reverify(held)  # as its reader does
+    follower.snapshots.release(held)
+    wait(follower, 100_000)
+    assert not follower.log.errors
+
+
+def without_room(free_bytes):
+    """Return a follower whose due snapshot does not fit, because only `free_bytes(size)` are free. `size` is
+    that of its last snapshot."""
+    follower = Forks().follower
+    follower.node.disk_guard.enable(None)
+    follower.snapshot()
+    assert follower.node.disk_guard.space is DiskSpace.AMPLE
+    leave_free(follower, free_bytes(follower.snapshots.newest.size))
+    follower.tell(follower.told + 100)
+    follower.until(lambda: follower.node.disk_guard.space is DiskSpace.FULL)
+    return follower
+
+
+def test_snapshot_on_a_full_disk_may_use_the_reserve():
+    follower = without_room(lambda size: size + RESERVE_BYTES // 2)
+    follower.until(lambda: follower.snapshots.made >= 2)
+    follower.until(lambda: follower.storage.first_index == follower.snapshots.newest.index + 1)
+
+
+def test_size_of_the_next_snapshot_follows_the_present_data():
+    follower = without_room(lambda size: size // 2)
+    wait(follower, 3_000_000)
+    snapshots, size = follower.snapshots, follower.snapshots.newest.size
+    assert snapshots.made == 1 and not snapshots._may_begin(follower.now_us())
+    snapshots.data_bytes = size // 16
+    assert snapshots._may_begin(follower.now_us())
