@@ -8,7 +8,7 @@ an editor can jump to it.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from rich.text import Text
 
 from azimuth.cli.options import json_option
 from azimuth.cli.output import make_console, print_json, two_columns
+from azimuth.cli.testing.run_options import placement_problem
 from azimuth.cluster.errors import ConfigError, one_line, shown
 from azimuth.cluster.runtime.system.text_files import read_text
 from azimuth.cluster.sim.scenario.parser import parse_scenario
@@ -190,6 +191,9 @@ def check(context: click.Context, files: tuple[str, ...], as_json: bool) -> None
         for each in found:
             if each.scenario is not None:
                 click.echo(f"{one_line(str(each.path))}: ok, {in_short(each.scenario)}")
+    for each in found:
+        if each.scenario is not None and (problem := placement_problem(each.scenario)):
+            click.echo(f"{one_line(str(each.path))}: warning: {problem}", err=True)
     end_with_errors(context, found)
 
 
@@ -357,7 +361,7 @@ def bar(scenario: Scenario, step: Step) -> str:
 
 def expectations(scenario: Scenario) -> Table:
     table = two_columns()
-    table.add_row("expected", ", ".join(expected(scenario.expect)))
+    table.add_row("expected", "\n".join(expected(scenario.expect)))
     for each in scenario.expect.subjects:
         counts = ((each.lost_min, "lost write"), (each.stale_reads_min, "stale read"))
         least = [f"at least {counted(number, what)}" for number, what in counts if number]
@@ -366,6 +370,7 @@ def expectations(scenario: Scenario) -> Table:
 
 
 def expected(expect: Expect) -> list[str]:
+    """Return a line with the guarantees that `expect` demands, and a line for each of its limits."""
     words = [
         f"at most {counted(expect.lost, 'lost write')}" if expect.lost else "no lost write",
         f"at most {counted(expect.stale_reads, 'stale read')}" if expect.stale_reads else "no stale read",
@@ -373,9 +378,9 @@ def expected(expect: Expect) -> list[str]:
     words += ["linearizable"] if expect.linearizable else []
     words += ["replicas agree"] if expect.replicas_agree else []
     words += ["serves after the faults"] if expect.serves else []
-    words += [f"at least {counted(expect.acked_min, 'operation')} acknowledged"]
-    if expect.unavailable_ms_max is not None:
-        words.append(f"no shard without a primary for more than {seconds(expect.unavailable_ms_max)}")
-    if expect.minority_acked_max is not None:
-        words.append(f"at most {expect.minority_acked_max} answered by a minority")
-    return words
+    words += [] if expect.check_loss else ["no evidence about lost writes needed"]
+    words += [] if expect.check_faults else ["no fault needed"]
+    limits = [(each.name, getattr(expect, each.name)) for each in fields(expect)]
+    return [", ".join(words)] + [
+        f"{name} = {value}" for name, value in limits if name.endswith(("_min", "_max")) and value is not None
+    ]

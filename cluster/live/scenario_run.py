@@ -2,9 +2,9 @@
 the clients' history.
 
 `cluster/sim/scenario/steps.py` defines what a file means; this module implements its `Scene` in real time.
-One thread performs all actions on the cluster in the order in which they are due, from a heap of timers. A
-slow action (a kill waits until the processes are gone) delays later ones, so the record stores when each
-really began. A second thread polls the status of all nodes, because a paused node blocks the caller.
+Each action has its own thread (timers.py), so a slow one, such as the start of a zone, delays only later
+actions on the same nodes. The record stores when each really began. A further thread polls the status of all
+nodes, because a paused node blocks the caller.
 
 If the steps are not over at the file's duration, as on a slow machine, the run is extended up to a limit: a
 step that never began would have tested nothing.
@@ -16,18 +16,17 @@ all nodes have caught up, read every key back, check the history, and compare th
 However a run ends, even by Ctrl-C or SIGKILL, its processes, namespaces, mounts and files are removed.
 """
 
-import heapq
-import itertools
 import random
 import shutil
 import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.cluster_status import (
@@ -41,11 +40,12 @@ from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.live.clients.oplog import answered_by, now_us, read_log
-from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, Workers
+from azimuth.cluster.live.clients.workers import FINAL_TIMEOUT_S, OP_TIMEOUT_MS, Workers
 from azimuth.cluster.live.faults.lost_disk import corrupt_log, erase_data
-from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster, Undo, fault_tools_for
+from azimuth.cluster.live.harness.cluster import LINK_ACTIONS, FaultTools, LiveCluster, Undo, fault_tools_for
 from azimuth.cluster.live.harness.result import Record
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
+from azimuth.cluster.live.timers import ConcurrentTimers, Timers
 from azimuth.cluster.runtime.config import Durability
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.sim.checkers import check_digests, check_history
@@ -64,6 +64,10 @@ DIGEST_TIMEOUT_S = 60.0
 RESTART_PAUSE_S = 1.0  # minimum time between two restarts of a node that keeps exiting
 GOALS_US_MAX = 2_000_000  # commit offsets from a poll older than this are ignored
 LATE_US_MAX = 60_000_000  # how long the run waits for late steps on a busy machine
+INTERRUPT_TIMEOUT_S = 10.0  # how long an interrupted run waits for the actions in progress
+RETRY_US = 1_000_000  # for a client to find the new primary after its timeout
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -108,13 +112,17 @@ class StatusWatch(threading.Thread):
         super().__init__(name="status", daemon=True)
         self._cluster = cluster
         self._over = threading.Event()
-        self.answers: dict[NodeId, NodeStatus] = {}
+        self.poll: tuple[int, dict[NodeId, NodeStatus]] = 0, {}  # when the latest poll began, and its replies
         self.last_primaries: dict[ShardId, NodeStatus] = {}  # also from earlier polls
+
+    @property
+    def answers(self) -> dict[NodeId, NodeStatus]:
+        return self.poll[1]
 
     def run(self) -> None:
         with self._cluster.launcher.admin() as admin:
             while not self._over.is_set():
-                self.answers = self._cluster.statuses(admin)
+                self.poll = now_us(), self._cluster.statuses(admin)
                 self.last_primaries |= primaries_by_shard(self.answers.values())
                 self._over.wait(POLL_S)
 
@@ -127,14 +135,17 @@ class LiveScene:
     """The adapter through which a scenario's steps act on a cluster of real processes, in real time. It
     implements the simulator's `Scene` interface (cluster/sim/scenario/steps.py)."""
 
-    def __init__(self, cluster: LiveCluster, watch: StatusWatch, chance: random.Random) -> None:
+    def __init__(
+        self, cluster: LiveCluster, watch: StatusWatch, chance: random.Random, timers: Timers | None = None
+    ) -> None:
+        self.timers = timers or Timers()
+        self.acted_us = 0  # when the last action ended
         self.chance = chance
         self.is_azimuth = cluster.durability == "journal"
         self.is_open = False
         self._cluster = cluster
         self._watch = watch
-        self._due: list[tuple[int, int, Callable[[], None]]] = []
-        self._order = itertools.count()
+        self._is_caught_up = False
         self._goals: dict[ShardId, int] = {}
         self._goals_us = 0
         self.on_step = Subscribers[[Step, Sequence[NodeId]]]()
@@ -148,19 +159,14 @@ class LiveScene:
         return now_us()
 
     def after(self, delay_us: int, callback: Callable[[], None]) -> None:
-        heapq.heappush(self._due, (now_us() + delay_us, next(self._order), callback))
+        self.timers.after(delay_us, callback)
 
     def watch(self, check: Callable[[], None]) -> None:
         self.after(int(POLL_S * 1e6), check)
 
     def run_until(self, end_us: int) -> None:
         """Run scheduled callbacks as they become due, until the time `end_us`."""
-        while (now := now_us()) < end_us:
-            if self._due and self._due[0][0] <= now:
-                heapq.heappop(self._due)[2]()
-                continue
-            next_us = self._due[0][0] if self._due else end_us
-            time.sleep(max(0.0, min(next_us, end_us) - now) / 1e6)
+        self.timers.run_until(end_us)
 
     # -- cluster state -------------------------------------------------------------------------------------
 
@@ -170,19 +176,22 @@ class LiveScene:
     def caught_up(self) -> bool:
         """Return whether all running, unpaused nodes have caught up with their primaries.
 
-        The caller must poll this method. Each call saves the primaries' commit offsets, and the next call
-        checks that all nodes have reached them. Current offsets would not work, because replicas always lag
-        while clients write. Returns False on the first call, and if the saved offsets are too old.
+        The caller must poll this method. The nodes must have reached the commit offsets of an earlier status
+        poll. Current offsets would not work, because replicas always lag while clients write. Returns False
+        until there are two recent polls, of which the second began after the last action.
         """
-        answers = self._cluster.statuses()  # poll now: cached replies may predate the fault
-        goals = self._goals if now_us() - self._goals_us <= GOALS_US_MAX else {}
-        self._goals_us = now_us()
-        self._goals = commit_offsets(answers.values())
-        paused = self._cluster.launcher.paused()
-        alive = [node for node in self._cluster.launcher.running() if node not in paused]
-        return len(goals) == len(self._goals) == len(self.topology.shards) and all(
-            has_reached_offset(answers.get(node), goals) for node in alive
-        )
+        polled_us, answers = self._watch.poll
+        if polled_us < self.acted_us:
+            return False
+        if polled_us != self._goals_us:
+            goals = self._goals if polled_us - self._goals_us <= GOALS_US_MAX * slowness() else {}
+            self._goals_us, self._goals = polled_us, commit_offsets(answers.values())
+            paused = self._cluster.launcher.paused()
+            alive = [node for node in self._cluster.launcher.running() if node not in paused]
+            self._is_caught_up = len(goals) == len(self._goals) == len(self.topology.shards) and all(
+                has_reached_offset(answers.get(node), goals) for node in alive
+            )
+        return self._is_caught_up
 
     def primaries_of(self, shard: ShardId) -> list[NodeId]:
         answers = self._watch.answers
@@ -219,7 +228,25 @@ class LiveScene:
         # A `heal` without a target applies to all links, so it lists no nodes.
         self.on_step.notify(step, nodes if step.target is not None or step.action == "cut" else ())
 
+    def await_turn(self, step: Step, nodes: Sequence[NodeId]) -> None:
+        self.timers.reserve(resources_of(step, nodes))
+
+    def _perform(self, action: Callable[[], T]) -> T:
+        """Call `action`, which may block, while the timers go on."""
+        with self.timers.blocking():
+            result = action()
+        self.acted_us = now_us()
+        return result
+
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Applied:
+        # Concurrent actions must not change the random choices of later steps.
+        chance = (
+            random.Random(self.chance.random()) if step.action in ("corrupt", "engine_slow") else self.chance
+        )
+        applied = self._perform(partial(self._act, step, nodes, chance))
+        return replace(applied, undo=partial(self._perform, applied.undo))
+
+    def _act(self, step: Step, nodes: Sequence[NodeId], chance: random.Random) -> Applied:
         cluster = self._cluster
         match step.action:
             case "empty" if len(self.topology.shards) == 1:
@@ -238,10 +265,10 @@ class LiveScene:
                 return Applied(self._lose_disks(nodes))
             case "corrupt":
                 start = cluster.kill(nodes, lose_unsynced=False)
-                flipped = [corrupt_log(cluster.launcher.node_directory(node), self.chance) for node in nodes]
+                flipped = [corrupt_log(cluster.launcher.node_directory(node), chance) for node in nodes]
                 return Applied(start, refusal="" if any(flipped) else "its nodes had no log")
             case "engine_slow":
-                return Applied(self._slow_engines(nodes, step.options.delay_ms * 1000))
+                return Applied(self._slow_engines(nodes, step.options.delay_ms * 1000, chance))
         return Applied(cluster.act(step, nodes))
 
     def _nodes_without_proxy(self) -> list[NodeId]:
@@ -259,33 +286,45 @@ class LiveScene:
             erase_data(self._cluster.launcher.node_directory(node))
         return start
 
-    def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int) -> Undo:
+    def _slow_engines(self, nodes: Sequence[NodeId], stall_us_max: int, chance: random.Random) -> Undo:
         """Slow down the Valkey (engine) processes of `nodes` by pausing them repeatedly.
 
         Each pause lasts a random time below `stall_us_max`. Returns a function that ends the fault. The fault
         also ends with the run.
         """
-        chance = random.Random(self.chance.random())  # the number of stalls must not change other draws
         is_slow = True
 
         def stall() -> None:
             if is_slow and self.is_open:
                 stall_us = chance.randrange(stall_us_max)
-                self.after(stall_us, self._cluster.hang_engines(nodes))
+                with self.timers.blocking():
+                    wake = self._cluster.hang_engines(nodes)
+                self.after(stall_us, wake)
                 self.after(stall_us + ENGINE_AWAKE_US, stall)
 
         def end() -> None:
             nonlocal is_slow
             is_slow = False
 
-        stall()
+        self.after(0, stall)
         return end
 
     def cut(self, step: Step, senders: Sequence[NodeId], receivers: Sequence[NodeId]) -> Undo:
-        return self._cluster.cut(senders, receivers)
+        return partial(self._perform, self._perform(partial(self._cluster.cut, senders, receivers)))
 
     def transfer(self, step: Step, primary: NodeId) -> bool:
-        return self._cluster.transfer(primary)
+        return self._perform(partial(self._cluster.transfer, primary))
+
+
+def resources_of(step: Step, nodes: Sequence[NodeId]) -> list[str]:
+    """Return what `step` changes: the links, or the disks, clocks or processes of `nodes`. Actions on the
+    same resource happen in order."""
+    if step.action in LINK_ACTIONS or step.action == "heal":
+        return ["links", *(nodes if step.options.silent else ())]  # a silent fault first waits for a write
+    if step.action.startswith(("disk_", "clock_")):
+        return [f"disk and clock of {node}" for node in nodes]
+    is_operation = step.action in ("empty", "upgrade", "replicas")
+    return [] if is_operation else [*nodes]  # an operation has its own thread
 
 
 class LiveRun:
@@ -310,6 +349,7 @@ class LiveRun:
         self.on_change = Subscribers[[View]]()
         self._began = time.monotonic()
         self._restarted: dict[NodeId, float] = {}
+        self._timers = ConcurrentTimers()
 
     def run(self) -> Record:
         """Run the scenario, clean up, and return the recorded faults, operations and violations. Raises
@@ -342,6 +382,7 @@ class LiveRun:
                 means=self.tools.words(),
                 started=datetime.now(UTC).isoformat(timespec="seconds"),
                 timeouts=timeouts,
+                client_timeout_us=round(OP_TIMEOUT_MS * slowness()) * 1000 + RETRY_US,
                 timeouts_scaled_by=cluster.timeouts.scaled_by,
             )
             watch = StatusWatch(cluster)
@@ -358,6 +399,7 @@ class LiveRun:
                     undo.callback(self._application.close)
                 if watch is not None:
                     undo.callback(watch.end)
+                undo.callback(self._timers.close, INTERRUPT_TIMEOUT_S)
 
     def _keep_logs(self, cluster: LiveCluster, workers: Workers) -> None:
         if self._keep is None:
@@ -379,7 +421,7 @@ class LiveRun:
         workers.start()
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
-        scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"))
+        scene = LiveScene(cluster, watch, random.Random(f"live {scenario.name} {self.seed}"), self._timers)
         scene.on_step.add(self._add_step_event)
         app_shard = (lambda: None) if self._application is None else self._application.busiest_shard
         steps = StepRunner(scene, scenario.steps, scenario.cluster, app_shard)
@@ -388,8 +430,8 @@ class LiveRun:
         record.began_us = now_us()
         end_us = record.began_us + scenario.duration_ms * 1000
         scene.is_open = True
-        self._tick(scene, cluster, workers, end_us)
-        self._poll_recovery(scene, steps, record)
+        scene.after(0, lambda: self._tick(scene, cluster, workers, end_us))
+        scene.after(0, lambda: self._poll_recovery(scene, steps, record))
         steps.start()
         self._set_phase("running")
         scene.run_until(end_us)
@@ -398,6 +440,9 @@ class LiveRun:
             self._set_phase("waiting for the last steps")
             scene.run_until(now_us() + int(POLL_S * 1e6))
         scene.is_open = False
+        if not self._timers.close(late_us / 1e6):
+            raise LaunchError(f"a step was still being applied {2 * late_us // 10**6} s after the run's end")
+        self._timers.check()
         record.ended_us = now_us()
         record.step_outcomes = steps.outcomes()
         self._set_phase("ending the clients")
@@ -428,7 +473,7 @@ class LiveRun:
         self._count(workers)
         self.view.fraction = min(1.0, 1 - (end_us - now_us()) / 1e3 / self.scenario.duration_ms)
         self.on_change.notify(self.view)
-        self._supervise(cluster)
+        self._supervise(cluster, self._timers)
         if scene.is_open:
             scene.after(int(SUPERVISE_S * 1e6), lambda: self._tick(scene, cluster, workers, end_us))
 
@@ -446,14 +491,18 @@ class LiveRun:
             return
         scene.watch(lambda: self._poll_recovery(scene, steps, record))
 
-    def _supervise(self, cluster: LiveCluster) -> None:
+    def _supervise(self, cluster: LiveCluster, timers: Timers) -> None:
         """Restart nodes that exited without being killed by a step, as a process supervisor would."""
         for node in cluster.ended():
             last = self._restarted.get(node, 0.0)
-            if time.monotonic() - last >= RESTART_PAUSE_S:
+            has_step = node in cluster.down or timers.is_reserved(node)
+            if time.monotonic() - last >= RESTART_PAUSE_S and not has_step:
                 self._restarted[node] = time.monotonic()
                 try:
-                    if cluster.restart(node):
+                    timers.reserve([node])
+                    with timers.blocking():
+                        is_restarted = cluster.restart(node)
+                    if is_restarted:
                         self._add_event(f"{node} exited and was restarted")
                 except LaunchError as error:  # for example a full disk; retry later
                     if not cluster.works:
@@ -462,13 +511,13 @@ class LiveRun:
     def _heal(self, cluster: LiveCluster, scene: LiveScene, record: Record) -> None:
         self._set_phase("healing everything")
         cluster.heal_everything()
-        began = now_us()
+        began = scene.acted_us = now_us()
         for done in record.steps:
             if done.until_us is None and done.lasts:
                 done.until_us = began
         serves_us: int | None = None
         for _ in Waiter(SERVE_TIMEOUT_S * slowness(), poll_s=POLL_S).polls():
-            self._supervise(cluster)
+            self._supervise(cluster, Timers())
             if serves_us is None and scene.serving():
                 serves_us = now_us()
             if serves_us is not None and scene.caught_up():

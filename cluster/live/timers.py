@@ -49,6 +49,9 @@ class Timers:
     def reserve(self, resources: Collection[str]) -> None:
         """Wait until earlier callbacks have finished with `resources`, and keep them until this one ends."""
 
+    def is_reserved(self, resource: str) -> bool:
+        return False
+
     @contextmanager
     def blocking(self) -> Iterator[None]:
         """Let other callbacks run during the `with` block, if these timers can."""

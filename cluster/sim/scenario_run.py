@@ -172,6 +172,9 @@ class SimScene:
     def node_states(self) -> Mapping[NodeId, NodeState]:
         return {machine.id: _state_of(machine) for machine in self._sim.machines_in_order}
 
+    def await_turn(self, step: files.Step, nodes: Sequence[NodeId]) -> None:
+        """Do nothing, because a simulated action takes no time."""
+
     def act(self, step: files.Step, nodes: Sequence[NodeId]) -> Applied:
         machines = self._machines(nodes)
         if refusal := _refusal(self._sim, machines, step):

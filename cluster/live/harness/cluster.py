@@ -19,6 +19,7 @@ import json
 import random
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -29,8 +30,14 @@ from pathlib import Path
 from azimuth.cluster.az.regions import NO_REGIONS
 from azimuth.cluster.az.topology import NodeSpec, Topology, links_between_regions, plan_topology
 from azimuth.cluster.control.admin_client import AdminClient, Unreachable
-from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher, Progress
-from azimuth.cluster.control.local.processes import ProcessRef, identify, kill_families, send_signal
+from azimuth.cluster.control.local.launcher import (
+    NODE_COMMAND,
+    SPAWN_BATCH_MAX,
+    Launcher,
+    LaunchError,
+    Progress,
+)
+from azimuth.cluster.control.local.processes import ProcessRef, identify, is_alive, kill_families, send_signal
 from azimuth.cluster.control.local.up import HOST, free_base_port, without_journals
 from azimuth.cluster.control.modules import await_modules
 from azimuth.cluster.control.slowness import slowness
@@ -164,6 +171,25 @@ class LiveLauncher(Launcher):
         if self.reachable:
             super()._check_ports(nodes)
 
+    def start_concurrently(self, nodes: Sequence[NodeId]) -> None:
+        """Start the stopped nodes among `nodes`. Unlike `start`, this may run in several threads. It releases
+        the directory's lock while the nodes' code is imported, which takes seconds on a busy machine."""
+        own = copy(self)
+        with own.locked():
+            own._adopt(own.state())
+            stopped = set(own.node_ids()) - own.running().keys()
+            missing = [node for node in nodes if node in stopped]
+            own._check_ports(missing)
+        for begin in range(0, len(missing), SPAWN_BATCH_MAX):
+            try:
+                started = dict(own._spawn(missing[begin : begin + SPAWN_BATCH_MAX]))
+            except OSError as error:
+                raise LaunchError(f"cannot start a node: {error.strerror}") from None
+            with own.locked():
+                state = own.state()
+                state.nodes.update({node: ref for node, ref in started.items() if is_alive(ref)})
+                own._write_state(state)
+
     def strike(self, nodes: Sequence[NodeId]) -> None:
         """Kill `nodes` immediately, even during a maintenance operation.
 
@@ -202,6 +228,7 @@ class LiveCluster:
         self._supervisor.lock_timeout_s = 0
         self.known: dict[NodeId, NodeSpec] = {}  # every node that has ever been a member
         self.admin: AdminClient
+        self._admin_lock = threading.Lock()  # steps run in several threads
         self._works: list[Work] = []
         self._scalings: dict[ShardId, Scaling] = {}
         self._topology: Topology | None = None
@@ -402,25 +429,27 @@ class LiveCluster:
 
     def start(self, nodes: Sequence[NodeId]) -> None:
         self.down.difference_update(nodes)
-        self.launcher.start(nodes)
+        self.launcher.start_concurrently(nodes)
         self.silence.repair("start", nodes)
 
     def pause(self, nodes: Sequence[NodeId]) -> Undo:
-        stopped = self.launcher.pause(nodes)
+        stopped = copy(self.launcher).pause(nodes)  # a launcher's lock is for one thread
         return lambda: self.resume(stopped)
 
     def resume(self, nodes: Sequence[NodeId]) -> None:
-        self.launcher.resume(nodes)
+        copy(self.launcher).resume(nodes)
 
     def _engines(self, nodes: Sequence[NodeId]) -> list[ProcessRef]:
         """Return the Valkey (engine) processes of `nodes`, skipping nodes that are dead or paused. Each node
         is asked for its engine's pid, with retries for up to ANSWER_S in case it is busy."""
         launcher, found = self.launcher, dict[NodeId, ProcessRef | None]()
         awake = set(launcher.running()) - launcher.paused()
-        wanted = {node for node in nodes if node in awake and not launcher.node(node).journal_only}
+        wanted = {node for node in nodes if node in awake and not self.topology.node(node).journal_only}
         deadline = time.monotonic() + ANSWER_S * slowness()
         while wanted - found.keys() and time.monotonic() < deadline:
-            for node, answer in self.statuses().items():
+            with self._admin_lock:
+                answers = self.statuses()
+            for node, answer in answers.items():
                 if node in wanted:
                     found[node] = identify(answer.engine_pid)
         return [ref for ref in found.values() if ref is not None]
@@ -446,7 +475,9 @@ class LiveCluster:
         # It refuses while another failover is in progress, or no replica has caught up yet.
         for _ in Waiter(ANSWER_S * slowness(), poll_s=RETRY_S).polls():
             try:
-                reply = self.admin.transfer(primary)
+                with self._admin_lock:
+                    self.admin.learn(self.topology.nodes)
+                    reply = self.admin.transfer(primary)
                 if reply.accepted or reply.is_final:
                     return reply.accepted
             except Unreachable:
@@ -557,6 +588,7 @@ class LiveCluster:
 
     def heal_everything(self) -> None:
         """Heal all links and disks, end clock drift, resume paused nodes and start dead ones."""
+        self.admin.learn(self.topology.nodes)
         self.heal(None)
         all_nodes = [node.id for node in self.topology.nodes]
         self.disk_heal(all_nodes)

@@ -135,11 +135,11 @@ def _guarantees(
 
     if expect.check_loss or result.lost or LOST_WRITE in kinds:
         found = loss_text(result.lost, result.checked_writes, result.acked_writes)
-        what = f"at most {expect.lost} acknowledged writes lost"
+        what = f"at most {_counted(expect.lost, 'acknowledged write')} lost"
         yield check("lost", what, {LOST_WRITE}, found, _missing_evidence(run, coverage))
     unchecked = "" if result.checked_ops else run.why_unverifiable or "no checker covers any operation"
     if not unchecked or expect.check_loss or run.why_unverifiable or kinds & _OF_HISTORY:
-        what = f"at most {expect.stale_reads} stale reads"
+        what = f"at most {_counted(expect.stale_reads, 'stale read')}"
         yield check("stale_reads", what, {STALE_READ}, f"{result.stale_reads:,}", unchecked)
         if expect.linearizable:
             yield check("linearizable", "what clients saw is linearizable", _OF_HISTORY, missing=unchecked)
@@ -182,7 +182,9 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
     expect = run.scenario.expect
     if expect.acked_min:
         acked = result.acked_since_first_fault
-        what = f"at least {expect.acked_min} operations acknowledged from the first fault to the end"
+        what = (
+            f"at least {_counted(expect.acked_min, 'operation')} acknowledged from the first fault to the end"
+        )
         yield Check(
             "acked_min",
             what,
@@ -192,26 +194,41 @@ def _limits(run: Observations, result: RunResult) -> Iterator[Check]:
     for name, limit_ms, what, found_ms in (
         ("unavailable_ms_max", expect.unavailable_ms_max, "the longest outage", result.longest_outage_ms),
         ("write_gap_ms_max", expect.write_gap_ms_max, "the longest write gap", result.longest_write_gap_ms),
-        ("latency_p99_ms_max", expect.latency_p99_ms_max, "the p99 latency", result.latency_p99_ms),
     ):
         if limit_ms is not None:
             yield _time_check(name, what, found_ms, limit_ms, run.timeouts_scaled_by)
+    if (limit_ms := expect.latency_p99_ms_max) is not None:
+        what = "the p99 latency of acknowledged operations"
+        check = _time_check(
+            "latency_p99_ms_max", what, result.latency_p99_ms, limit_ms, run.timeouts_scaled_by
+        )
+        if others := result.failed + result.in_doubt:
+            found = f"{check.found}, not counting {others:,} that failed or are in doubt"
+            check = replace(check, found=found)
+        yield check
     if (limit_ms := expect.throughput_recovery_ms_max) is not None:
         what, found_ms = "the time until throughput is back at 80 %", figures.throughput_recovery_ms(run)
         check = _time_check("throughput_recovery_ms_max", what, found_ms, limit_ms, run.timeouts_scaled_by)
         yield replace(check, found="not while the fault lasted") if found_ms == float("inf") else check
     if (most := expect.failovers_max) is not None:
-        yield _count_check("failovers_max", f"at most {most} failovers", result.failovers, most)
+        yield _count_check("failovers_max", f"at most {_counted(most, 'failover')}", result.failovers, most)
     if (least := expect.failovers_min) is not None:
-        yield _evidence_check("failovers_min", f"at least {least} failovers", result.failovers, least)
+        yield _evidence_check(
+            "failovers_min", f"at least {_counted(least, 'failover')}", result.failovers, least
+        )
     if (least := expect.ops_per_second_min) is not None:
-        name, what = "ops_per_second_min", f"at least {least} operations a second while a fault is active"
+        name, what = (
+            "ops_per_second_min",
+            f"at least {_counted(least, 'operation')} a second while a fault is active",
+        )
         if (rate := result.ops_per_second_during_faults) is None:
             yield Check(name, what, Verdict.NOT_VERIFIED, "no fault lasted long enough to measure it")
         else:
             yield Check(name, what, _held_if(rate >= least), f"{rate:,g}")
     if (most := expect.in_doubt_max) is not None:
-        check = _count_check("in_doubt_max", f"at most {most} operations in doubt", result.in_doubt, most)
+        check = _count_check(
+            "in_doubt_max", f"at most {_counted(most, 'operation')} in doubt", result.in_doubt, most
+        )
         if check.verdict is Verdict.BROKEN and run.is_real_time and run.elected_itself:
             found = f"{check.found}, after an unplanned election, which a busy machine can cause"
             check = replace(check, verdict=Verdict.NOT_VERIFIED, found=found)
@@ -235,13 +252,15 @@ def _app_limits(run: Observations) -> list[Check]:
         )
     if (most := expect.app_errors_max) is not None:
         checks.append(
-            _count_check("app_errors_max", f"the program gets at most {most} errors", app.errors, most)
+            _count_check(
+                "app_errors_max", f"the program gets at most {_counted(most, 'error')}", app.errors, most
+            )
         )
     if (least := expect.app_failovers_min) is not None:
-        what = f"the program sees at least {least} failovers"
+        what = f"the program sees at least {_counted(least, 'failover')}"
         checks.append(_evidence_check("app_failovers_min", what, app.failovers, least))
     if (most := expect.app_failovers_max) is not None:
-        what = f"the program sees at most {most} failovers"
+        what = f"the program sees at most {_counted(most, 'failover')}"
         checks.append(_count_check("app_failovers_max", what, app.failovers, most))
     if run.app_figures is None:
         found = "no program ran; give one to `azimuth scenario run --app`"
@@ -266,8 +285,9 @@ def _time_check(name: str, what: str, found_ms: float | None, limit_ms: int, sca
     if scaled_by != 1:
         text += f" ({limit_ms:,} ms, scaled by {scaled_by:g} like the timeouts)"
     if found_ms is None:
-        return Check(name, text, Verdict.NOT_VERIFIED, "no operation measured it")
-    return Check(name, text, _held_if(found_ms <= limit_ms * scaled_by), f"{found_ms:,g} ms")
+        return Check(name, text, Verdict.NOT_VERIFIED, "no operation measured it", scaled_by)
+    is_met = found_ms <= limit_ms * scaled_by
+    return Check(name, text, _held_if(is_met), f"{found_ms:,g} ms", scaled_by, is_met and found_ms > limit_ms)
 
 
 def _count_check(name: str, what: str, count: int, most: int) -> Check:
@@ -277,6 +297,10 @@ def _count_check(name: str, what: str, count: int, most: int) -> Check:
 def _evidence_check(name: str, what: str, count: int, least: int) -> Check:
     """Return a check that the run has tested enough. Too little is no violation, but proves nothing."""
     return Check(name, what, Verdict.HELD if count >= least else Verdict.NOT_VERIFIED, f"{count:,}")
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def _held_if(is_met: bool) -> Verdict:
@@ -306,9 +330,9 @@ def _comparison_checks(run: Observations, result: RunResult) -> Iterator[Check]:
     """Yield what the file expects of a subject other than Azimuth, which may lose writes, and may have to."""
     expect = run.scenario.expect.of(cast(Subject, run.subject))
     if expect is not None:
-        what = f"loses at least {expect.lost_min} acknowledged writes"
+        what = f"loses at least {_counted(expect.lost_min, 'acknowledged write')}"
         yield Check("lost_min", what, _held_if(result.lost >= expect.lost_min), f"{result.lost:,}")
-        what, stale = f"at least {expect.stale_reads_min} stale reads", result.stale_reads
+        what, stale = f"at least {_counted(expect.stale_reads_min, 'stale read')}", result.stale_reads
         yield Check("stale_reads_min", what, _held_if(stale >= expect.stale_reads_min), f"{stale:,}")
     down = [each.text for each in run.violations if each.kind == LIVENESS]
     yield Check("serves", "every shard serves after the faults", _held_if(not down), "; ".join(down))

@@ -28,6 +28,7 @@ UNDONE_BY: Final[Mapping[Action, Action]] = {
     "disk_full": "disk_heal",
     "clock_drift": "clock_drift",
 }
+ON_TIME_US: Final = 250_000  # a smaller delay is not reported
 _DRAWN: Final[frozenset[TargetKind]] = frozenset(
     {"random_node", "random_az", "minority", "majority", "replica"}
 )
@@ -63,6 +64,8 @@ class StepDone:
     nodes: tuple[NodeId, ...]
     hit: tuple[ShardId, ...]  # shards whose primary was among `nodes`
     took_us: int = 0  # how long it took to apply the action
+    late_us: int = 0  # how long after its time it began
+    overrun_us: int = 0  # how much longer than its time it lasted
     why_no_effect: str = ""
     why_missed: str = ""  # it had an effect, but not at the moment that the file asks for
     is_running: bool = False  # an operation that has neither finished nor been undone
@@ -179,4 +182,17 @@ def outcome_of(step: Step, repetitions: Sequence[StepDone], times: int) -> StepO
         status, detail = StepStatus.DONE, f"{times - len(idle)} of {times} repetitions"
     else:
         status, detail = StepStatus.DONE, " ".join(repetitions[0].nodes)
-    return StepOutcome(step.line, step.action, status, detail, step.optional)
+    return StepOutcome(step.line, step.action, status, detail, step.optional, *_lateness(step, repetitions))
+
+
+def _lateness(step: Step, repetitions: Sequence[StepDone]) -> tuple[int, str]:
+    """Return the longest delay of any repetition in ms and a description of the delays, or (0, "")."""
+    delays_us = [(done.late_us, done.took_us, done.overrun_us) for done in repetitions] or [(0, 0, 0)]
+    late_us, took_us, overrun_us = map(max, zip(*delays_us, strict=True))
+    texts = (
+        (late_us, f"began {late_us // 1000:,} ms late"),
+        (took_us, f"took {took_us // 1000:,} ms to apply"),
+        (overrun_us, f"lasted {step.lasts_ms + overrun_us // 1000:,} ms instead of {step.lasts_ms:,}"),
+    )
+    found = [(delay_us // 1000, text) for delay_us, text in texts if delay_us > ON_TIME_US]
+    return max((delay_ms for delay_ms, _ in found), default=0), ", ".join(text for _, text in found)

@@ -26,6 +26,7 @@ from azimuth.cluster.sim.scenario.effects import (
     why_no_effect,
 )
 from azimuth.cluster.sim.scenario.schema import (
+    ACTIONS,
     TARGETS,
     WHILE_RUNNING,
     Action,
@@ -90,6 +91,12 @@ class Scene(Protocol):
 
     def leader_of(self, shard: ShardId) -> NodeId | None: ...
     def node_states(self) -> Mapping[NodeId, NodeState]: ...
+    def await_turn(self, step: Step, nodes: Sequence[NodeId]) -> None:
+        """Wait for the earlier actions that must be finished before `step` acts on `nodes`, or is undone.
+
+        Other steps may begin during this call, and during `act`, `cut`, `transfer` and an undo function.
+        """
+
     def act(self, step: Step, nodes: Sequence[NodeId]) -> Applied:
         """Apply the step's action to `nodes`. Not used for `cut` and `transfer`."""
 
@@ -129,7 +136,8 @@ class StepRunner:
 
     def is_over(self) -> bool:
         """Return whether every step has begun, has lasted its time, and has finished its operation."""
-        return len(self._over) == len(self._steps) and not any(done.is_running for done in self.done)
+        numbers = range(len(self._steps))
+        return all(map(self._is_step_over, numbers)) and not any(done.is_running for done in self.done)
 
     def outcomes(self) -> list[StepOutcome]:
         """Return the outcome of each step. Call it when the fault phase ends."""
@@ -143,12 +151,8 @@ class StepRunner:
         self._began = self._scene.now_us()
         for number, step in enumerate(self._steps):
             if step.trigger.at_ms is not None:
-                self._at(step.trigger.at_ms * 1000, number)
+                self._schedule(self._began + step.trigger.at_ms * 1000, number)
         self._watch_next(0)
-
-    def _at(self, after_us: int, number: int) -> None:
-        delay_us = self._began + after_us - self._scene.now_us()
-        self._scene.after(max(0, delay_us), lambda: self._begin(number, 0))
 
     def _watch_next(self, number: int) -> None:
         """Start polling the condition of step `number`, if that step exists and has one."""
@@ -160,7 +164,7 @@ class StepRunner:
             return
         trigger = self._steps[number].trigger
         if self._holds(trigger.when, number):
-            self._scene.after(trigger.after_ms * 1000, lambda: self._begin(number, 0))
+            self._schedule(self._scene.now_us() + trigger.after_ms * 1000, number)
         else:
             self._scene.watch(lambda: self._poll(number))
 
@@ -187,7 +191,7 @@ class StepRunner:
             case "slots_moving" | "upgrading" | "replicas_changing":
                 return self._is_running(WHILE_RUNNING[condition], number)
             case _:
-                return number == 0 or number - 1 in self._over
+                return number == 0 or self._is_step_over(number - 1)
 
     def _is_running(self, action: Action, number: int) -> bool:
         """Return whether the operation of the nearest `action` step above step `number` is in progress."""
@@ -202,23 +206,37 @@ class StepRunner:
 
     # -- running steps --
 
-    def _begin(self, number: int, repetition: int) -> None:
+    def _schedule(self, due_us: int, number: int, repetition: int = 0, not_before_us: int = 0) -> None:
+        delay_us = max(0, max(due_us, not_before_us) - self._scene.now_us())
+        self._scene.after(delay_us, lambda: self._begin(number, repetition, due_us))
+
+    def _begin(self, number: int, repetition: int, due_us: int) -> None:
         scene, step = self._scene, self._steps[number]
         if not scene.is_open:
             return
         when = step.trigger.when
         is_late = when in WHILE_RUNNING and not repetition and not self._holds(when, number)
         done, undo = self.apply(step, repetition)
+        done.late_us = done.began_us - due_us
         self._repetitions[number].append(done)
         if is_late:
             done.why_missed = f"{when} no longer held"
+        # Nodes die as soon as a kill begins. Other faults are certain only once they have been applied.
+        is_immediate = ACTIONS[step.action].impact == "dead" and not step.options.silent
+        end_us = (done.began_us if is_immediate else scene.now_us()) + step.lasts_ms * 1000
+        left_us = max(0, end_us - scene.now_us())
         if step.lasts_ms:
-            scene.after(step.lasts_ms * 1000, lambda: self._end(done, undo))
+            scene.after(left_us, lambda: self._end(done, undo, end_us))
         if repetition + 1 < times_of(step, self._cluster):
-            scene.after(step.every_ms * 1000, lambda: self._begin(number, repetition + 1))
+            self._schedule(due_us + step.every_ms * 1000, number, repetition + 1, scene.now_us() + left_us)
             return
-        scene.after(step.lasts_ms * 1000, lambda: self._over.add(number))
+        scene.after(left_us, lambda: self._over.add(number))
         self._watch_next(number + 1)
+
+    def _is_step_over(self, number: int) -> bool:
+        """Return whether the time of step `number` has passed, and all its repetitions have been undone."""
+        lasting = self._repetitions[number] if self._steps[number].lasts_ms else ()
+        return number in self._over and all(done.until_us is not None for done in lasting)
 
     def apply(self, step: Step, repetition: int = 0) -> tuple[StepDone, Undo]:
         """Apply `step` now, regardless of its trigger. Returns its record, and the function that undoes
@@ -231,10 +249,12 @@ class StepRunner:
         self._end_earlier(done)
         return done, applied.undo
 
-    def _end(self, done: StepDone, undo: Undo) -> None:
+    def _end(self, done: StepDone, undo: Undo, due_us: int) -> None:
         if self._scene.is_open:
+            self._scene.await_turn(done.step, done.nodes)
             undo()
             self._mark_over(done)
+            done.overrun_us = (done.until_us or due_us) - due_us
             if done.step.action in UNDONE_BY:
                 self._repair(UNDONE_BY[done.step.action], done.nodes, self.done)
 
@@ -256,6 +276,7 @@ class StepRunner:
     def _record(self, step: Step, nodes: Sequence[NodeId]) -> StepDone:
         """Record that `step` is about to act on `nodes`."""
         scene = self._scene
+        scene.await_turn(step, nodes)
         hit: list[ShardId] = []
         if step.action in DISTURBING or step.action == "transfer":
             for shard in scene.topology.shards:

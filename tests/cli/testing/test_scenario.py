@@ -2,6 +2,7 @@
 
 import json
 import re
+from dataclasses import fields
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ from click.testing import CliRunner, Result
 import azimuth.cli.testing.scenario as subject
 from azimuth.cli.commands import cli
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.sim.scenario.schema import Expect
+from azimuth.testing import Scenario
 
 ROOT = Path(__file__).resolve().parents[3]
 NAMES = sorted(path.stem for path in (ROOT / "scenarios").glob("*.toml"))
@@ -157,6 +160,15 @@ def test_show_prints_every_step(here: Path, name: str) -> None:
     for step in parsed.steps:
         assert re.search(rf"^ *{step.line}  .*\b{step.action}\b", result.output, re.M)
     assert "no lost write" in result.output
+
+
+def test_show_lists_every_limit(here: Path) -> None:
+    names = [each.name for each in fields(Expect) if each.name.endswith(("_min", "_max"))]
+    limits = {name: 700 + number for number, name in enumerate(sorted(names, reverse=True))}
+    isolate = {"at_ms": 100, "action": "isolate", "target": "az-a"}
+    Scenario.build(steps=[isolate], expect=limits).save(here / "mine.toml")
+    shown = scenario("show", "mine.toml").output
+    assert len(limits) > 8 and all(f"{name} = {value}" in shown for name, value in limits.items())
 
 
 def test_show_draws_a_timeline(here: Path) -> None:
