@@ -112,7 +112,7 @@ class FaultTools:
         if self.small_disks:
             found.append(f"node directories are tmpfs of {DISK_MB} MB, to be filled for real")
         if self.shim:
-            found.append("file and clock calls of the nodes go through a shim; no FUSE")
+            found.append("a wrapper in each node intercepts its file and clock calls, to inject faults")
         if self.engine_clock:
             found.append("a preloaded library makes clock jumps reach Valkey")
         return found
