@@ -27,8 +27,6 @@ nav:
       - use/errors.md
       - use/plain.md
       - use/router.md
-      - use/commands.md
-      - use/differences.md
       - use/determinism.md
       - use/modules.md
       - use/search.md
@@ -68,6 +66,8 @@ nav:
       - reference/scenario-files.md
       - reference/program-tests.md
       - reference/module-limits.md
+      - reference/commands.md
+      - reference/differences.md
       - reference/errors.md
       - reference/clients.md
       - reference/exactly-once.md

@@ -88,6 +88,9 @@ def router(
     each client logs in as it would at a node. Give it the cluster's directory, or the client addresses of
     some nodes; it learns the others from them. It prints its address when a node has answered.
 
+    Each address must be a node's own. With that of a load balancer or a Kubernetes Service, the router can
+    apply writes twice.
+
     Only this machine reaches it. With another --host it needs --certificate and --key, and a cluster with
     users.
 

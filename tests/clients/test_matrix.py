@@ -10,7 +10,7 @@ from tests.support.running_cluster import Cluster
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.feature("use/commands")
+@pytest.mark.feature("reference/commands")
 def test_every_client_gets_the_documented_replies(tmp_path: Path) -> None:
     with Cluster(tmp_path / "cluster", shards=3, replicas=1) as cluster:
         found = ask_all(cluster, tmp_path)

@@ -1,6 +1,6 @@
 """Decides whether a node's replies match stock Valkey's, and lists the differences that are intended.
 
-The intended differences that matter to programs are described in docs/use/differences.md.
+The intended differences that matter to programs are described in docs/reference/differences.md.
 """
 
 import re

@@ -114,7 +114,7 @@ MONITOR|PSYNC ? -1|SYNC|REPLCONF ODD ODD|REPLCONF listening-port I|REPLCONF ACK 
 CLIENT KILL TYPE normal|CLIENT TRACKING ON REDIRECT I|SENTINEL ODD|SENTINEL MASTERS
 AZIMUTH.CLIENT ODD ODD ODD ODD ODD ODD
 """
-# Valkey rejects such an argument at once. A node first reads and discards it (docs/use/differences.md).
+# Valkey rejects such an argument at once. A node first reads and discards it (docs/reference/differences.md).
 _HUGE_LENGTH: Final = re.compile(rb"\$[1-9]\d{8,18}\r")
 _MAY_BLOCK: Final = re.compile(rb"B[LRZ]|WAIT|XREAD|CLIENT PAUSE")
 PARAMETERS: Final = {"hash-max-listpack-entries": "512", "maxmemory-samples": "5", "lfu-log-factor": "10"}

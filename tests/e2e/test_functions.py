@@ -32,7 +32,7 @@ def answers(cluster: RunningCluster, name: str) -> set[object]:
     return found
 
 
-@pytest.mark.feature("use/commands")
+@pytest.mark.feature("reference/commands")
 def test_function_load_reaches_all_shards_from_one_node_or_a_cluster_client(
     make_cluster: MakeCluster,
 ) -> None:

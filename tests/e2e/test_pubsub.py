@@ -91,7 +91,7 @@ def test_channel_name_of_several_megabytes_can_be_subscribed_to(cluster: Running
         assert next_message(subscriber) == ("message", "one")
 
 
-@pytest.mark.feature("use/commands")
+@pytest.mark.feature("reference/commands")
 def test_subscriptions_survive_a_failover(cluster: RunningCluster) -> None:
     old = cluster.primary()
     subscriber = client(cluster, old, 2).pubsub()

@@ -14,7 +14,7 @@ CONVERSATIONS = [*range(30), *range(ROUND - 20, ROUND)]  # with users, and witho
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.feature("use/differences")
+@pytest.mark.feature("reference/differences")
 @pytest.mark.parametrize("is_plain", [False, True], ids=["cluster", "plain"])
 def test_nodes_answer_as_a_stock_valkey_does(tmp_path: Path, is_plain: bool) -> None:
     is_native = native.core is not None

@@ -1,4 +1,4 @@
-"""docs/use/commands.md, generated from the bundled engine's command table and the front's rules.
+"""docs/reference/commands.md, generated from the bundled engine's command table and the front's rules.
 
 python -m tests.front.command_docs             print it
 python -m tests.front.command_docs --write     write it
@@ -12,29 +12,29 @@ from azimuth.cluster.front.protocol import module_commands
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from tests.support.stock_engine import StockEngine, stock_engine, valkey_binary
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "use" / "commands.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "reference" / "commands.md"
 HEAD = """# Redis commands
 
 This page lists how Azimuth handles each command of {engine}. See also the
-[differences from Valkey](differences.md), the [limits](limits.md#features) and the
-[protocol](../reference/protocol.md#client-to-node). The last sections cover the
+[differences from Valkey](differences.md), the [limits](../use/limits.md#features) and the
+[protocol](protocol.md#client-to-node). The last sections cover the
 [commands of modules](#commands-of-modules) and [unknown commands](#allow-an-unknown-command).
 
 Azimuth is tested with redis-py, valkey-glide, ioredis and `redis-cli -c` (`make compat`). Of redis-py 8.2.1's
 own tests for clusters 781 pass and none fails. 36 do not apply; most of them configure the server. Replies
 are also compared with those of a stock Valkey, byte by byte.
 
-In a [plain cluster](plain.md) `MOVE` and `SWAPDB` work as well, and `CLUSTER` does not.
-[`SENTINEL`](plain.md#sentinel) works only there.
+In a [plain cluster](../use/plain.md) `MOVE` and `SWAPDB` work as well, and `CLUSTER` does not.
+[`SENTINEL`](../use/plain.md#sentinel) works only there.
 
 """
 MODULES = """
 ## Commands of modules
 
-With the [modules](modules.md) loaded, these are ordinary commands. They work in transactions and scripts, and
-the reads work on replicas. The keys of `JSON.MGET`, `JSON.MSET` and `CMS.MERGE` must be in one slot.
-redis-py's `json()`, `bf()`, `cf()` and `cms()` are tested. A few forms are
-[rewritten](determinism.md#json-and-filters).
+With the [modules](../use/modules.md) loaded, these are ordinary commands. They work in transactions and
+scripts, and the reads work on replicas. The keys of `JSON.MGET`, `JSON.MSET` and `CMS.MERGE` must be in one
+slot. redis-py's `json()`, `bf()`, `cf()` and `cms()` are tested. A few forms are
+[rewritten](../use/determinism.md#json-and-filters).
 
 {ordinary}
 
@@ -96,7 +96,7 @@ SECTIONS = {
     Disposition.PLAIN: (
         "Executed by the engine",
         "Arguments and replies are the engine's. The keys determine the shard. A few forms are "
-        "[rewritten](determinism.md).",
+        "[rewritten](../use/determinism.md).",
     ),
     Disposition.BLOCKING: (
         "Executed by the engine, on a dedicated connection",

@@ -40,7 +40,7 @@ def move(world: World, key: str, source: ShardId, target: ShardId) -> None:
 @pytest.fixture
 def undeclared_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Teach the model engine STRAY, a script that writes an undeclared key. front/commands/key_guard.py is
-    disabled, to simulate the cases of docs/use/differences.md that it misses."""
+    disabled, to simulate the cases of docs/reference/differences.md that it misses."""
 
     def stray_script(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> object:
         call([b"SET", args[0], b"by script"])
