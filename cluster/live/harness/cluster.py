@@ -71,6 +71,7 @@ SHIM_ACTIONS: frozenset[Action] = frozenset(
     {"power_cut", "disk_stall", "disk_slow", "clock_jump", "clock_drift"}
 )
 DISK_MB = 256  # size of each node's tmpfs
+DISK_LOG_BYTES = 16 << 20  # with longer logs, such a disk would be short of space without any fault
 NOT_ASYNC: frozenset[Action] = frozenset(
     {"disk_full", "disk_stall", "disk_slow", "corrupt", "disk_heal", "clock_jump", "clock_drift"}
 )
@@ -298,6 +299,9 @@ class LiveCluster:
             allow_insecure_network=self._network is not None,  # the namespaces are private to this run
         )  # fmt: skip
         config = configured(config, self.scenario.setup, self._directory)
+        if self.tools.small_disks:
+            log_bytes = min(config.snapshots.log_bytes, DISK_LOG_BYTES)
+            config = replace(config, snapshots=replace(config.snapshots, log_bytes=log_bytes))
         self.launcher.create(config)
         self.known.update((node.id, node) for node in self.topology.nodes)
         self._make_disks()
