@@ -20,6 +20,7 @@ story = "s"
 duration_ms = 1000
 cluster = {shards = 1}
 workloads = [{kind = "counter", clients = 1, ops_per_second = 20, keys = 1}]
+expect = {check_faults = false}
 """
 NAMES = ["it's a :smile: [b]file[b] $HOME\tx.toml", "az_loss.toml", "-x.toml", "no suffix"]
 
