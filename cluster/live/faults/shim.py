@@ -22,8 +22,8 @@ variants. A jump ahead moves only these clocks, as a suspend does; a jump back m
 drift also scales the loop's `call_later`, because a fast oscillator affects all timers. CLOCK_MONOTONIC is
 unchanged, because the fault injection itself uses it.
 
-Operations that the model does not cover stop the node with an AssertionError: hard links, renames of
-directories or across directories (except out of an engine's), and duplicated descriptors. Other calls would
+Operations that the model does not cover stop the node with an AssertionError: hard links, renames
+across directories (except out of an engine's), and duplicated descriptors. Other calls would
 bypass the shim, so a test checks that the WAL's code uses only those in `READS` and `WRITES`.
 
 The C extension gets the same faults: it writes files and reads clocks through
@@ -412,8 +412,11 @@ class Shim:
                 "renamed across directories"
             )
             source, target = self._path(here), self._path(there)
-            if os.path.lexists(source):
-                assert not os.path.isdir(source), "a directory is renamed"
+            if os.path.isdir(source):
+                # The undo log names directories by their paths, so the rename counts as durable at once.
+                for directory in (here[0], os.path.join(*here)):
+                    self._recorder.names_synced(directory, self._recorder.serial)
+            elif os.path.lexists(source):
                 keep = Path(target) if os.path.lexists(target) else None
                 inode = os.lstat(source).st_ino
                 self._recorder.before_name_change(here[0], "rename", here[1], there[1], inode, keep)

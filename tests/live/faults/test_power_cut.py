@@ -232,6 +232,16 @@ def test_unsynced_directory_may_vanish_with_its_contents() -> None:
     assert power_cuts(work, lambda data, _: (data / "wal" / "1").exists()) == {False, True}
 
 
+def test_directory_can_be_set_aside_as_a_node_does_with_a_corrupt_log() -> None:
+    def work(data: Path) -> None:
+        os.mkdir(data / "wal")
+        made(data / "wal" / "1", b"x")
+        os.rename(data / "wal", data / "aside")
+        os.mkdir(data / "wal")
+
+    assert power_cuts(work, lambda data, _: (data / "aside" / "1").read_bytes()) == {b"x"}
+
+
 def test_directory_sync_makes_names_durable() -> None:
     def work(data: Path) -> None:
         made(data / "a", b"x")
