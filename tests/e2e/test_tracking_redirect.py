@@ -55,5 +55,20 @@ def test_loss_of_the_leader_invalidates_the_cache_and_closes_the_connection(plai
             reader.read()
 
 
+def test_caching_option_ends_with_a_command_that_the_node_answers(plain: RunningCluster) -> None:
+    for node in (plain.primary(), follower_of(plain)):
+        listener, reader = Connection(plain.address(node)), Connection(plain.address(node))
+        number = listener.call("CLIENT", "ID")
+        listener.call("SUBSCRIBE", CHANNEL)
+        assert reader.call("CLIENT", "TRACKING", "ON", "REDIRECT", str(number), "OPTOUT") == b"OK"
+        for between in ([("PING",)], [("ECHO", "x")], [("MULTI",), ("DISCARD",)]):
+            for command in [("CLIENT", "CACHING", "no"), *between, ("GET", "price")]:
+                reader.call(*command)
+            for command in [("CLIENT", "CACHING", "no"), ("GET", "untracked"), ("INCR", "untracked")]:
+                reader.call(*command)
+            reader.call("INCR", "price")
+            assert listener.read() == [b"message", CHANNEL, [b"price"]]
+
+
 def test_listener_that_has_sent_a_data_command_receives_invalidations(plain: RunningCluster) -> None:
     caching_client(plain, first=("GET", "other"))

@@ -475,7 +475,8 @@ def test_wait_reports_invalid_arguments(
         (("WAIT", "x", 0), "value is not an integer"),
         (("WAIT", 1, "x"), "timeout is not an integer"),
         (("WAIT", 1, -1), "timeout is negative"),
-        (("WAITAOF", 2, 0, 0), "between 0 and 1"),
+        (("WAITAOF", 2, 0, 0), "value is out of range, value must between 0 and 1"),
+        (("WAITAOF", "x", 0, 0), "value is not an integer"),
         (("WAITAOF", 0, -1, 0), "must be positive"),
     ):
         (reply,) = exchange(world, client, words)
@@ -556,6 +557,13 @@ def test_transaction_may_contain_commands_that_the_front_answers(world: World, c
             "EXECABORT"
         )
     )
+
+
+def test_pipelined_commands_keep_their_order_around_a_transaction(world: World, client: Client) -> None:
+    set_inside = ("MULTI",), ("PING",), ("CLIENT", "SETNAME", "z"), ("EXEC",), ("CLIENT", "GETNAME")
+    assert exchange(world, client, *set_inside)[-1] == b"z"
+    read_inside = ("MULTI",), ("CLIENT", "GETNAME"), ("EXEC",), ("CLIENT", "SETNAME", "later")
+    assert exchange(world, client, *read_inside)[-2] == [b"z"]
 
 
 def test_tracking_state_is_replayed_on_a_new_lane(

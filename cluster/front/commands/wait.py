@@ -38,8 +38,10 @@ def wanted(args: list[bytes]) -> Wanted:
     here: int | None = None
     if args[0].lower() == b"waitaof":
         here = strict_integer(args[1])
+        if here is None:
+            raise Err("value is not an integer or out of range")
         if here not in (0, 1):
-            raise Err("value is out of range, must be between 0 and 1")
+            raise Err("value is out of range, value must between 0 and 1")
     replicas, timeout_ms = map(strict_integer, args[-2:])
     if replicas is None or (here is not None and replicas < 0):
         raise Err(

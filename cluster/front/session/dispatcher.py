@@ -84,6 +84,7 @@ class Dispatcher:
     ) -> None:
         self.last_command = ""  # the full name, for CLIENT LIST
         self.rejected = 0  # the number of commands that were rejected before execution
+        self._follows_client_command = False  # the last command was a CLIENT subcommand
         self._client = client
         self._host = host
         self._pipeline = pipeline
@@ -104,6 +105,9 @@ class Dispatcher:
     def on_parsed(self, command: Command) -> None:
         host, transaction = self._host, self._transactions.current
         host.server_state.count_fallback(self._client, command)
+        if transaction is None and not self._follows_client_command:
+            self._lanes.end_caching()
+        self._follows_client_command = command.args[0].lower() == b"client"
         if transaction is None and self._watch.fails_exec:
             has_input = bool(self._pipeline.commands.buffered) or command.args[0].lower() == b"multi"
             self._watch.on_command_outside_transaction(host.now_us(), has_input=has_input)

@@ -13,7 +13,7 @@ from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
-from azimuth.cluster.front.protocol.resp import OK, Command
+from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.tracking import Tracking
@@ -258,6 +258,15 @@ class LaneSelector:
             case _:
                 self.no_touch = b"" if command.args[2].lower() == b"off" else command.raw
         return reply
+
+    def end_caching(self) -> None:
+        """End a CLIENT CACHING whose next command was not sent on the lane, because the node has answered or
+        rejected it. The engine or the leader would otherwise apply it to a later command."""
+        if self._tracking.caching:
+            self._tracking.caching = b""
+            if self.dedicated is not None:
+                # Every user may run ROLE in the engine, but the leader would check the user's own rules.
+                self.dedicated.submit_and_discard(encode_command([b"PING" if self.is_at_leader else b"ROLE"]))
 
     def _on_setting_restored(self, reply: bytes) -> None:
         self._lacks_settings |= reply[:1] == b"-"

@@ -96,7 +96,6 @@ class NodeCommands:
         if spec.name == "ping" and self._maybe_ping_engine(command, spec):
             return
         pipeline.end_wait()
-        self._tracking.consume_caching(spec.name)
         reply = self.reply_to(command, spec)
         if spec.full_name in CACHED_COMMANDS and reply[:1] != b"-" and not self._subscriber.is_restricted:
             self._cache_reply(spec.full_name, command.raw, reply)

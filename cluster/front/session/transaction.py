@@ -10,7 +10,7 @@ from azimuth.cluster.front.protocol.command_sets import (
     NOTED,
     SCRIPTS,
 )
-from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec
+from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session.cluster_changes import CHANGES_SETTINGS
 from azimuth.cluster.types import Slot
@@ -57,6 +57,15 @@ class Transaction:
     @property
     def changes_settings(self) -> bool:
         return CHANGES_SETTINGS in self.specs
+
+    @property
+    def uses_client_state(self) -> bool:
+        """Whether the node answers a command that reads or changes the state of connections, such as CLIENT
+        SETNAME. That happens when the reply to EXEC arrives, so later commands must wait for it."""
+        return any(
+            spec.disposition is Disposition.LOCAL and spec.name not in ("ping", "echo")
+            for spec in self.specs.values()
+        )
 
     @property
     def kind(self) -> RequestKind:

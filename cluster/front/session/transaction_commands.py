@@ -42,6 +42,7 @@ from azimuth.cluster.front.session.cluster_changes import (
 )
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.lane_selector import LaneSelector
+from azimuth.cluster.front.session.native_link import NAME_COMMANDS
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.pipeline import Pipeline
 from azimuth.cluster.front.session.reply_queue import Effect
@@ -387,7 +388,7 @@ class TransactionCommands:
         block = b"".join([caching, _MULTI, *commands, _EXEC])
         lane.submit_block(receiver, block, len(commands) + 1 + bool(caching), queued)
         self.forget()  # the engine's EXEC unwatches the keys
-        if transaction.changes_state or transaction.loads_script:
+        if transaction.changes_state or transaction.loads_script or transaction.uses_client_state:
             self._pipeline.stall_until_drained()  # later commands depend on its reply
 
     def _encode(
@@ -427,6 +428,8 @@ class TransactionCommands:
         return commands, rewrites
 
     def _answer_on_node(self, command: Command, spec: CommandSpec, placeholder_reply: bytes) -> bytes:
+        if spec.full_name in NAME_COMMANDS:
+            self._sender.copy_to_leader(command)
         return self._node_commands.reply_to(command, spec)
 
     # -- commands that run after the engine's EXEC (after_exec.py) -----------------------------------------
