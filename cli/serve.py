@@ -111,6 +111,7 @@ def serve(
             log_level="warning",
             lifespan="off",
             server_header=False,
+            proxy_headers=False,  # else any local client could choose the address that is logged for it
             timeout_graceful_shutdown=2 * GRACE_S,
             ssl_certfile=certificate,
             ssl_keyfile=key,

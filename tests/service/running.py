@@ -5,7 +5,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -18,9 +18,9 @@ OPEN = {"NodeType": "db.r7g.large", "ACLName": "open-access"}
 
 
 @contextmanager
-def served(root: Path, how_to_end: int = signal.SIGTERM) -> Iterator[str]:
+def served(root: Path, how_to_end: int = signal.SIGTERM, options: Sequence[str] = ()) -> Iterator[str]:
     """Run `azimuth serve` and yield its URL. It is stopped with the signal `how_to_end`."""
-    argv = [sys.executable, "-m", "azimuth", "serve", "--port", "0", "--root", str(root)]
+    argv = [sys.executable, "-m", "azimuth", "serve", "--port", "0", "--root", str(root), *options]
     environment = {**os.environ, "XDG_CONFIG_HOME": str(root / "keys")}
     process = subprocess.Popen(argv, cwd=root, stdout=subprocess.PIPE, text=True, env=environment)
     try:

@@ -18,6 +18,7 @@ from tests.cli.in_process import azimuth
 from tests.service.console.http_requests import ask
 from tests.service.in_process import client_of, serving
 from tests.service.raw_requests import ask as get
+from tests.service.running import served
 from tests.support.waiting import wait_until, written_text
 
 PASSWORD = "correct-horse-battery"
@@ -94,6 +95,16 @@ def test_refused_login_is_logged(idle_service: Service) -> None:
     wrong_password, wrong_signature = lines(idle_service.root, "refused.jsonl")
     assert (wrong_password["by"], wrong_password["address"]) == ("console, alice\n", "127.0.0.1")
     assert wrong_signature["by"] == f"access key {name}"
+
+
+@pytest.mark.e2e
+def test_local_client_cannot_choose_the_address_that_is_logged(tmp_path: Path) -> None:
+    (tmp_path / "password").write_text(PASSWORD)
+    login = base64.b64encode(b"alice:wrong").decode()
+    with served(tmp_path, options=["--password-file", "password"]) as url:
+        headers = {"authorization": f"Basic {login}", "x-forwarded-for": "192.0.2.1"}
+        assert get(url, "GET", "/", **headers) == 401
+    assert [line["address"] for line in lines(tmp_path, "refused.jsonl")] == ["127.0.0.1"]
 
 
 def test_the_services_log_is_shown_and_sent_like_a_clusters(idle_service: Service, tmp_path: Path) -> None:
