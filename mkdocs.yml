@@ -78,6 +78,7 @@ nav:
       - reference/operations.md
       - reference/settings.md
       - reference/hosts.md
+      - reference/data-directory.md
       - reference/kubernetes.md
       - reference/log-compaction.md
       - reference/log-archive.md

@@ -690,8 +690,7 @@ class NodeProcess:
                 self.node.roster.shard_numbers_used, self.node.moves.shard_numbers_named
             ),
             "members_numbers_used": self.node.roster.members(self.node.raft.membership).numbers_used,
-            **({} if self._identity is None else {"tls_days_left": self._identity.days_left()}),
-            **({} if self._identity is None else {"tls_expires": int(self._identity.expires().timestamp())}),
+            **({} if self._identity is None else self._identity.counters()),
             **{f"wal_{name}": value for name, value in self.wal.counters.items()},
             **{f"peer_{name}": value for name, value in self.transport.counters.items()},
             "daily_snapshots_failed": self._daily.failed,

@@ -43,7 +43,7 @@ from azimuth.cluster.control.snapshots.store import (
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.system.directory import sync_directory
 from azimuth.cluster.shard.routing.slots import check_coverage, parse_slot_range
-from azimuth.cluster.shard.snapshot.manifest import Snapshot, checksum, decode
+from azimuth.cluster.shard.snapshot.manifest import NewerManifest, Snapshot, checksum, decode
 from azimuth.cluster.wal.encryption import FileKeys
 
 FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION = 1, 2
@@ -168,7 +168,8 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
         raise SnapshotInvalid("the manifest is not JSON (truncated?)") from None
     version = record.get("format") if isinstance(record, dict) else None
     if version not in (FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION):
-        raise SnapshotInvalid(
+        is_newer = type(version) is int and version > ENCRYPTED_FORMAT_VERSION
+        raise (NewerManifest if is_newer else SnapshotInvalid)(
             f"the manifest has format {version!r}; this version reads up to {ENCRYPTED_FORMAT_VERSION}"
         )
     if record.get("sha256") != checksum(record, "sha256"):

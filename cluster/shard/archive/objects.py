@@ -149,7 +149,10 @@ def _header_end(name: str, data: bytes) -> int:
         raise ArchiveDamaged(f"{name} is damaged, or is not part of a log archive")
     _, version, size, _ = _PREFIX.unpack_from(data)
     if version != FORMAT_VERSION:
-        raise ArchiveDamaged(f"{name} has format {version}; this version reads format {FORMAT_VERSION}")
+        advice = ": use the newer release that wrote it" if version > FORMAT_VERSION else ""
+        raise ArchiveDamaged(
+            f"{name} has format {version}; this version reads format {FORMAT_VERSION}{advice}"
+        )
     return int(_PREFIX.size + size)
 
 
