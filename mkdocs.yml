@@ -64,6 +64,7 @@ nav:
       - reference/cli.md
       - reference/configuration.md
       - reference/scenario-files.md
+      - reference/scenario-runs.md
       - reference/program-tests.md
       - reference/module-limits.md
       - reference/commands.md

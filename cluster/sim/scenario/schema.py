@@ -12,7 +12,7 @@ Every runner of a scenario guarantees:
 3. A dynamic target (`primary:0001`, `random_az`) is resolved when the step begins, and again for each
    repetition. For a shard without a primary, its leader is used, or else its first node. `same` is the most
    recently resolved dynamic target.
-4. `for_ms` undoes only its own step: a link that two steps have cut works again when both are over.
+4. A link that two steps have cut works again when both are over. A fault is over with its last part.
 5. A process that exits because its disk failed is restarted; a process that a step killed is not.
 6. At `duration_ms` the workloads and all faults end: dead nodes start, links and disks are repaired, and
    clock drift stops. Then the cluster must serve, everything is read back, and the history is checked.
@@ -335,7 +335,7 @@ class Scenario:
     expect: Expect = Expect()
     subjects: tuple[Subject, ...] = ("azimuth",)
     setup: Setup = field(default_factory=Setup)  # drawn by `azimuth chaos`; not in files
-    states_timeouts: bool = False  # the file sets a timeout in `[raft]`, so a live run must not scale `raft`
+    states_timeouts: bool = False  # `[raft]` or --no-scaling forbids a live run to scale `raft`
     size_override: SizeOverride = NO_OVERRIDE  # `cluster` already includes it
 
 
@@ -386,7 +386,7 @@ ENDS: Final = NODES - {"all", "each_az"}  # valid ends of a one-way cut
 
 CONDITIONS: Final[Mapping[Condition, str]] = {
     "serving": "every shard has a primary that serves",
-    "caught_up": "every node that is alive has applied everything that is committed",
+    "caught_up": "every node that runs and is not paused has applied everything that is committed",
     "primary_moved": "every shard that has lost its primary to a step above has another one that serves",
     "primaries_preferred": "every shard has a primary that serves in the preferred region; for subjects "
     "other than Azimuth, anywhere",
