@@ -4,7 +4,8 @@
     outcome = run_scenario(scenario, seed)             # scenario_run.py
 
 Real: `cluster/node/` and everything it imports (Raft core, shard, front), the WAL's format and recovery, and
-RESP between client and node. Every fourth seed also runs the C extension and the peer message codec.
+RESP between client and node. A little over half of the seeds also run the C extension and the peer message
+codec.
 
 Simulated: the networks between nodes and to clients, the disk, the clocks, event loop turns, and the engine
 (model/engine.py, which passes the same contract tests as Valkey).
@@ -22,7 +23,7 @@ those.
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
 | `client`, `replica_reader`, `workloads` | clients, their operations and the history format |
 | `faults` | faults, operator actions, and how a seed chooses them |
-| `following` | live migrations: modelled sources, their links, the operator and the checker |
+| `migration` | live migrations: modelled sources, their links, the operator and the checker |
 | `scenario`, `scenario_run` | runs described by a file |
 | `invariants` | checks during a run, liveness deadlines, availability measurement |
 | `checkers` | checks of the whole history |

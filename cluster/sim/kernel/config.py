@@ -112,10 +112,14 @@ class SimConfig:
     plot: str = ""  # name of the fault profile (sim/faults/profiles.py), for display only
 
     @property
-    def uses_native_path(self) -> bool:
-        """Whether the simulated nodes use the C extension. It must be both enabled in this configuration and
-        built."""
+    def has_extension(self) -> bool:
+        """Whether the C extension is both enabled in this configuration and built."""
         return self.native and native.core is not None
+
+    @property
+    def uses_native_path(self) -> bool:
+        """Whether the simulated nodes execute commands in the C extension, which reads only with leases."""
+        return self.has_extension and self.read_mode == "lease"
 
     @property
     def wall_clocks_apart_us(self) -> int:

@@ -42,7 +42,7 @@ class RouterProcess(SimProcess):
         if config.command_bytes_max:
             settings = replace(settings, command_bytes_max=config.command_bytes_max)
         self.router = Router(_Host(self), settings, self.rng, self.log)
-        if config.uses_native_path:
+        if config.has_extension:
             self.router.attach_native_path(partial(NativePath, native.make_core(settings.command_bytes_max)))
 
     def connect(self, transport: ClientTransport, address: str) -> ClientSession:

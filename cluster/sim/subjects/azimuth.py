@@ -110,7 +110,7 @@ class AzimuthNode:
         self.handshake = legacy.HANDSHAKE if self._is_old else self.inner.handshake
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
-        if config.uses_native_path:
+        if config.has_extension:
             self._quiesce_between_ticks(process)
         if self.inner.clients.native_path is not None:
             self._hand_off_log(process)
