@@ -13,6 +13,7 @@ from azimuth.cluster.sim.invariants.availability import Availability
 from azimuth.cluster.sim.invariants.safety import Safety
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
 from azimuth.cluster.sim.kernel.clock import NodeClock
+from azimuth.cluster.sim.kernel.conditions import ForAll
 from azimuth.cluster.sim.kernel.config import BOOT_CLOCK_START_US_MAX, SimConfig
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.environment import Environment
@@ -45,6 +46,7 @@ class SimCluster(Environment):
         self.scaling_to: dict[ShardId, int] = {}  # in progress: the target number of replicas
         self.node_at = {f"{node.host}:{node.port}": node.id for node in self.all_specs}
         self.shards = [shard.id for shard in self.topology.shards]
+        self.all_serve = ForAll(lambda: self.shards, lambda shard: self.primary_of(shard) is not None)
         self.tags = find_tags(self.shards, lambda slot: self.topology.shard_of_slot(slot).id)
         self.answered_by: dict[int, NodeId] = {}  # by operation number
         self.setup = Setup(
@@ -109,9 +111,6 @@ class SimCluster(Environment):
         self.machines_in_order.remove(machine)
         if not machine.spec.journal_only:
             self.serving_nodes[machine.shard].remove(machine.id)
-
-    def all_serve(self) -> bool:
-        return all(self.primary_of(shard.id) is not None for shard in self.topology.shards)
 
     def primaries_of(self, shard: ShardId) -> list[Machine]:
         """Return the running nodes that consider themselves the shard's primary."""

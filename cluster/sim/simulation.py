@@ -15,6 +15,7 @@ exception in a node, because a failed assertion there is a bug.
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import product
 
 from azimuth.cluster.sim.archive.run import SimArchive
 from azimuth.cluster.sim.checkers import check_digests, check_history
@@ -29,6 +30,7 @@ from azimuth.cluster.sim.invariants.deadlines import (
     install_deadline_us,
     serve_deadline_us,
 )
+from azimuth.cluster.sim.kernel.conditions import ForAll
 from azimuth.cluster.sim.kernel.config import SimConfig
 from azimuth.cluster.sim.kernel.trace import Sink
 from azimuth.cluster.sim.machine.process import Machine, Subject
@@ -71,6 +73,7 @@ class Simulation(SimCluster):
         self.drivers: list[Driver] = []
         self.followers: list[SimPsyncClient] = []
         self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
+        self._shards_settled = ForAll(lambda: self.shards, self._is_settled)
         self._make_clients()
 
     def _make_clients(self) -> None:
@@ -334,10 +337,10 @@ class Simulation(SimCluster):
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
         if not self.go(CONVERGE_US, self._settled):
             self._fail_liveness(f"replicas did not converge: {self._positions()}")
-        if not self.go(CONVERGE_US, lambda: not self._wrong_redirects()):
-            self._fail_liveness(
-                f"clients are always redirected wrongly by {', '.join(self._wrong_redirects())}"
-            )
+        redirects = ForAll(lambda: product(self.shards, self.machines_in_order), self._redirects_to_primary)
+        if not self.go(CONVERGE_US, redirects):
+            wrong = (f"{machine.id} of {shard}" for shard, machine in redirects.counterexamples())
+            self._fail_liveness(f"clients are always redirected wrongly by {', '.join(wrong)}")
         if self.is_azimuth and not self.go(
             CONVERGE_US, lambda: not self.owners.left_behind(self.machines_in_order)
         ):
@@ -352,37 +355,32 @@ class Simulation(SimCluster):
         if self.safety is not None and (text := self.safety.needless_transfers(self.machines_in_order)):
             self._fail_liveness(text)
 
-    def _wrong_redirects(self) -> list[str]:
-        """Return the nodes that redirect a shard's clients to a node that is not its primary."""
-        if not self.is_azimuth:
-            return []
-        found = []
-        for shard in self.shards:
-            primary = self.primary_of(shard)
-            for machine in self.machines_in_order:
-                if machine.process is not None and machine.process.node is not None:
-                    named = machine.process.node.inner.shard_map.leader(shard)  # type: ignore[attr-defined]
-                    if primary is None or named is None or named.id != primary.id:
-                        found.append(f"{machine.id} of {shard}")
-        return found
+    def _redirects_to_primary(self, pair: tuple[ShardId, Machine]) -> bool:
+        """Return whether the machine redirects the shard's clients to the shard's primary. Returns True if
+        the machine is down or no longer a member, or does not run Azimuth."""
+        shard, machine = pair
+        if not isinstance(node := machine.node, AzimuthNode):
+            return True
+        primary = self.primary_id_of(shard)
+        is_right = primary is not None and node.inner.primary_of(shard) == primary
+        return is_right or machine not in self.machines_in_order
 
     def _settled(self) -> bool:
         # Wait for replacements, except of a new member that refuses to start: an operator would abandon it.
-        if any(not newcomer.corrupt for newcomer in self.replacing):
-            return False
-        for shard in self.topology.shards:
-            positions = set()
-            for node in shard.nodes:
-                machine = self.machines[node.id]
-                if machine.corrupt:
-                    continue
-                inner = machine.node
-                if inner is None or not inner.settled:
-                    return False
-                positions.add(inner.position)
-            if len(positions) != 1 or self.primary_of(shard.id) is None:
+        return all(newcomer.corrupt for newcomer in self.replacing) and self._shards_settled()
+
+    def _is_settled(self, shard: ShardId) -> bool:
+        """Return whether the shard has a primary, and all its usable members are at the same position."""
+        positions = set()
+        for node in self.topology.shard(shard).nodes:
+            machine = self.machines[node.id]
+            if machine.corrupt:
+                continue
+            inner = machine.node
+            if inner is None or not inner.settled:
                 return False
-        return True
+            positions.add(inner.position)
+        return len(positions) == 1 and self.primary_of(shard) is not None
 
     def _positions(self) -> str:
         states = []
