@@ -3,11 +3,18 @@ versions of the user, slot and member records.
 
 Gossip also carries the side messages of the node's parts, each in an envelope. A peer gets only those whose
 feature it has. Side messages may be lost, so one with an unknown tag is logged and dropped.
+
+A message names the leaders of all shards only where that is its purpose: in the periodic gossip, and in the
+first message to a member of the own shard that has connected, because that member may have restarted.
+All other messages name the leaders of the sender's and the receiver's shard, which node/bootstrap.py needs.
+Otherwise the bytes that each node receives after a zone's loss would grow with the square of the number of
+shards. A cluster of up to `SMALL_CLUSTER_SHARDS_MAX` shards always names all leaders, which costs little.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
+from typing import Final
 
 from azimuth.cluster.node import legacy
 from azimuth.cluster.node.context import NodeContext
@@ -23,6 +30,8 @@ from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.routing.health import SilenceTracker
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
+
+SMALL_CLUSTER_SHARDS_MAX: Final = 4
 
 
 class Gossiping(Part):
@@ -43,6 +52,7 @@ class Gossiping(Part):
         parameters.memory.on_own_changed.add(self._send_to_members)
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
+        self._newly_connected: set[NodeId] = set()  # members that got no gossip since their handshake
         self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
         self._handlers: dict[str, Callable[[NodeId, bytes], None]] = {
@@ -61,7 +71,8 @@ class Gossiping(Part):
         """
         context = self._context
         if context.peers:
-            self.send(self._rng.choice(context.peers))
+            peer = self._rng.choice(context.peers)
+            self._send(peer, 0, self._periodic_side_messages(peer), with_all_leaders=True)
         leader, is_loading = context.raft.leader, context.shard_map.health.is_loading
         if leader is not None and is_loading(leader) and not is_loading(context.node_id):
             self.send(leader)
@@ -72,6 +83,11 @@ class Gossiping(Part):
 
     def on_serving_changed(self, serving: Serving) -> None:
         self.update_health(self._context.host.now_us())
+
+    def on_handshake(self, peer: NodeId) -> None:
+        """Name all leaders in the next gossip to `peer`, if it is a member of this shard."""
+        if self._is_member(peer):
+            self._newly_connected.add(peer)
 
     def add_handler(self, feature: Feature, handler: Callable[[NodeId, bytes], None]) -> None:
         """Call `handler` with the sender and the body of each side message of `feature`."""
@@ -87,19 +103,29 @@ class Gossiping(Part):
         asks the peer to tolerate missed heartbeats from this node for that long."""
         self._send(peer, grace_us, self._periodic_side_messages(peer))
 
+    def _is_member(self, peer: NodeId) -> bool:
+        return shard_of(peer) == self._context.shard.id
+
     def _periodic_side_messages(self, peer: NodeId) -> dict[Feature, bytes]:
-        is_member = shard_of(peer) == shard_of(self._context.node_id)
+        if not self._is_member(peer):
+            return {Feature.SETTINGS: self._settings.update(), Feature.MODULES: self._modules.for_gossip()}
         return {
             Feature.SETTINGS: self._settings.update(),
-            Feature.MEMORY: self._parameters.memory.for_gossip() if is_member else b"",
+            Feature.MEMORY: self._parameters.memory.for_gossip(),
             Feature.MODULES: self._modules.for_gossip(),
             Feature.SCRIPTS: self._scripts.update_for(peer),
         }
 
-    def _send(self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes]) -> None:
+    def _send(
+        self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes], *, with_all_leaders: bool = False
+    ) -> None:
         context, shard_map, features = self._context, self._context.shard_map, self._context.features
+        is_small = len(context.topology.shards) <= SMALL_CLUSTER_SHARDS_MAX
+        names_all = with_all_leaders or is_small or peer in self._newly_connected
+        self._newly_connected.discard(peer)
+        envelopes = [Envelope(feature.value, body) for feature, body in bodies.items()]
         gossip = Gossip(
-            shard_map.snapshot(),
+            shard_map.snapshot(None if names_all else {context.shard.id, shard_of(peer)}),
             context.users.access.version,
             shard_map.ownership.digest,
             context.roster.versions(),
@@ -108,13 +134,12 @@ class Gossiping(Part):
             () if features.has(peer, Feature.SETTINGS) else legacy.write_parameters(self._settings.record),
             grace_us,
             founder_id=self._founder_id,
+            envelopes=tuple([one for one in envelopes if features.has(peer, one.tag)]),
         )
-        envelopes = [Envelope(feature.value, body) for feature, body in bodies.items()]
         if features.has(peer, Feature.ENVELOPES):
-            gossip = replace(gossip, envelopes=tuple(one for one in envelopes if features.has(peer, one.tag)))
+            context.host.send(peer, gossip)
         else:
-            gossip = legacy.write_side_messages(gossip, envelopes)
-        context.host.send(peer, gossip)
+            context.host.send(peer, legacy.write_side_messages(replace(gossip, envelopes=()), envelopes))
 
     def send_to_all(self) -> None:
         for peer in self._context.peers:
@@ -122,7 +147,7 @@ class Gossiping(Part):
 
     def _send_to_members(self) -> None:
         for peer in self._context.peers:
-            if shard_of(peer) == shard_of(self._context.node_id):
+            if self._is_member(peer):
                 self.send(peer)
 
     def announce_founder_id(self, founder_id: int) -> None:

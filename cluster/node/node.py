@@ -647,6 +647,7 @@ class Node(NodeContext):
         """Record the features and the token of the process that now runs `peer`. Call this before delivering
         its messages."""
         self.features.set(peer, handshake.features)
+        self._gossip.on_handshake(peer)
         self.clients.tokens.on_hello(peer, handshake.node_token)
 
     def touch(self) -> None:

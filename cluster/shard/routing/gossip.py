@@ -30,7 +30,8 @@ class Gossip:
 
     A node sends it whenever its view changes, and exchanges it with one random peer twice a second.
 
-    * `leaderships`: the known `(shard, term, leader)`, at most one per shard, sorted by shard.
+    * `leaderships`: known `(shard, term, leader)`, at most one per shard, sorted by shard. It always covers
+      the sender's and the receiver's shard, but may leave out others (node/gossip.py).
     * `access_version`: the version of the sender's users and ACLs. A receiver with a newer version sends it
       back.
     * `members`: `(shard, version)` of each member list that has ever changed. A receiver with a newer list

@@ -15,7 +15,7 @@ gossip. Rules:
 Left out: config epochs of slots. Clients see a shard's term as its config epoch.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec, SlotRange, Topology
@@ -48,14 +48,16 @@ class ShardMap:
     def learn(self, shard: ShardId, term: Term, leader: NodeId) -> bool:
         """Record that `leader` leads `shard` in `term`, and return whether the map changed. Invalid or
         outdated claims are ignored."""
+        known = self._known.get(shard)
+        if known is not None and term <= known.term and not known.lost:  # nearly all gossip
+            return False
         node = self._member(shard, leader)
         if node is None or term < 1:
             return False
-        known = self._known.get(shard)
         if known is None or term > known.term:
             self._known[shard] = _Known(term, node)
             return True
-        if term == known.term and node.id == known.leader.id and known.lost:
+        if term == known.term and node.id == known.leader.id:
             known.lost = False
             return True
         return False
@@ -138,11 +140,13 @@ class ShardMap:
         """The highest config epoch of all shards."""
         return max((known.term for known in self._known.values()), default=0)
 
-    def snapshot(self) -> tuple[KnownLeader, ...]:
+    def snapshot(self, shards: Iterable[ShardId] | None = None) -> tuple[KnownLeader, ...]:
         """Return `(shard, term, leader)` for every known leader, sorted by shard, to be sent to peers in
-        gossip."""
+        gossip. If `shards` is given, only their leaders are returned."""
+        known = self._known
+        ordered = sorted(known if shards is None else shards)
         return tuple(
-            (shard, self._known[shard].term, self._known[shard].leader.id) for shard in sorted(self._known)
+            [(shard, known[shard].term, known[shard].leader.id) for shard in ordered if shard in known]
         )
 
     def _member(self, shard: ShardId, leader: NodeId) -> NodeSpec | None:
