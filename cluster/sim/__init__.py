@@ -10,8 +10,8 @@ codec.
 Simulated: the networks between nodes and to clients, the disk, the clocks, event loop turns, and the engine
 (model/engine.py, which passes the same contract tests as Valkey).
 
-Not covered: gRPC connections, the WAL thread, asyncio and Valkey itself. Tests with real processes cover
-those.
+Not covered: gRPC connections, the data and WAL threads, asyncio and Valkey itself. Tests with real processes
+cover those.
 
 | module | contents |
 |---|---|

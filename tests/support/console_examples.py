@@ -20,6 +20,7 @@ VARYING = re.compile(
     | \d[\d,.]*(?=\ (?:s|bytes|operations|checked)\b)   # a duration, a size or a count
     | (?:primary|replica)(?:\ \d+){4}                          # a node's role, term and offsets
     | (?<=replica\ node\ )\d{4}-\d{3}                          # the winner of an election
+    | (?<=^Held)(?:\.|:\ only\ with\ the\ scaled\ \w+\.)         # a limit that a slow machine has relaxed
     """,
     re.VERBOSE,
 )
