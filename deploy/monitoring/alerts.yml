@@ -93,12 +93,27 @@ groups:
           description: Keys and locks can expire early or late after a failover. Run NTP on every host.
 
       - alert: AzimuthMemoryNearlyFull
-        expr: azimuth_engine_memory_bytes / azimuth_engine_memory_limit_bytes > 0.8
+        # A cache is full by design.
+        expr: >-
+          azimuth_engine_memory_bytes / azimuth_engine_memory_limit_bytes > 0.8
+          unless azimuth_engine_evictable_keys / azimuth_engine_keys > 0.2
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: The engine of {{ $labels.node }} uses {{ $value | humanizePercentage }} of its memory ({{ $labels.instance }})
-          description: Add shards, or memory and `maxmemory`. When it is full, writes are refused or keys evicted.
+          description: Add shards, or memory and `maxmemory`. When it is full, writes are refused.
+
+      - alert: AzimuthMemoryFragmented
+        # The last condition ignores the memory of the program itself.
+        expr: >-
+          azimuth_engine_memory_fragmentation_ratio > 1.25
+          and azimuth_engine_memory_fragmentation_ratio * azimuth_engine_memory_bytes > 1.15 * azimuth_engine_memory_limit_bytes
+          and (azimuth_engine_memory_fragmentation_ratio - 1) * azimuth_engine_memory_bytes > 32 * 2^20
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The engine of {{ $labels.node }} takes {{ $value | humanize }} times the memory of its data ({{ $labels.instance }})
+          description: Fragmentation reduces the shard's capacity. Restart the affected nodes, one at a time.
 
       - alert: AzimuthDiskNearlyFull
         expr: azimuth_disk_free_bytes / azimuth_disk_bytes < 0.1

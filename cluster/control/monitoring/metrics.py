@@ -225,6 +225,9 @@ def _add_engine(found: _Families, labels: tuple[str, ...], info: bytes) -> None:
     found.gauge("engine_keys", "Keys.", labels, in_databases(fields, "keys"))
     expiring = in_databases(fields, "expires")
     found.gauge("engine_expiring_keys", "Keys that have a time to live.", labels, expiring)
+    scope = fields.get("maxmemory_policy", "").partition("-")[0]
+    evictable = {"allkeys": in_databases(fields, "keys"), "volatile": expiring}.get(scope, 0)
+    found.gauge("engine_evictable_keys", "Keys that maxmemory-policy may evict.", labels, evictable)
     for name, value in fields.items():
         kind, _, which = name.partition("_")
         if kind == "cmdstat":

@@ -116,6 +116,12 @@ def test_engine_metrics_come_from_info() -> None:
     assert ("azimuth_engine_keys", SECOND) not in values, "it has none now"
 
 
+@pytest.mark.parametrize(("policy", "keys"), [("noeviction", 0), ("volatile-ttl", 2), ("allkeys-lru", 7)])
+def test_evictable_keys_follow_from_the_policy(policy: str, keys: int) -> None:
+    values = exported({}, {FIRST: INFO + f"maxmemory_policy:{policy}\r\n".encode()})
+    assert values["azimuth_engine_evictable_keys", FIRST] == keys
+
+
 def test_every_metric_is_documented() -> None:
     counters = {figure.source: 1 for figure in NODE} | dict.fromkeys(("replies_waited", "wal_batches"), 1)
     answer = node_status(serving="primary", engine_pid=1, counters=counters)

@@ -45,6 +45,35 @@ def test_alerts_fire_only_for_the_failing_cluster(tmp_path: Path) -> None:
     a, b = (f'job="azimuth",instance="same",cluster="{name}"' for name in "ab")
     failing = cluster(b, up=lost, primary=gone)
     tests.append(case(cluster(a) + failing, "NoPrimary", "NodeDown", "NoMajorityAfterZoneLoss"))
+    check_rules(tests, tmp_path)
+
+
+def engine(*, used_mb: int, ratio: float = 1.1, evictable: int = 0) -> list[dict]:
+    """Return the series of an engine of the cluster "b" that has 100 keys and a limit of 1,000 MB."""
+    values = {
+        "memory_bytes": used_mb << 20,
+        "memory_limit_bytes": 1000 << 20,
+        "memory_fragmentation_ratio": ratio,
+        "keys": 100,
+        "evictable_keys": evictable,
+    }
+    series = [(f'azimuth_engine_{name}{{cluster="b"}}', value) for name, value in values.items()]
+    return [*cluster('cluster="b"'), *({"series": name, "values": f"{it}+0x30"} for name, it in series)]
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's prometheus")
+def test_memory_alerts_ignore_a_full_cache_and_report_fragmentation(tmp_path: Path) -> None:
+    tests = [
+        case(engine(used_mb=900), "MemoryNearlyFull"),
+        case(engine(used_mb=1000, evictable=5), "MemoryNearlyFull"),
+        case(engine(used_mb=1000, evictable=100)),
+        case(engine(used_mb=500, ratio=2.4), "MemoryFragmented"),
+        case(engine(used_mb=100, ratio=10)),
+    ]
+    check_rules(tests, tmp_path)
+
+
+def check_rules(tests: list[dict], tmp_path: Path) -> None:
     (tmp_path / "test.yml").write_text(
         json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests})
     )
