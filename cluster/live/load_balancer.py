@@ -178,7 +178,7 @@ async def _exchange(client: Streams, node: Streams | None, observer: Observer | 
     requests = asyncio.create_task(_forward_requests(client[0], node, observer))
     try:
         if node is not None:
-            await _forward(node[0], client[1], observer and observer.on_reply_bytes)
+            await _forward(node[0], client[1], observer.on_reply_bytes if observer else None)
         while observer is not None and observer.hides_close() and not requests.done():
             await asyncio.wait([requests], timeout=SILENCE_POLL_S)
         client[1].close()
@@ -191,7 +191,7 @@ async def _forward_requests(
     client: asyncio.StreamReader, node: Streams | None, observer: Observer | None
 ) -> None:
     """Copy the client's bytes to the node until the client ends, and then pass the end on."""
-    await _forward(client, node and node[1], observer and observer.on_request_bytes)
+    await _forward(client, node and node[1], observer.on_request_bytes if observer else None)
     if observer is not None:
         observer.on_requests_ended()
     if node is not None:
