@@ -65,6 +65,10 @@ PERCENTILES: Final = (("p50", "p50"), ("p99", "p99"), ("p999", "p99.9"), ("max",
 PHASES: Final = ("reads", "writes", "before", "during", "after")
 FAULT_VIEWS_MAX: Final = 6  # limit on the buttons that zoom to a fault
 VIEW_MARGIN_MS: Final = 700
+TIMELINE_NOTE: Final = (
+    "The curves show the workloads, whose clients may wait for a lost node until their timeout. Write gaps "
+    "also count the probe clients, so they can be shorter."
+)
 
 
 def write_report(result: Mapping[str, Any], path: Path) -> None:
@@ -330,7 +334,7 @@ def timeline_section(runs: Sequence[tuple[str, Result]], heights: Mapping[str, i
     return tag(
         "section",
         tag("h2", "What happened"),
-        tag("p", hint, class_="note"),
+        tag("p", f"{TIMELINE_NOTE} {hint}", class_="note"),
         views(runs),
         legend(runs, nodes=not comparing),
         plot(
