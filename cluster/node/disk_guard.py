@@ -6,8 +6,8 @@
 3. A member without a recent report has ample space if it answers, and otherwise does not count.
 
 The front refuses the commands that always add data. Only the engine knows what a script does, so it gets a
-memory limit that refuses the same commands there (runtime/memory/engine.py). Left out: a script that has
-already written continues to its end, as it does at `maxmemory`.
+memory limit that refuses the same commands there (runtime/memory/engine.py). But the engine lets a script
+add data after a deletion. So if the log keeps growing, the front also refuses all scripts that may write.
 """
 
 import re
@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final
 
+from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.node.part import Part
@@ -42,14 +43,15 @@ class DiskGuard(Part):
 
     def __init__(self, context: NodeContext, send: Callable[[NodeId, bytes], None]) -> None:
         self.space = DiskSpace.AMPLE  # of this node
-        self.refusal = ""  # why this node, as the leader, refuses writes that add data
-        self.on_refusal_changed = Subscribers[[str]]()
+        self.refusal = DiskRefusal()  # of this node, while it is the leader
+        self.on_refusal_changed = Subscribers[[str]]()  # gets the reason
         self._context = context
         self._send = send
         self._is_enabled = False
         self._ask_info: Callable[[Callable[[bytes], None]], None] | None = None
         self._reports: dict[NodeId, tuple[DiskSpace, int]] = {}  # with the time of receipt
         self._next_measure_us = 0
+        self._refused_at_offset = 0  # the end of the committed stream when the refusal began
 
     def enable(self, ask_info: Callable[[Callable[[bytes], None]], None] | None) -> None:
         """Start measuring the disk. `ask_info` requests the engine's INFO, and is None without an engine."""
@@ -66,7 +68,7 @@ class DiskGuard(Part):
             if self.space is DiskSpace.FULL:
                 self._context.log.warning("disk_nearly_full")
         self._decide(now_us)
-        snapshots.needs_room = self.space is DiskSpace.FULL or bool(self.refusal)
+        snapshots.needs_room = self.space is DiskSpace.FULL or bool(self.refusal.reason)
 
     def on_slow_tick(self, now_us: int) -> None:
         if self.space is DiskSpace.AMPLE:
@@ -96,21 +98,26 @@ class DiskGuard(Part):
         context, raft = self._context, self._context.raft
         self._reports = {node: it for node, it in self._reports.items() if now_us - it[1] < REPORT_VALID_US}
         spaces = {node: space for node, (space, _) in self._reports.items()} | {context.node_id: self.space}
-        refusal = ""
+        reason = ""
         if raft.is_leader and DiskSpace.FULL in spaces.values():
             spaces = dict.fromkeys(raft.answering(), DiskSpace.AMPLE) | spaces
             journal_only = [node.id for node in context.shard.nodes if node.journal_only]
             if full := blocking_members(spaces, raft.membership.voters, journal_only):
-                refusal = f"the disk of {', '.join(full)} is nearly full: delete keys, or add disk space"
-        if refusal != self.refusal:
+                reason = f"the disk of {', '.join(full)} is nearly full: delete keys, or add disk space"
+        offset, snapshots = context.replica.stream.offset, context.snapshots
+        if not (reason and self.refusal.reason):
+            self._refused_at_offset = offset
+        has_grown = snapshots is not None and offset - self._refused_at_offset > snapshots.script_bytes_max
+        if (refusal := DiskRefusal(reason, has_grown)) != self.refusal:
             self.refusal = refusal
-            if refusal:
-                context.log.warning("writes_refused", reason=refusal)
+            if reason:
+                context.log.warning("writes_refused", reason=reason, includes_scripts=has_grown)
             else:
                 context.log.info("writes_accepted")
-            self.on_refusal_changed.notify(refusal)
+            self.on_refusal_changed.notify(reason)
 
     def problems(self) -> list[str]:
         """Describe a full disk and the refusal of writes, for `azimuth status`."""
         found = ["its disk is nearly full"] if self.space is DiskSpace.FULL else []
-        return [f"writes that add data get OOM, because {self.refusal}"] if self.refusal else found
+        reason = self.refusal.reason
+        return [f"writes that add data get OOM, because {reason}"] if reason else found

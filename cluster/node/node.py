@@ -287,8 +287,8 @@ class Node(NodeContext):
             self.archiver,
         )
 
-    def _on_disk_refusal_changed(self, refusal: str) -> None:
-        self.clients.disk_refusal = refusal
+    def _on_disk_refusal_changed(self, reason: str) -> None:
+        self.clients.disk_refusal = self.disk_guard.refusal
         self.touch()  # updates the native path's policy
 
     def _wake_native_path(self) -> None:

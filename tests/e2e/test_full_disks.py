@@ -7,6 +7,7 @@ import pytest
 import redis
 
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount
+from azimuth.cluster.live.router import TemporaryRouter
 from tests.e2e.small_logs import NODES, SmallLogs
 from tests.support.waiting import wait_until
 
@@ -58,7 +59,14 @@ def test_full_disks_of_the_followers_refuse_additions_until_there_is_room(tmp_pa
         wait_until(lambda: is_refused(client, "EVAL", SET_SCRIPT, 1, "probe"), "writes are refused")
         for node in NODES:
             assert_only_additions_are_refused(cluster.node_client(node), keys)
+        with TemporaryRouter(cluster.launcher) as router:
+            assert_only_additions_are_refused(redis.Redis(*router.address), keys)
         assert "writes that add data get OOM" in cluster.overview()["reason"]
+        # The engine lets a script add data after a deletion.
+        script, value = "redis.call('del', KEYS[1]) return redis.call('set', KEYS[1], ARGV[1])", bytes(10_000)
+        wait_until(lambda: is_refused(client, "EVAL", script, 1, "probe", value), "that script is refused")
+        assert client.eval_ro("return redis.call('get', KEYS[1])", 1, "probe") == value
+        assert client.delete("probe") == 1
 
         for disk in followers:
             disk.free()

@@ -37,7 +37,7 @@ def test_primary_refuses_additions_while_its_followers_report_full_disks():
     followers = [node for node in world.members if node != primary.id]
     guard.on_message(followers[0], b"full")
     guard.on_message(followers[1], b"a later state")
-    assert guard.refusal == ""
+    assert guard.refusal.reason == ""
 
     guard.on_message(followers[1], b"full")
     world.run(1_000)

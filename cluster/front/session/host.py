@@ -12,6 +12,7 @@ from typing import Protocol
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.front.commands.config import Parameters
+from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.info import Answered, Replication
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.scripts import Scripts
@@ -350,8 +351,7 @@ class SharedServerState:
     logs_all: Callable[[], bool]  # whether this primary's SLOWLOG records every command
     # Returns a probe that replies `-OOM …` if the engine's memory is full, or None if there is no limit.
     memory_check: Callable[[], HostAnswer | None]
-    # Returns why this leader refuses commands that add data (front/commands/disk_full.py), or "".
-    disk_refusal: Callable[[], str] = str
+    disk_refusal: Callable[[], DiskRefusal] = DiskRefusal
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None

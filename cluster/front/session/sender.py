@@ -78,7 +78,7 @@ class Sender:
             return False
         if route is Route.LEADER:
             return self._forward(command, spec)
-        check_disk_space(spec, host.server_state.disk_refusal())
+        check_disk_space(spec, host.server_state.disk_refusal(), may_write=write)
         return self._send_to_engine(command, spec, route, dedicated=dedicated)
 
     def _send_to_engine(self, command: Command, spec: CommandSpec, route: Route, *, dedicated: bool) -> bool:

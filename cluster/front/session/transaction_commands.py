@@ -224,8 +224,8 @@ class TransactionCommands:
         if slot is not None:
             # Only check that the slot is served here. A serving engine is not needed until EXEC.
             host.route(slot, write=spec.is_write, readonly=self._client.readonly)
-        check_disk_space(spec, host.server_state.disk_refusal())
         writes = host.server_state.scripts.may_write(command, spec)
+        check_disk_space(spec, host.server_state.disk_refusal(), may_write=writes)
         # A pipelining client continues regardless of this reply, so do not delay it for an error that EXEC
         # will also report.
         checks_memory = "denyoom" in spec.flags and not self._pipeline.commands.buffered

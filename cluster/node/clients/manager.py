@@ -10,6 +10,7 @@ from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, R
 from azimuth.cluster.front.commands.acl_log import RefusedLogins
 from azimuth.cluster.front.commands.client_pause import ClientPause, Pause
 from azimuth.cluster.front.commands.config import TIMEOUT
+from azimuth.cluster.front.commands.disk_full import DiskRefusal
 from azimuth.cluster.front.commands.monitor import Monitors
 from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.routes import NodeReport
@@ -117,7 +118,7 @@ class Clients(Part):
         self._settlement = settlement
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
-        self.disk_refusal = ""  # set while disks are full (node/disk_guard.py)
+        self.disk_refusal = DiskRefusal()  # set while disks are full (node/disk_guard.py)
         self.write_refusal = ""  # set during a migration from another server (node/migration/manager.py)
         host, is_plain = context.host, not context.cluster_enabled
         self.replicas = Replicas(context, applied, partial(psync.info, of_all_members=is_plain))
@@ -787,7 +788,7 @@ class Clients(Part):
             or (replica.engine is not None and bool(replica.engine.busy_reply))
             or bool(self.monitors)
             or self._logs_all(),  # the native path can record only some commands for SLOWLOG
-            holds_writes=bool(self.write_refusal or self.disk_refusal) and self.is_primary,
+            holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
             holds_publishers=self.cross_shard.publications.is_full,
             may_be_busy=self.may_be_busy,

@@ -426,6 +426,12 @@ class ShardSnapshots:
         needed_bytes = 2 * (size + self._log_bytes_wanted + policy.reserve_bytes)
         return DiskSpace.AMPLE if free_bytes + own_bytes >= needed_bytes else DiskSpace.LOW
 
+    @property
+    def script_bytes_max(self) -> int:
+        """How much the log may grow on a full disk before scripts must stop writing: an eighth of a segment,
+        which leaves most of the remaining log for deletions."""
+        return self._policy.reserve_bytes // 16
+
     def _free_space(self) -> None:
         """Delete the files that a node with a full disk can do without.
 
