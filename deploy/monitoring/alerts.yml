@@ -161,7 +161,9 @@ groups:
           description: "`azimuth replication status` says why."
 
       - alert: AzimuthCertificateEnds
-        expr: azimuth_certificate_left_seconds < 14 * 86400
+        expr: >-
+          azimuth_certificate_left_seconds < 14 * 86400
+          unless azimuth_certificate_left_seconds > azimuth_certificate_lifetime_seconds / 4
         labels: {severity: critical}
         annotations:
           summary: The certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }} ({{ $labels.instance }})

@@ -16,6 +16,7 @@ import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -201,6 +202,7 @@ def end_certificates(cluster: RunningCluster) -> None:
     launcher = cluster.launcher
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(certificates, "LEAF_DAYS", 7)
+        patch.setattr(certificates, "CLOCKS_APART", timedelta(days=90))  # how long ago they became valid
         certificates.ensure_certificates(launcher.directory / "tls", launcher.topology, renew=True)
 
 
@@ -330,6 +332,25 @@ def test_each_alarm_fires_on_its_fault(
     watched.figures.kill()
     fires("NoFigures")
     assert expected == set(), "alarms that nobody has tried"
+
+
+@needs_prometheus
+def test_certificate_alarm_allows_for_short_lifetimes(tmp_path: Path) -> None:
+    days = {"renewed in time": (1, 3), "overdue": (0.5, 3), "long": (13, 398), "fresh": (15, 398)}
+    series = [
+        {"series": f'azimuth_certificate_{name}_seconds{{node="{node}"}}', "values": f"{value * 86400}x8"}
+        for node, values in days.items()
+        for name, value in zip(("left", "lifetime"), values, strict=True)
+    ]
+    check = {
+        "expr": 'count by (node) (ALERTS{alertname="AzimuthCertificateEnds", alertstate="firing"})',
+        "eval_time": "2m",
+        "exp_samples": [{"labels": f'{{node="{node}"}}', "value": 1} for node in ("overdue", "long")],
+    }
+    tests = [{"interval": "15s", "input_series": series, "promql_expr_test": [check]}]
+    rules = {"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}
+    (tmp_path / "test.yml").write_text(json.dumps(rules))
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
 
 @needs_prometheus

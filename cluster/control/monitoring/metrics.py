@@ -81,7 +81,8 @@ NODE = (
         "clock_skew_ms", "clock_skew_seconds", "Offset from the other members; 0 if small.", "gauge", 0.001
     ),
     Figure("key_lost", "master_key_lost", "Whether the node could not start again: no master key.", "gauge"),
-    Figure("tls_days_left", "certificate_left_seconds", "Until the certificate ends.", "gauge", DAY_S),
+    Figure("tls_left_s", "certificate_left_seconds", "Until the certificate ends.", "gauge"),
+    Figure("tls_lifetime_s", "certificate_lifetime_seconds", "The certificate's whole validity.", "gauge"),
 )
 HOST = (
     Figure("disk_bytes", "disk_bytes", "The disk with the node's data.", "gauge"),
@@ -192,7 +193,9 @@ def _add_node(found: _Families, labels: tuple[str, ...], answer: NodeStatus, com
     if answer.engine_pid and committed is not None:
         text = "Committed, and not applied by this engine yet."
         found.gauge("lag_bytes", text, labels, max(0, committed - answer.applied_offset))
-    counters = answer.counters
+    counters = dict(answer.counters)
+    if "tls_days_left" in counters:  # releases up to 0.4.0 report only whole days
+        counters.setdefault("tls_left_s", counters["tls_days_left"] * DAY_S)
     for figure in NODE:
         if figure.source in counters:
             found.figure(figure, "", labels, counters[figure.source])
