@@ -1,7 +1,7 @@
 """Measures how the cost of a cluster grows with its number of shards.
 
     python benchmarks/cluster_size.py simulate [SHARDS...]    # default: 3 16 166; takes several minutes
-    python benchmarks/cluster_size.py idle [SHARDS...]        # default: 1 3 8; starts real nodes
+    python benchmarks/cluster_size.py idle [SHARDS...]        # default: 1 3; starts real nodes
 
 `simulate` loses one of three zones in the simulator, and starts it again. Each shard has three nodes, and
 gets the same light load at every size. Message sizes are those of the protobuf encoding, without framing.
@@ -185,7 +185,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1, help="the seed of the simulation")
     given = parser.parse_args()
     is_simulated = given.measurement == "simulate"
-    for shards in given.shards or ((3, 16, 166) if is_simulated else (1, 3, 8)):
+    for shards in given.shards or ((3, 16, 166) if is_simulated else (1, 3)):
         figures = simulate(shards, given.seed) if is_simulated else measure_idle(shards)
         print(
             f"shards: {shards}",
