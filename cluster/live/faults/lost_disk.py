@@ -9,6 +9,7 @@ from azimuth.cluster.live.faults.tmpfs import FILLER_NAME
 
 # Files that belong to the test run, not to the node's state: its output, and the files of other faults.
 KEPT = frozenset({"node.log", CONTROL_NAME, FILLER_NAME})
+CHUNK_BYTES = 1 << 18
 
 
 def corrupt_log(directory: Path, chance: random.Random) -> bool:
@@ -16,7 +17,7 @@ def corrupt_log(directory: Path, chance: random.Random) -> bool:
 
     The bit is in the first half of the data, so that it cannot be mistaken for a torn last write.
     """
-    sizes = [(len(path.read_bytes().rstrip(b"\0")), path) for path in directory.rglob("*.wal")]
+    sizes = [(_data_end(path), path) for path in directory.rglob("*.wal")]
     size, path = max(sizes, default=(0, directory))
     if size < 2:
         return False
@@ -26,6 +27,17 @@ def corrupt_log(directory: Path, chance: random.Random) -> bool:
         file.seek(position)
         file.write(bytes([flipped]))
     return True
+
+
+def _data_end(path: Path) -> int:
+    """Return the length of a file without its trailing zeros. A preallocated segment is mostly zeros, and
+    stripping them in one call would block the run's other threads."""
+    zeros, end = bytes(CHUNK_BYTES), 0
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            if chunk != zeros[: len(chunk)]:
+                end = file.tell() - len(chunk) + len(chunk.rstrip(b"\0"))
+    return end
 
 
 def erase_data(directory: Path) -> None:
