@@ -309,6 +309,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Events(self, request: admin_pb2.EventsRequest, context: Context) -> admin_pb2.EventsReply:
         await self._admit(context)
+        await asyncio.to_thread(self._process.history.flush)
         return admin_pb2.EventsReply(lines=await asyncio.to_thread(read_events, self._process.data))
 
     async def Logs(self, request: admin_pb2.LogsRequest, context: Context) -> admin_pb2.LogsReply:
@@ -317,6 +318,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             if request.log == "slow":
                 lines, position = await self._slow_log(request.after)
             else:
+                await asyncio.to_thread(self._process.history.flush)
                 data, labels = self._process.data, labels_of(self._process.spec)
                 lines, position = await asyncio.to_thread(
                     read_files, data, request.log, request.after, labels

@@ -6,6 +6,7 @@ import gc
 import signal
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +23,7 @@ from azimuth.cluster.runtime.config import (
     check_runnable,
     load,
 )
+from azimuth.cluster.runtime.logs.background_writer import flush_writers
 from azimuth.cluster.runtime.net.listener import bind
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.readiness import ReadinessPort
@@ -96,8 +98,12 @@ def run(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_memory()
     directory = data or config_path.parent / "nodes" / node_id
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(serve(config, config_path, NodeId(node_id), directory, ready_port))
+    try:
+        # Libraries print warnings to sys.stderr, which must not block the node either.
+        with redirect_stderr(Stderr()), asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            return runner.run(serve(config, config_path, NodeId(node_id), directory, ready_port))
+    finally:
+        flush_writers()
 
 
 def main(argv: Sequence[str] | None = None) -> int:

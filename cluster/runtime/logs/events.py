@@ -14,11 +14,13 @@ test suite finds them there, however a cluster was started and even after its di
 """
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.front.engine import client_errors
+from azimuth.cluster.runtime.logs.background_writer import BackgroundWriter, flush_writers
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
 
 NAME: Final = "events.jsonl"
@@ -79,28 +81,39 @@ class History:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        events = LineFile(directory / NAME, BYTES_MAX)
+        self.on_dropped: Callable[[str, int], None] = lambda name, count: None  # called on a writer's thread
         audit = LineFile(directory / AUDIT_NAME, AUDIT_BYTES_MAX)
         refused = LineFile(directory / REFUSED_NAME, AUDIT_BYTES_MAX)
-        self._durable = (audit, refused)
-        self._files = (
-            dict.fromkeys(NOTABLE, events) | dict.fromkeys(AUDITED, audit) | dict.fromkeys(REFUSED, refused)
+        self._durable = {audit: self._make_writer(audit), refused: self._make_writer(refused)}
+        self._writers = (
+            dict.fromkeys(NOTABLE, self._make_writer(LineFile(directory / NAME, BYTES_MAX)))
+            | dict.fromkeys(AUDITED, self._durable[audit])
+            | dict.fromkeys(REFUSED, self._durable[refused])
         )
         if path := os.environ.get(CLIENT_ERRORS_VARIABLE):
-            self._files[client_errors.EVENT] = LineFile(Path(path), BYTES_MAX)
+            self._writers[client_errors.EVENT] = self._make_writer(LineFile(Path(path), BYTES_MAX))
+
+    def _make_writer(self, file: LineFile) -> BackgroundWriter:
+        return BackgroundWriter(file.add, lambda count: self.on_dropped(file.path.name, count))
 
     def note(self, event: str, line: str) -> None:
-        """Append the log `line` to the file for events of type `event`. There are files for cluster events,
+        """Queue the log `line` for the file of events of type `event`. There are files for cluster events,
         audit events and refused connections. Other event types are ignored."""
-        if event in self._files:
-            self._files[event].add(line)
+        if event in self._writers:
+            self._writers[event].add(line)
+
+    def flush(self) -> None:
+        """Wait briefly until the queued lines can be read from their files. Call this on another thread than
+        the event loop's."""
+        flush_writers(set(self._writers.values()))
 
     @property
     def is_synced(self) -> bool:
-        return all(file.is_synced for file in self._durable)
+        return all(writer.is_empty and file.is_synced for file, writer in self._durable.items())
 
     def sync(self) -> None:
         """Flush the audit log and the log of refused connections and logins to disk. Thread-safe."""
+        flush_writers(self._durable.values())
         for file in self._durable:
             if not file.is_synced:
                 file.sync()

@@ -18,14 +18,14 @@ PIECE_BYTES_MAX: Final = 1 << 20
 
 class LineFile:
     def __init__(self, path: Path, bytes_max: int) -> None:
-        self._path = path
+        self.path = path
         self._bytes_max = bytes_max
         self.is_synced = True
 
     def add(self, line: str) -> None:
         with suppress(OSError):
             flags = os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW | os.O_CLOEXEC
-            file = os.open(self._path, flags, 0o600)  # no file object: live/faults/shim.py must see each call
+            file = os.open(self.path, flags, 0o600)  # no file object: live/faults/shim.py must see each call
             try:
                 end = os.fstat(file).st_size
                 is_torn = end > 0 and os.pread(file, 1, end - 1) != b"\n"
@@ -34,12 +34,12 @@ class LineFile:
             finally:
                 os.close(file)
             if size > self._bytes_max:
-                os.replace(self._path, old_of(self._path))
+                os.replace(self.path, old_of(self.path))
 
     def sync(self) -> None:
         """Flush the current file and the rotated file to disk. May be called from any thread."""
         self.is_synced = True  # set first, so that a line added meanwhile needs another sync
-        for path in (old_of(self._path), self._path):
+        for path in (old_of(self.path), self.path):
             with suppress(OSError):
                 file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
                 try:

@@ -8,7 +8,9 @@ import resource
 import time
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
+from typing import ClassVar
 
 from azimuth.cluster.errors import (
     ConfigError,
@@ -17,6 +19,7 @@ from azimuth.cluster.errors import (
     WalCorrupt,
     WalFailed,
 )
+from azimuth.cluster.runtime.logs.background_writer import BackgroundWriter
 from azimuth.cluster.runtime.logs.events import History
 from azimuth.cluster.runtime.logs.rotating_file import old_of
 
@@ -90,13 +93,28 @@ def release_free_memory() -> None:
 
 
 class Stderr(io.TextIOBase):
-    """A standard error stream that ignores write errors, so that a full disk cannot change the node's exit
-    code."""
+    """A standard error stream that never blocks and ignores write errors, so that neither a full pipe nor a
+    full disk affects the node. All instances share one queue (logs/background_writer.py)."""
+
+    rotated_path: ClassVar[Path | None] = None  # the file to rotate, if stderr is that file
 
     def write(self, text: str) -> int:
-        with suppress(OSError):
-            os.write(2, text.encode("utf-8", "backslashreplace"))
+        _STDERR_WRITER.add(text)
         return len(text)
+
+
+def _write_stderr(text: str) -> None:
+    with suppress(OSError):
+        os.write(2, text.encode("utf-8", "backslashreplace"))
+    if Stderr.rotated_path is not None:
+        rotate_stderr(Stderr.rotated_path)
+
+
+def _log_dropped_lines(destination: str, count: int) -> None:
+    JsonLog().warning("log_lines_dropped", destination=destination, lines=count)
+
+
+_STDERR_WRITER = BackgroundWriter(_write_stderr, partial(_log_dropped_lines, "stderr"))
 
 
 def rotate_stderr(path: Path) -> None:
@@ -118,6 +136,8 @@ class JsonLog:
     def __init__(self, history: History | None = None, **always: object) -> None:
         self._history = history
         self._always = always
+        if history is not None:
+            Stderr.rotated_path, history.on_dropped = history.directory / LOG_NAME, _log_dropped_lines
 
     def bind(self, **more: object) -> "JsonLog":
         return JsonLog(self._history, **self._always, **more)
@@ -140,7 +160,6 @@ class JsonLog:
         Stderr().write(text + "\n")
         if self._history is not None:
             self._history.note(event, text)
-            rotate_stderr(self._history.directory / LOG_NAME)
 
 
 def leave_no_core() -> None:

@@ -149,9 +149,11 @@ def test_each_admin_request_is_audited_without_secrets(tmp_path: Path) -> None:
 
 
 def test_refusals_go_to_their_own_file_and_are_read_with_the_audit_log(tmp_path: Path) -> None:
-    log = JsonLog(History(tmp_path))
+    history = History(tmp_path)
+    log = JsonLog(history)
     log.info("administered", what="Transfer")
     log.warning("login_refused", user="x\n{}")
+    history.flush()
     assert (tmp_path / REFUSED_NAME).exists()
     data, _ = read_files(tmp_path, "audit", "", LABELS)
     assert [json.loads(line)["event"] for line in data.splitlines()] == ["administered", "login_refused"]

@@ -3,11 +3,14 @@
 import json
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
 
-from tests.support.waiting import DEADLINE_S
+from azimuth.cluster.runtime.logs.events import AUDIT_NAME, History
+from azimuth.cluster.runtime.logs.rotating_file import LineFile
+from tests.support.waiting import DEADLINE_S, wait_until
 
 FULL = Path("/dev/full")  # every write to it fails with ENOSPC
 
@@ -49,3 +52,37 @@ def test_each_event_is_one_line_of_json(tmp_path: Path) -> None:
     assert {(line["event"], line["level"], line["node"]) for line in lines} == {
         ("disk_failed", "error", "0001-001")
     }
+
+
+LOG_TO_A_FULL_PIPE = """
+import sys
+from azimuth.cluster.runtime.system.process_setup import JsonLog
+log = JsonLog()
+for number in range(10_000):
+    log.info("filler", number=number, text="x" * 1000)
+print("logged", flush=True)
+sys.stdin.read()
+"""
+
+
+def test_logging_does_not_wait_for_a_full_pipe_and_reports_what_it_has_dropped() -> None:
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-P", "-c", LOG_TO_A_FULL_PIPE], **pipes) as process:
+        assert process.stdout.readline() == b"logged\n"
+        numbers = []
+        while (line := json.loads(process.stderr.readline()))["event"] == "filler":
+            numbers.append(line["number"])
+    assert numbers == sorted(numbers)
+    assert (line["event"], line["lines"]) == ("log_lines_dropped", 10_000 - len(numbers))
+
+
+def test_logging_does_not_wait_for_a_hung_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    works, add = threading.Event(), LineFile.add
+    monkeypatch.setattr(LineFile, "add", lambda file, line: works.wait(DEADLINE_S) and add(file, line))
+    history = History(tmp_path)
+    history.note("administered", "first")
+    history.note("administered", "second")
+    assert not history.is_synced
+    works.set()
+    wait_until(lambda: history.sync() or history.is_synced, "the lines are on disk")
+    assert (tmp_path / AUDIT_NAME).read_text(encoding="utf-8") == "first\nsecond\n"
