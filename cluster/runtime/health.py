@@ -85,12 +85,15 @@ def follower_problems(node: Node) -> list[str]:
 
 
 def gray_failure_problems(health: HealthMonitor) -> list[str]:
-    """Return a status message for each slow component of this node, and for a skewed clock."""
+    """Return a status message for each slow component of this node, a failing listener and a skewed
+    clock."""
     found = [
         _SLOW[component].format(detector.latency_us // 1000, detector.reference_us // 1000)
         for component, detector in health.detectors.items()
         if detector.is_slow
     ]
+    if health.cannot_accept:
+        found.append("it cannot accept connections, because it lacks open files or memory (see its log)")
     if skew_ms := health.clock_skew_ms:
         direction = "ahead of" if skew_ms > 0 else "behind"
         found.append(f"its clock is {round(abs(skew_ms) / 1000)} s {direction} the other members': run NTP")

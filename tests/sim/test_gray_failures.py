@@ -210,3 +210,23 @@ def test_long_round_trip_is_no_clock_skew():
         assert not any(stage.node(one).inner.health.clock_skew_ms for one in stage.others())
 
     play(Stage("session", snapshot_bytes=1 << 30), script)
+
+
+@pytest.mark.parametrize(
+    ("failing_s", "is_everywhere", "moves"), [(1, False, False), (5, False, True), (5, True, False)]
+)
+def test_primary_that_keeps_failing_to_accept_hands_over_to_one_that_can(failing_s, is_everywhere, moves):
+    def script(stage, primary):
+        term, health = stage.highest_term(), stage.node(primary).inner.health
+        for number in range(30 + failing_s * 10):
+            for machine in stage.others(primary) if is_everywhere else ():
+                stage.node(machine).inner.health.on_accept_failed()
+            if number >= 30:
+                health.on_accept_failed()
+            stage.go(100 * MS)
+        assert (stage.highest_term() > term) == moves
+        assert bool(gray_failure_problems(health)) == (failing_s > 2)
+        stage.go(2 * SECOND)
+        assert not gray_failure_problems(health)
+
+    play(Stage("list"), script)

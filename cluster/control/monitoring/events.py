@@ -30,6 +30,7 @@ _FAILOVER_REASONS: Final = {
     "slow_disk": "the primary's disk is too slow",
     "slow_engine": "the primary's engine is too slow",
     "slow_links": "the primary's links are too slow",
+    "cannot_accept": "the primary cannot accept connections",
     "no_snapshot": "the primary has no snapshot for a member that needs one",
 }
 # The messages for a shard that follows another server, with the fields of the log line.

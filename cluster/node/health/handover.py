@@ -1,4 +1,4 @@
-"""Moves the primary away from a member that is slow (slowness.py).
+"""Moves the primary away from a member that is slow (slowness.py), or that cannot accept connections.
 
 Rules:
 1. The target is a replica that reports no suspect component, and is much faster in each component that is
@@ -9,6 +9,7 @@ Rules:
    keep it moving.
 4. A slow disk moves the primary only if the other members form a majority. Otherwise every commit would still
    wait for that disk, and so would the election.
+5. `auto_handover = false` keeps a slow primary, but not one that cannot accept connections.
 """
 
 from collections.abc import Callable
@@ -27,6 +28,7 @@ from azimuth.cluster.types import NodeId
 
 RETRY_US: Final = 2_000_000
 BACKOFF_MAX: Final = 128
+CANNOT_ACCEPT: Final = "cannot_accept"  # the reason of a failover
 
 
 class SlowPrimaryHandover(Part):
@@ -42,7 +44,11 @@ class SlowPrimaryHandover(Part):
 
     def on_slow_tick(self, now_us: int) -> None:
         context, slow = self._context, self._avoidable_slow_components()
-        if not slow or context.served_term() is None or self._settings().get(AUTO_HANDOVER) == "false":
+        if self._health.cannot_accept:
+            slow, reason = [], CANNOT_ACCEPT
+        else:
+            reason = f"slow_{slow[0]}" if slow and self._settings().get(AUTO_HANDOVER) != "false" else ""
+        if not reason or context.served_term() is None:
             self._slow_since_us = None
             return
         if self._slow_since_us is None:
@@ -53,7 +59,7 @@ class SlowPrimaryHandover(Part):
             self._slow_since_us = None
             self._backoff.on_attempt(now_us)
             self._health.announce_handover()
-            context.replica.drain_and_transfer(to, f"slow_{slow[0]}", is_forced=True)
+            context.replica.drain_and_transfer(to, reason, is_forced=True)
 
     def _avoidable_slow_components(self) -> list[Component]:
         """Return the slow components of this member that another primary would not have to wait for."""

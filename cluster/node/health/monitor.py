@@ -36,6 +36,7 @@ REPORT_AGE_US_MAX: Final = 3 * ROUND_US
 FLOOR_US: Final = 50_000  # a lower latency is never slow
 FLOORS_PER_ELECTION_TIMEOUT: Final = 20  # long timeouts, as on a slow machine, raise the floor
 LAG_TURNS: Final = 4  # the turns of a late event loop that one measurement may include
+ACCEPT_FAILURES_US: Final = 2_000_000  # for how long `accept` must keep failing before the member is unfit
 
 
 class ClockAhead(ValueError):
@@ -81,6 +82,7 @@ class HealthMonitor(Part):
         self._peers: dict[NodeId, _Peer] = {}
         self._report = Report()
         self._logged_slow: list[Component] = []
+        self._accept_failed_us: tuple[int, int] | None = None  # the first and the last failure in a row
 
     # -- queries ---------------------------------------------------------------------------------------------
 
@@ -88,6 +90,14 @@ class HealthMonitor(Part):
     def slow(self) -> list[Component]:
         """The components of this member that are slow."""
         return [component for component, detector in self.detectors.items() if detector.is_slow]
+
+    @property
+    def cannot_accept(self) -> bool:
+        """Whether this member keeps failing to accept clients' connections, as when it has no descriptors."""
+        if self._accept_failed_us is None:
+            return False
+        first_us, last_us = self._accept_failed_us
+        return last_us - first_us >= ACCEPT_FAILURES_US and self._context.host.now_us() - last_us <= ROUND_US
 
     def report_of(self, peer: NodeId) -> Report | None:
         """Return the report of `peer`, or None if no recent one has arrived."""
@@ -170,6 +180,12 @@ class HealthMonitor(Part):
             if round_trip_us > self._round_trip_us_max:
                 self._extra_probes_until_us = now_us + ROUNDS * ROUND_US
 
+    def on_accept_failed(self) -> None:
+        """Record that the listener could not accept a waiting client. It retries several times a round."""
+        now_us = self._context.host.now_us()
+        first_us, last_us = self._accept_failed_us or (now_us, now_us)
+        self._accept_failed_us = first_us if now_us - last_us <= ROUND_US else now_us, now_us
+
     def announce_handover(self) -> None:
         """Notify the other members that this primary hands over because it is slow."""
         self._report = self._report._replace(handover_term=self._context.raft.term)
@@ -189,8 +205,8 @@ class HealthMonitor(Part):
         self._score_samples()
         self._report = Report(
             {name.value: worst for name, it in self.detectors.items() if (worst := it.worst_us) is not None},
-            any(detector.is_suspect for detector in self.detectors.values()),
-            bool(self.slow),
+            self.cannot_accept or any(detector.is_suspect for detector in self.detectors.values()),
+            self.cannot_accept or bool(self.slow),
             max(self._lags_us),
             self._report.handover_term,
         )

@@ -19,7 +19,7 @@ from typing import Any
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.runtime.security.tls_layer import Tls, TlsLayer
-from azimuth.cluster.types import Log
+from azimuth.cluster.types import Log, Subscribers
 
 BACKLOG = 1024
 TLS_HANDSHAKE_S = 10.0
@@ -79,6 +79,7 @@ class Listener:
         self._adopt = adopt
         self._admits = admits
         self._log = log
+        self.on_accept_failed = Subscribers[[]]()  # for lack of descriptors or memory, at each retry
         self._arriving: Counter[str] = Counter()
         self._tasks: OrderedDict[asyncio.Task[None], float] = OrderedDict()  # with their start times
         self._loop = asyncio.get_running_loop()
@@ -133,6 +134,7 @@ class Listener:
             except OSError as error:  # the backlog is empty, the client has left, or no descriptor is free
                 if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                     self._log.warning("client_not_accepted", error=error.strerror)
+                    self.on_accept_failed.notify()
                     self._unwatch()
                     self._loop.call_later(NO_DESCRIPTOR_PAUSE_S, self._watch)
                 break
