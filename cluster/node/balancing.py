@@ -58,6 +58,8 @@ class Balancing(Part):
         if now_us - self._healthy_since_us < self._backoff.factor(now_us) * after_us:
             return
         primaries = known_primaries(context)
+        if primaries.get(context.shard.id) != context.node_id:
+            return  # gossip has named a successor before Raft has
         able, preferred = context.raft.successors(), self._preferred_region.name
         to = better_place(context.topology, context.shard.id, primaries, able, preferred)
         if to is None:

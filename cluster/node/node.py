@@ -41,6 +41,7 @@ from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.contradictions import Contradictions
 from azimuth.cluster.node.cross_shard import CrossShardEffects
 from azimuth.cluster.node.disk_guard import DiskGuard
 from azimuth.cluster.node.features import Feature, Handshake
@@ -193,6 +194,7 @@ class Node(NodeContext):
         self._gossip = gossip = Gossiping(self, self.parameters, settings, self.modules, self._rng)
         self.grace = Grace(host.now_us, gossip.ask_for_grace)
         self.records = LogRecords(self)
+        self.contradictions = Contradictions(self)
         self._authority = ChangeAuthority(self, settings, self._sender_for(Feature.CONFIRMATIONS))
         gossip.add_handler(Feature.CONFIRMATIONS, self._authority.on_message)
         self.bootstrap = ShardBootstrap(
@@ -636,7 +638,7 @@ class Node(NodeContext):
                 if self.snapshots is not None:
                     self.snapshots.on_message(sender, message)
             else:
-                self.raft.step(sender, message, now_us)
+                self.contradictions.step(sender, message, now_us)
         self._touch_if_needed()
 
     @property

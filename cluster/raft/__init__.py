@@ -66,7 +66,7 @@ from azimuth.cluster.raft.messages import (
     TimeoutNow,
     VoteResponse,
 )
-from azimuth.cluster.raft.node import RaftNode
+from azimuth.cluster.raft.node import Contradiction, RaftNode
 from azimuth.cluster.raft.quorum import Quorum, VoteResult
 from azimuth.cluster.raft.ready import PersistToken, Ready
 from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
@@ -76,6 +76,7 @@ __all__ = [
     "TRANSITIONS",
     "AppendEntries",
     "AppendResponse",
+    "Contradiction",
     "Entry",
     "EntryKind",
     "HardState",

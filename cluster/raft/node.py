@@ -63,6 +63,11 @@ _NO_INDEX = Index(0)
 _NO_ROUND = 0  # real rounds start at 1
 
 
+class Contradiction(AssertionError):
+    """The error for a message that no correct member could have sent. The message has changed nothing, so the
+    member may continue."""
+
+
 class RaftNode(RaftState):
     """The Raft state machine of one member. Not thread-safe, and no method blocks. Times are microseconds on
     one monotonic clock."""
@@ -285,7 +290,7 @@ class RaftNode(RaftState):
             self._elections.tick()
 
     def step(self, from_node: NodeId, message: Message, now_us: int) -> None:
-        """Handle a Raft message from `from_node`.
+        """Handle a Raft message from `from_node`. Raises Contradiction if it breaks Raft's guarantees.
 
         `now_us` must not be earlier than the message's arrival time. After a leader's message, a follower
         refuses votes for a fixed time from `now_us`. With too early a value, it could vote while the leader
@@ -569,7 +574,7 @@ class RaftNode(RaftState):
             stale = AppendResponse(self.term, False, Index(0), Term(0), _NO_ROUND)
             self._reply_to_append(from_node, stale)
             return
-        assert message.term > self.term or self.role is not Role.LEADER, "two leaders in one term"
+        self._check_append(from_node, message)
         if message.term > self.term or self.role is not Role.FOLLOWER:
             self._become_follower(RoleEvent.LEADER_HEARD, message.term, from_node)
         else:
@@ -589,6 +594,21 @@ class RaftNode(RaftState):
         self.leader_commit_index = max(self.leader_commit_index, message.commit_index)
         self.log.maybe_commit(min(message.commit_index, verified))
         self._acknowledge(from_node, message, verified)
+
+    def _check_append(self, leader: NodeId, message: AppendEntries) -> None:
+        """Raise Contradiction if no correct leader could have sent `message`, whose term is not stale."""
+        log = self.log
+        if message.term == self.term and self.leader not in (None, leader):
+            raise Contradiction("two leaders in one term")
+        if message.prev_index > log.commit_index:
+            return
+        claimed = [
+            (message.prev_index, message.prev_term),
+            *((one.index, one.term) for one in message.entries),
+        ]
+        for index, term in claimed:
+            if log.first_index - 1 <= index <= log.commit_index and log.term(index) != term:
+                raise Contradiction("a leader contradicts a committed entry")
 
     def _reject_append(self, leader: NodeId, message: AppendEntries) -> None:
         hint_index, hint_term = self.log.hint(message.prev_index, message.prev_term)

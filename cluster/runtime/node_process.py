@@ -39,6 +39,7 @@ from azimuth.cluster.errors import (
     WalFailed,
 )
 from azimuth.cluster.front.commands.key_guard import slots_text
+from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.front.session.host import Transport
@@ -66,6 +67,7 @@ from azimuth.cluster.runtime.health import (
     snapshot_problems,
 )
 from azimuth.cluster.runtime.info_fields import process_facts
+from azimuth.cluster.runtime.logs.background_writer import flush_writers
 from azimuth.cluster.runtime.logs.events import History
 from azimuth.cluster.runtime.memory.clients import release_client_memory
 from azimuth.cluster.runtime.memory.node import NodeMemory
@@ -188,6 +190,7 @@ class NodeProcess:
         self._commands = self._commands_before = 0  # client commands counted at the last two checks
         self._replaces = config.auto_replace_after_s > 0
         self._auto_replace_task: asyncio.Task[None] | None = None
+        self._peer_errors = ClientErrors(self.log, contains=True)
         self.transport = PeerTransport(
             node_id=node_id,
             cluster_id=self.topology.cluster_id,
@@ -198,6 +201,7 @@ class NodeProcess:
             check_founder=lambda peer, founder_id: self._history_files.check_member(peer, founder_id),
             log=self.log,
             identity=self._identity,
+            errors=self._peer_errors,
         )
         self._resolver = self.transport.resolver
         self._fronts = FrontLinks(lambda: self.topology, self._identity, self._resolver, self.loop, self.log)
@@ -444,6 +448,7 @@ class NodeProcess:
             await retry(self._open, on_delay=self._report_start_delay)
             if clients is not None:
                 self._listener = self._listen(clients)
+                self._listener.on_accept_failed.add(self.node.health.on_accept_failed)
                 self._listener.pause()  # until the network rules are current
         except BaseException:
             if clients is not None:
@@ -643,6 +648,7 @@ class NodeProcess:
             *self.node.disk_guard.problems(),
             *snapshot_problems(self.node),
             *follower_problems(self.node),
+            *self.node.contradictions.problems(),
             *gray_failure_problems(self.node.health),
             *self._resolver.problems(),
             *self._daily.problems(),
@@ -673,7 +679,7 @@ class NodeProcess:
             "client_memory_bytes": clients.memory_budget.held_bytes,
             "clients_evicted": clients.memory_budget.evicted + clients.pending_logins.evicted,
             "commands": self.node.clients.info.commands_seen(),
-            "client_errors_contained": self.node.clients.server_state.client_errors.count,
+            "client_errors_contained": clients.server_state.client_errors.count + self._peer_errors.count,
             **self.node.clients.info.fallbacks.counters(),
             "replies_waited": self.node.replica.gate.waited + waited,
             "replies_waited_us": self.node.replica.gate.waited_us + waited_us,
@@ -741,6 +747,7 @@ class NodeProcess:
         try:
             self._end_engines()
         finally:
+            flush_writers()
             os._exit(exit_code)
 
 

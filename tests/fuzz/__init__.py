@@ -1,5 +1,5 @@
-"""Coverage-guided fuzzers for both command parsers and for the whole C front. `python -m tests.fuzz` runs
-them.
+"""Coverage-guided fuzzers for both command parsers, the whole C front and the peer port.
+`python -m tests.fuzz` runs them.
 
 An input of a parser is `SPLIT_BYTES` bytes that give the sizes of the reads, used in a cycle, and then a
 client's stream. native_front.c describes its own input.

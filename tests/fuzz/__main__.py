@@ -1,6 +1,7 @@
-"""Runs the coverage-guided fuzzers of both command parsers and of the whole C front, each for a limited time.
+"""Runs the coverage-guided fuzzers of both command parsers, of the whole C front and of the peer port's HTTP/2
+stream, each for a limited time.
 
-The Python parser needs atheris (`pip install atheris`), the C targets clang with libFuzzer (Debian: `clang`
+The Python targets need atheris (`pip install atheris`), the C targets clang with libFuzzer (Debian: `clang`
 and `libclang-rt-dev`). Exits with 1 if a fuzzer finds a failing input, which it saves in the current
 directory, and with 2 if a tool is missing.
 """
@@ -28,11 +29,11 @@ class MissingToolError(Exception):
     """A fuzzer cannot be run on this machine."""
 
 
-def python_fuzzer(scratch: Path) -> list[str]:
-    """Return the command that fuzzes the Python parser."""
+def python_fuzzer(name: str, scratch: Path) -> list[str]:
+    """Return the command that runs the Python target `name`."""
     if importlib.util.find_spec("atheris") is None:
         raise MissingToolError("atheris is not installed; run `pip install atheris`")
-    return [sys.executable, "-m", "tests.fuzz.python_parser"]
+    return [sys.executable, "-m", f"tests.fuzz.{name}"]
 
 
 def native_fuzzer(name: str, scratch: Path) -> list[str]:
@@ -47,7 +48,8 @@ def native_fuzzer(name: str, scratch: Path) -> list[str]:
 
 
 FUZZERS = {
-    "python": python_fuzzer,
+    "python": partial(python_fuzzer, "python_parser"),
+    "peer": partial(python_fuzzer, "peer_stream"),
     "native": partial(native_fuzzer, "native_parser"),
     "front": partial(native_fuzzer, "native_front"),
 }
@@ -58,7 +60,7 @@ def write_corpus(name: str, directory: Path) -> None:
     directory.mkdir()
     rng = random.Random(0)
     for number in range(30):
-        if name == "front":
+        if name in ("front", "peer"):
             (directory / str(number)).write_bytes(rng.randbytes(20 * number))
             continue
         stream = encode_command([rng.choice((b"SET", b"DEL")), b"k", *random_values(rng)])

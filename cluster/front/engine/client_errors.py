@@ -2,7 +2,8 @@
 
 Code that works for one client runs inside `call_for` or a `contained` method: its input, the callbacks for
 its replies, and its timeouts. An unexpected exception there is *contained*: it is logged and counted, and the
-connection is closed without a reply, so the outcome of the client's commands is in doubt.
+connection is closed without a reply, so the outcome of the client's commands is in doubt. The same holds
+for a connection to the peer port (runtime/net/grpc_connection.py).
 
 An exception stays fatal if it has unwound a function of any module that is not listed in `CLIENT_MODULES`.
 That function may have left shared state half changed: Raft, the WAL, the reply gate, a lane, the C extension.
@@ -62,9 +63,16 @@ CLIENT_MODULES: Final = (
     "router.routing_lane",
     "router.without_engine",
     "runtime.info_fields",
+    "runtime.net.admin_proxy",
     "runtime.net.client_connection",
+    "runtime.net.codec",
+    "runtime.net.grpc_connection",
+    "runtime.net.grpc_stream",
+    "runtime.net.peer_transport",
+    "runtime.net.slots_codec",
     "runtime.security.iam",
     "runtime.security.iam_keys",
+    "runtime.security.tls",
     "runtime.security.tls_layer",
     "shard.acl",
     "shard.routing.slots",

@@ -7,6 +7,7 @@
    several times as long.
 3. `ended` is set once, whichever side ends the connection.
 4. On a shared port, only SETTINGS are sent until the request shows which service the caller wants.
+5. A bug that the peer's bytes trigger ends only this connection (front/engine/client_errors.py).
 """
 
 import asyncio
@@ -15,6 +16,7 @@ from collections.abc import Callable
 from typing import cast
 
 from azimuth.cluster import native
+from azimuth.cluster.front.engine.client_errors import ClientErrors, contained
 from azimuth.cluster.runtime.net.grpc_stream import OK, UNAVAILABLE, MessageStream, Status, StreamState
 from azimuth.cluster.runtime.security.tls_layer import TlsLayer
 from azimuth.cluster.types import Subscribers
@@ -39,11 +41,14 @@ class Wire(asyncio.Protocol):
     await the `called()` method to find out whether the call is meant for it.
     """
 
-    def __init__(self, stream: MessageStream, on_arrival: Callable[["Wire"], None] | None = None) -> None:
+    def __init__(
+        self, stream: MessageStream, errors: ClientErrors, on_arrival: Callable[["Wire"], None] | None = None
+    ) -> None:
         self.ended = asyncio.Event()
         self.host = ""  # the peer's address
         self.transport: asyncio.Transport
         self._stream = stream
+        self._errors = errors
         self._on_arrival = on_arrival
         self._changed = asyncio.Event()
         self._first: list[bytes] = []  # messages received before `listen`
@@ -71,6 +76,7 @@ class Wire(asyncio.Protocol):
         """The reason why the call ended, or ""."""
         return self._stream.ended.details if self._stream.ended is not None else ""
 
+    @contained
     def send(self, *pieces: bytes) -> None:
         if not self.ended.is_set():
             self._stream.send(*pieces)
@@ -112,6 +118,7 @@ class Wire(asyncio.Protocol):
         self._first.clear()
         on_room()
 
+    @contained
     def close(self, code: int = OK, details: str = "") -> None:
         """End the call with this status and close the connection. No more messages are delivered.
         Idempotent."""
@@ -124,6 +131,14 @@ class Wire(asyncio.Protocol):
 
     def abort(self) -> None:
         self.transport.abort()
+
+    def on_internal_error(self, error: Exception) -> None:
+        """Abort the connection because of the unexpected `error`. Raises `error` again if it is fatal."""
+        self._errors.record(error, 0, self.host)
+        if self.reclaim is not None:
+            self.reclaim()
+        self._end()
+        self.abort()
 
     def hand_off(self, reclaim: Callable[[], None]) -> tuple[int, object, StreamState] | None:
         """Transfer this connection to the C extension until `resume` is called.
@@ -177,6 +192,7 @@ class Wire(asyncio.Protocol):
         if self._on_arrival is not None:
             self._on_arrival(self)
 
+    @contained
     def data_received(self, data: bytes) -> None:
         if self.ended.is_set():
             return
@@ -188,7 +204,7 @@ class Wire(asyncio.Protocol):
             return
         for message in messages:
             self._on_message(message)
-        if not messages:
+        if not messages and stream.is_inside_message:
             self.on_part.notify()
         self._write()
         if stream.ended is not None:
@@ -251,6 +267,7 @@ class Wire(asyncio.Protocol):
         self._changed.set()
         self._stop_watching()
 
+    @contained
     def _watch_silence(self) -> None:
         if self._quiet > QUIET_TIMES:
             self.transport.abort()

@@ -76,6 +76,11 @@ class StreamState(NamedTuple):
     taken: int  # bytes received for which no credit has been returned
 
 
+def _headers_of(event: RequestReceived | ResponseReceived | TrailersReceived) -> dict[str, str]:
+    """Return the event's headers as text. A value may contain any bytes (RFC 9113, 8.2.1)."""
+    return {name.decode(errors="replace"): value.decode(errors="replace") for name, value in event.headers}
+
+
 class MessageStream:
     """A sans-I/O HTTP/2 state machine for one streaming gRPC call.
 
@@ -103,7 +108,7 @@ class MessageStream:
         self._headers_sent = self._is_caller  # this side's headers have been sent
         self._call = 1 if self._is_caller else 0  # the HTTP/2 stream id; 0: no call yet
         self._preface_left = 0 if self._is_caller else len(PREFACE)
-        self._h2 = H2Connection(H2Configuration(client_side=self._is_caller, header_encoding="utf-8"))
+        self._h2 = H2Connection(H2Configuration(client_side=self._is_caller))
         if self._is_caller:
             self._h2.local_settings = Settings(initial_values=_CALLER_SETTINGS)
             self._h2.max_inbound_frame_size = FRAME_BYTES_MAX
@@ -138,6 +143,11 @@ class MessageStream:
     def is_blocked(self) -> bool:
         """Whether output is waiting for flow-control credit from the peer."""
         return bool(self._waiting)
+
+    @property
+    def is_inside_message(self) -> bool:
+        """Whether only a part of a gRPC message has been received."""
+        return bool(self._body or self._data_left)
 
     def send(self, *pieces: bytes) -> None:
         """Send one gRPC message, which is the concatenation of `pieces`. Any part that exceeds the
@@ -363,7 +373,7 @@ class MessageStream:
                 case StreamEnded() | StreamReset() | TrailersReceived() if event.stream_id != self._call:
                     pass  # of a refused stream
                 case ResponseReceived() | TrailersReceived():
-                    self._take_answer({str(name): str(value) for name, value in event.headers})
+                    self._take_answer(_headers_of(event))
                 case StreamEnded() if self._is_caller:
                     self._record_end(Status(UNKNOWN, "no status"))
                 case StreamEnded():
@@ -383,7 +393,7 @@ class MessageStream:
 
     def _take_request(self, event: RequestReceived) -> None:
         assert event.stream_id is not None
-        headers = {str(name): str(value) for name, value in event.headers}
+        headers = _headers_of(event)
         is_grpc = headers.get("content-type", "").startswith("application/grpc")
         if (
             self._call
@@ -404,7 +414,7 @@ class MessageStream:
         code = headers.get("grpc-status", "")
         if code:
             details = unquote(headers.get("grpc-message", ""))
-            self._record_end(Status(int(code) if code.isdecimal() else UNKNOWN, details))
+            self._record_end(Status(int(code) if code.isdecimal() and len(code) < 10 else UNKNOWN, details))
         elif headers.get(":status", "200") != "200":
             self._record_end(Status(UNKNOWN, f"HTTP status {headers[':status']}"))
 

@@ -38,6 +38,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.front.engine.native_log import HandedOffLink
 from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.runtime.net.admin_proxy import AdminPort
@@ -82,6 +83,7 @@ STABLE_S = 1.0  # a stream that lasted this long resets the backoff
 # peer needs one connection, and a second until the old connection is known to be dead.
 CONNECTIONS_A_PEER = 2
 CONNECTIONS_BESIDE = 64  # for administration
+WARNINGS_BESIDE = 1024  # addresses of refused callers that are remembered
 
 OnMessages = Callable[[NodeId, Sequence[PeerMessage]], None]
 
@@ -240,12 +242,14 @@ class PeerTransport:
         check_founder: Callable[[NodeId, int], str],
         log: Log,
         identity: Identity | None = None,
+        errors: ClientErrors | None = None,
     ) -> None:
         """Create the transport between this node and its peers. `identity` holds the node's TLS certificates.
         If it is None, nothing is encrypted and every peer is trusted.
 
         `founder_id` returns this node's founder id. `check_founder(peer, id)` returns why a peer with that
-        founder id is refused, or "" (storage/shard_history.py).
+        founder id is refused, or "" (storage/shard_history.py). `errors` contains the bugs that affect only
+        one connection; without it they are fatal.
         """
         assert node_id not in peers
         self._identity = identity
@@ -256,6 +260,7 @@ class PeerTransport:
         self._wanted = frozenset(peers)
         self._on_messages = on_messages
         self._log = log
+        self._errors = errors or ClientErrors(log, contains=False)
         self.resolver = Resolver(log)  # of the nodes' hosts; the node's other connections share it
         self._links: dict[NodeId, Link] = {}
         self._blocked: frozenset[NodeId] = frozenset()
@@ -450,6 +455,11 @@ class PeerTransport:
             except (OSError, TimeoutError, CallEnded, ProtocolError) as error:
                 if peer not in self._links and peer not in self._last_warnings:  # once for each outage
                     self._warn_once(peer, "peer_unreachable", str(error) or "no answer")
+            except Exception as error:
+                try:
+                    self._errors.record(error, 0, peer)
+                except Exception:
+                    self._report_bug(error)  # nothing awaits this task
             await asyncio.sleep(backoff * random.uniform(0.75, 1.25))
             backoff = min(backoff * 2, BACKOFF_MAX_S)
 
@@ -461,7 +471,9 @@ class PeerTransport:
         scheme, context, name = "http", None, None
         if own is not None:
             scheme, context, name = "https", own.peer_caller(), identity(self._cluster_id, peer)
-        wire = Wire(MessageStream(PATH, GRPC_BYTES_MAX, authority=name or address, scheme=scheme))
+        wire = Wire(
+            MessageStream(PATH, GRPC_BYTES_MAX, authority=name or address, scheme=scheme), self._errors
+        )
         tls = None if context is None else Tls(context, name)
         await _attach(wire, await self.resolver.connect(*_host_and_port(address)), tls)
         try:
@@ -479,7 +491,7 @@ class PeerTransport:
     # The listening side
 
     def _make_wire(self) -> Wire:
-        return Wire(MessageStream(PATH, GRPC_BYTES_MAX), self._on_arrival)
+        return Wire(MessageStream(PATH, GRPC_BYTES_MAX), self._errors, self._on_arrival)
 
     def _crowded(self, _: str, arriving: int, __: int) -> str:
         is_full = arriving + len(self._arrived) >= CONNECTIONS_A_PEER * len(self._peers) + CONNECTIONS_BESIDE
@@ -512,6 +524,8 @@ class PeerTransport:
                 wire.abort()
         except (TimeoutError, CallEnded) as error:
             self._log.debug("peer_gone", peer=wire.host, error=f"{type(error).__name__} {error}")
+        except Exception as error:
+            wire.on_internal_error(error)
         finally:
             wire.close()
 
@@ -660,4 +674,6 @@ class PeerTransport:
         """Log a warning about `peer`, unless `reason` is the same as the last time."""
         if self._last_warnings.get(peer) != reason:
             self._last_warnings[peer] = reason
+            if len(self._last_warnings) > len(self._peers) + WARNINGS_BESIDE:
+                del self._last_warnings[next(iter(self._last_warnings))]
             self._log.warning(event, peer=peer, reason=reason)

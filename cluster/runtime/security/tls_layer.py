@@ -122,7 +122,12 @@ class TlsLayer(asyncio.Protocol, asyncio.Transport):
     # -- the transport -----------------------------------------------------------------------------------
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not self._tcp.is_closing() and (output := self.tls.encrypt(bytes(data))):
+        try:
+            output = b"" if self._tcp.is_closing() else self.tls.encrypt(bytes(data))
+        except OSError:  # the peer has left the session in a state that allows no more data
+            self._tcp.abort()
+            return
+        if output:
             self._tcp.write(output)
 
     def close(self) -> None:

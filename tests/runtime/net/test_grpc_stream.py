@@ -16,10 +16,12 @@ from h2.connection import H2Connection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.runtime.net import grpc_stream as module
 from azimuth.cluster.runtime.net.admin_proxy import _Pipe, _WithoutAcknowledgement
 from azimuth.cluster.runtime.net.grpc_connection import CallEnded, Wire
 from azimuth.cluster.runtime.net.grpc_stream import PREFACE, MessageStream, Status
+from azimuth.cluster.types import NullLog
 
 PATH, MOST = "/azimuth.raft.Peer/Exchange", 40 << 20
 
@@ -261,7 +263,7 @@ async def test_stream_works_with_a_grpcio_server() -> None:
     )
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    wire = Wire(MessageStream(PATH, MOST, authority="there"))
+    wire = Wire(MessageStream(PATH, MOST, authority="there"), ClientErrors(NullLog(), contains=False))
     await asyncio.get_running_loop().create_connection(lambda: wire, "127.0.0.1", port)
     for message in (b"", b"small", bytes(20 << 20)):
         wire.send(message)

@@ -14,11 +14,13 @@ import uvloop
 from grpc import aio
 
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.node.features import Handshake
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, TimeoutNow
 from azimuth.cluster.runtime.net import peer_transport as module
 from azimuth.cluster.runtime.net.codec import Hello, decode_frame, encode_frame, encode_hello, encode_message
+from azimuth.cluster.runtime.net.grpc_stream import MessageStream
 from azimuth.cluster.runtime.net.peer_transport import Link, PeerTransport
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
@@ -45,7 +47,7 @@ class RecordingLog:
 class Peer:
     """A transport and the messages that it has received."""
 
-    def __init__(self, node_id: NodeId, ports: dict[NodeId, int], cluster_id: str = "c") -> None:
+    def __init__(self, node_id: NodeId, ports: dict[NodeId, int], cluster_id: str = "c", errors=None) -> None:
         self.got: list[tuple[NodeId, PeerMessage]] = []
         self.batches = 0
         self.handshake = Handshake((f"feature of {node_id}",), f"token of {node_id}".encode())
@@ -60,6 +62,7 @@ class Peer:
             founder_id=lambda: 0,
             check_founder=lambda peer, founder_id: "",
             log=self.log,
+            errors=errors,
         )
         self.transport.handshake_owner = self
 
@@ -573,3 +576,39 @@ async def test_handoff_returns_pending_flow_control_credit() -> None:
         assert handed_off is not None and link.wire._stream._taken == 0
         await until(lambda: b.transport._links[A].wire._stream._call_window > 15 << 20)
         link.resume(handed_off, b"", b"")
+
+
+@pytest.mark.parametrize("where", ["receive", "end"])
+async def test_bug_in_the_stream_ends_only_its_connection(where, monkeypatch) -> None:
+    def raise_bug(*_):
+        raise KeyError("bug")
+
+    errors, ports = ClientErrors(RecordingLog(), contains=True), two_ports()
+    b = Peer(B, ports, errors=errors)
+    await b.transport.start()
+    with monkeypatch.context() as patch:
+        caller = MessageStream(module.PATH, 100, authority="b")
+        caller.send(b"not a hello")
+        patch.setattr(MessageStream, where, raise_bug)
+        reader, writer = await asyncio.open_connection("127.0.0.1", ports[B])
+        writer.write(caller.take())
+        with suppress(ConnectionError):
+            await reader.read()
+        writer.close()
+    assert errors.count == 1
+    a = Peer(A, ports)
+    await a.transport.start()
+    await until(lambda: b.transport.connected(A))
+    await a.transport.close()
+    await b.transport.close()
+
+
+async def test_only_part_of_a_message_postpones_an_election() -> None:
+    async with pair() as (_, b):
+        parts = []
+        b.transport.on_part.add(parts.append)
+        wire = b.transport._links[A].wire
+        wire.data_received(b"\0\0\4\x08\0\0\0\0\0\0\0\0\1")  # WINDOW_UPDATE
+        assert parts == []
+        wire.data_received(b"\0\0\x09\0\0\0\0\0\1\0\0\0\0\4ab")
+        assert parts == [A]
