@@ -84,6 +84,7 @@ nav:
       - reference/log-compaction.md
       - reference/log-archive.md
       - reference/followers.md
+      - reference/gray-failures.md
       - reference/consistency.md
       - reference/metrics.md
       - reference/security.md

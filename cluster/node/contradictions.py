@@ -15,9 +15,8 @@ from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
 
 REPORTED_US: Final = 10_000_000  # how long a refusal is reported, and no further one is logged
-TERMS_AHEAD_MAX: Final = (
-    1 << 40
-)  # no elections get this far, and a term near the limit would end all elections
+# Elections never get this far, and a term near the codec's limit would prevent all further ones.
+TERMS_AHEAD_MAX: Final = 1 << 40
 
 
 class Contradictions:

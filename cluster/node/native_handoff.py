@@ -8,8 +8,8 @@ writer.
 
 The log is handed off whenever nothing unusual is in progress, whether the node is busy or idle. C also sends
 and answers heartbeats, so an idle node hardly uses the interpreter. C wakes Python (`on_called`) for work
-that cannot wait for the next tick. A leader's heartbeats end if Python stops running, so that the shard elects
-a primary that can accept connections.
+that cannot wait for the next tick. A leader's heartbeats end if Python stops running, so that the shard
+elects a primary that can accept connections.
 
 The shell supplies the I/O: a thread with sockets (cluster/runtime), or a simulation.
 """

@@ -1,5 +1,5 @@
-"""Runs the coverage-guided fuzzers of both command parsers, of the whole C front and of the peer port's HTTP/2
-stream, each for a limited time.
+"""Runs the coverage-guided fuzzers of both command parsers, of the whole C front and of the peer port's
+HTTP/2 stream, each for a limited time.
 
 The Python targets need atheris (`pip install atheris`), the C targets clang with libFuzzer (Debian: `clang`
 and `libclang-rt-dev`). Exits with 1 if a fuzzer finds a failing input, which it saves in the current
