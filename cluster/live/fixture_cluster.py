@@ -291,6 +291,7 @@ class AzimuthCluster:
                 self.primary(shard.id)
                 with self._launcher.admin() as admin:
                     fail_over(self._launcher, admin, shard.id, lambda text: None, to=home)
+                self.wait_healthy()  # the former primary rebuilds its engine
 
     def wait_healthy(self, timeout_s: float = HEAL_TIMEOUT_S) -> None:
         """Wait until every node runs, every shard has a primary, and the replicas have caught up.

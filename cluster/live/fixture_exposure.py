@@ -77,10 +77,10 @@ class FaultWatch:
             return f"it hit no primary; {AIM}"
         after = self._counts()
         compared = [(node, self._before[node], now) for node, now in after.items() if node in self._before]
-        used = {node.shard for node, before, now in compared if before.executed != now.executed}
+        used = {node.shard for node, before, now in compared if now.executed > before.executed}
         if used & hit or hit - {node.shard for node, _, _ in compared}:  # without nodes, there are no counts
             return ""
-        has_tried = any(before.attempts != now.attempts for _, before, now in compared)
+        has_tried = any(now.attempts > before.attempts for _, before, now in compared)
         if has_tried and any(self._cluster.primaries.get(shard) in (None, *nodes) for shard in hit):
             return ""
         usage = f"used only shard {', '.join(sorted(used))}" if used else "read and wrote nothing"
