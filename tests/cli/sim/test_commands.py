@@ -129,7 +129,7 @@ def test_run_json_is_one_object(small: None) -> None:
 def test_run_shows_a_violation_and_fails(small: None, sabotaged: None) -> None:
     result = sim("run", "--seed", "1")
     assert result.exit_code == 1
-    assert re.search(r"^violation$", result.output, re.M)
+    assert re.search(r"^violation: .+", result.output, re.M)
     assert re.search(
         r"^  bug of 0001-00\d: 0001-00\d: ZeroDivisionError: planted \(tick, line", result.output, re.M
     )
