@@ -12,7 +12,7 @@ C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git l
 STATEFUL_TESTS = $(BIN)/pytest -n 2 --hypothesis-seed=1 tests/sim/test_stateful_raft.py tests/sim/test_stateful_shard.py
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-features tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
+.PHONY: demo test test-processes test-stories test-features tools test-python test-in-venv nightly nightly-pure nightly-extended nightly-nodes check cross-compile docs lock bench chaos sim sweep soak mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -65,8 +65,17 @@ lock:
 demo: $(VENV)/.installed
 	$(BIN)/azimuth demo
 
+# The tests that start no process, and the few that are marked `quick`. Each further worker would import them again.
 test: $(VENV)/.installed-test
-	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder -m "not nightly"
+	$(BIN)/pytest -n 2 --dist loadgroup --no-loadscope-reorder --quick --cpu-report
+
+# The tests that start an engine, a command or another process. They often wait, so there are more workers.
+test-processes: $(VENV)/.installed-test
+	$(BIN)/pytest -n 3 --dist loadgroup --no-loadscope-reorder -m "process and not nightly" --cpu-report
+
+# Naming the files saves importing all others.
+test-stories: $(VENV)/.installed-test
+	$(BIN)/pytest -n 2 --dist loadgroup -m story $$(grep -rl --include='test_*.py' 'mark\.story' tests | sort)
 
 # Everything that tests can use, except Debian's packages (.ci/run lists those). Needs micromamba.
 tools: $(VENV)/.installed-dev modules valkey helm redis8 kubernetes
@@ -86,11 +95,11 @@ test-in-venv: $(VENV)/.installed-test
 	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m "not nightly" tests/native \
 		tests/runtime/security/test_tls.py tests/runtime/net/test_peer_transport.py \
 		tests/runtime/net/test_listener.py tests/runtime/net/test_admin_proxy.py
-	AZIMUTH_NATIVE=1 $(BIN)/pytest -n 2 --dist loadgroup -m story
+	AZIMUTH_NATIVE=1 $(MAKE) test-stories
 
-# What `make test` leaves out, to stay quick.
+# What `make test` and `make test-processes` leave out.
 nightly: nightly-pure nightly-extended mutants fuzz nightly-nodes
-	AZIMUTH_NATIVE=0 $(MAKE) test
+	AZIMUTH_NATIVE=0 $(MAKE) test test-processes test-stories
 
 # What comes out the same on any machine. CI runs this, too.
 nightly-pure: $(VENV)/.installed-dev
@@ -187,7 +196,7 @@ valkey: $(VALKEY)
 $(VALKEY): | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/valkey 'valkey-server=9.1'
 
-# For the quick tests of the rendered chart.
+# For the tests of the rendered chart.
 helm: $(VENV)/helm/bin/helm
 $(VENV)/helm/bin/helm: | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/helm 'kubernetes-helm=4.2'

@@ -19,7 +19,7 @@ from azimuth.cluster.control.local import port_range
 from azimuth.cluster.control.slowness import VARIABLE, measured, slowness
 from tests.support.client_errors import client_errors_file, no_contained_errors  # noqa: F401
 
-pytest_plugins = ["tests.support.selection"]
+pytest_plugins = ["tests.support.cpu_report", "tests.support.selection"]
 
 # All waiting times, also those of processes that tests start, are multiplied by this. It is measured once a
 # run: workers of xdist inherit it. The least is for two workers that each run a cluster.
@@ -30,7 +30,6 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 gc.set_threshold(50_000, 20, 50)
 
 TESTS = Path(__file__).parent
-ENGINE_FOLDERS = {TESTS / "engine", TESTS / "runtime" / "valkey", TESTS / "sim" / "model"}
 LONG_FILES = {
     TESTS / "cli/sim/test_commands.py",
     TESTS / "runtime/valkey/test_rdb_transfer.py",
@@ -96,20 +95,14 @@ def _interrupt(number: int, frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m chooses
+@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Real nodes take long: of the tests that start some, `make test` runs the stories alone.
+    """Give `async` tests an event loop, and divide all tests into groups for xdist.
 
     One worker of xdist runs all tests that share a cluster, and all of a file that are not marked `apart`."""
     for item in items:
         if inspect.iscoroutinefunction(getattr(item, "obj", None)):
             item.fixturenames.append("runner")
-        is_slow_e2e = item.get_closest_marker("e2e") and not item.get_closest_marker("story")
-        if is_slow_e2e or item.get_closest_marker("extended"):
-            item.add_marker("nightly")
-        params = item.callspec.params.values() if hasattr(item, "callspec") else ()
-        if item.path.parent in ENGINE_FOLDERS and any(value == "redis" for value in params):
-            item.add_marker("nightly")  # `make test` tries Valkey only
         if "standing_cluster" in getattr(item, "fixturenames", ()):
             item.add_marker(pytest.mark.xdist_group("standing cluster"))
         elif not item.get_closest_marker("apart"):

@@ -64,6 +64,7 @@ def test_every_planned_shard_survives_the_loss_of_each_region(sizes):
             assert not preferred or regions.is_preferred(shard.nodes[0].az)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("sizes", "replicas", "advice"),
     [

@@ -38,6 +38,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.process
 def test_audit_event_records_options_and_outcome(directory: Path) -> None:
     assert azimuth("network", "allow", "10.1.0.0/16", "--dir", str(directory)).returncode == 0
     assert azimuth("network", "deny", "10.2.0.0/16\n{", "--dir", str(directory)).returncode == 1
@@ -50,6 +51,7 @@ def test_audit_event_records_options_and_outcome(directory: Path) -> None:
     assert allowed["act"] != denied["act"]
 
 
+@pytest.mark.process
 def test_password_in_an_access_string_is_not_logged(directory: Path) -> None:
     access = "on >hunter2hunter2 ~* +@all"
     azimuth("user", "create", "bob", "--no-password", "--access", access, "--dir", str(directory))

@@ -60,6 +60,7 @@ def test_help_contains_an_example(path: tuple[str, ...]) -> None:
     assert "\b" not in result.output and "u0008" not in result.output  # a paragraph marker out of place
 
 
+@pytest.mark.process
 def test_subprocess_gives_the_same_output_and_exit_code() -> None:
     for arguments in ((), ("--version",), ("status", "--dir", "/dev/null")):
         argv = [*AZIMUTH, *arguments]
@@ -71,6 +72,7 @@ def test_subprocess_gives_the_same_output_and_exit_code() -> None:
     assert "azimuth up" in azimuth().stdout
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
@@ -155,6 +157,7 @@ def test_nothing_is_written_into_a_directory_without_a_cluster(tmp_path: Path, a
     assert [path.name for path in tmp_path.iterdir()] == ["thesis.tex"]
 
 
+@pytest.mark.process
 def test_commands_on_a_running_cluster(
     make_launcher: MakeLauncher, options: UpOptions, tmp_path: Path
 ) -> None:
@@ -211,6 +214,7 @@ def test_status_watch_with_json_prints_one_object_per_poll(monkeypatch: pytest.M
     assert [json.loads(line) for line in shown.splitlines()] == [{"look": 1}, {"look": 2}]
 
 
+@pytest.mark.process
 def test_unknown_names_are_answered_with_the_known_ones(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:
@@ -224,6 +228,7 @@ def test_unknown_names_are_answered_with_the_known_ones(
     assert FAKE_NODE[0] == sys.executable
 
 
+@pytest.mark.process
 def test_following_a_log_ends_cleanly_on_ctrl_c(make_launcher: MakeLauncher, options: UpOptions) -> None:
     import signal
 
@@ -288,6 +293,7 @@ def test_verdict_names_what_is_missing(
     assert judge([{"id": "0001", "primary": primary, "nodes": nodes}], isolated) == verdict
 
 
+@pytest.mark.process
 def test_the_shell_completes_the_names_of_the_cluster(
     make_launcher: MakeLauncher, options: UpOptions
 ) -> None:

@@ -61,6 +61,7 @@ def test_flag_names_are_unique() -> None:
     assert len({key.flag_name for key in FLAGGED}) == len(FLAGGED)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("key", "command"),
     [pytest.param(k, c, id=f"{c} {k.flag_name}") for k in FLAGGED for c in k.option.flag.commands],
@@ -76,6 +77,7 @@ def test_flag_is_written_to_the_file(key, command, options_given, tmp_path) -> N
     assert load(path).value_of(key) == other_value(key)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("key", [k for k in FLAGGED if "up" in k.option.flag.commands], ids=lambda k: k.name)
 def test_flag_that_contradicts_an_existing_cluster_is_refused(key, options_given) -> None:
     options = options_given("up", arguments(key))

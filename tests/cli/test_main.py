@@ -48,6 +48,7 @@ def ending() -> Iterator[Ending]:
         signal.signal(number, handler)
 
 
+@pytest.mark.process
 def test_ctrl_c_during_imports_exits_silently() -> None:
     result = run("-c", INTERRUPTED_AT_AN_IMPORT)
     assert (result.returncode, result.stdout, result.stderr) in ((130, "", ""), (129, "", ""))
@@ -92,6 +93,7 @@ def test_a_signal_that_the_parent_ignores_stays_ignored(ending: Ending) -> None:
     signal.raise_signal(signal.SIGHUP)
 
 
+@pytest.mark.process
 def test_closed_stdout_is_not_an_error() -> None:
     """`azimuth … >&-`"""
     script = (
@@ -103,6 +105,7 @@ def test_closed_stdout_is_not_an_error() -> None:
     assert result.returncode == 0
 
 
+@pytest.mark.process
 def test_a_group_without_a_command_shows_its_help() -> None:
     result = run("-m", "azimuth.cli.main", "az")
     assert (result.returncode, result.stdout) == (2, "")

@@ -62,6 +62,7 @@ def test_escaped_json_keeps_its_meaning(screen: io.StringIO, monkeypatch: pytest
     assert json.loads(screen.getvalue()) == {"key": CONTROLS}
 
 
+@pytest.mark.process
 def test_error_message_of_a_command_has_no_control_characters(tmp_path: Path) -> None:
     command = [*AZIMUTH, "status", "--dir", str(tmp_path / CONTROLS)]
     done = subprocess.run(command, capture_output=True, encoding="utf-8")

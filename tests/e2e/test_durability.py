@@ -15,6 +15,7 @@ from tests.support.waiting import DEADLINE_S, wait_until
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.quick
 @pytest.mark.story
 def test_two_azs_killed_one_after_the_other_lose_nothing(cluster: RunningCluster) -> None:
     """The demo covers the same with three shards (test_lifecycle.py)."""
@@ -42,6 +43,7 @@ def test_the_same_az_killed_twice_in_a_row_loses_nothing(cluster: RunningCluster
     load.verify()
 
 
+@pytest.mark.quick
 @pytest.mark.story
 def test_everything_killed_at_once_comes_back_with_every_acknowledged_write(cluster: RunningCluster) -> None:
     with CheckedLoad.to(cluster.addresses, clients=3) as load:

@@ -64,6 +64,7 @@ def answers(client: redis.Redis) -> bool:
         return False
 
 
+@pytest.mark.process
 @needs_libraries
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_example_keeps_its_guarantee_and_detects_data_loss(
@@ -85,6 +86,7 @@ def test_example_keeps_its_guarantee_and_detects_data_loss(
         assert users.broken(done) != []
 
 
+@pytest.mark.process
 @needs_libraries
 def test_report_is_written_although_the_reply_with_its_task_was_lost(
     servers: dict[bool, redis.Redis],

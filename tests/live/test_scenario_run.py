@@ -287,6 +287,7 @@ def test_interrupt_ends_all_parallel_runs(short_path: Path) -> None:
     assert_nothing_left(short_path)
 
 
+@pytest.mark.process
 def test_impossible_step_is_refused_before_anything_starts(short_path: Path) -> None:
     path = write(short_path, REFUSED, "refused.toml")
     done = run(short_path, "scenario", "run", str(path))

@@ -27,6 +27,7 @@ def front_with_ping(table, **policy):
     return front
 
 
+@pytest.mark.process
 def test_cached_reply_waits_for_the_commit_of_an_earlier_write(table):
     front = front_with_ping(table)
     client = front.client()
@@ -39,6 +40,7 @@ def test_cached_reply_waits_for_the_commit_of_an_earlier_write(table):
     assert not front.unread
 
 
+@pytest.mark.process
 def test_cached_reply_follows_the_error_for_a_lost_write(table):
     front = front_with_ping(table)
     client = front.client()
@@ -48,6 +50,7 @@ def test_cached_reply_follows_the_error_for_a_lost_write(table):
     assert front.replies(client) == b"-INDOUBT\r\n" + PONG
 
 
+@pytest.mark.process
 def test_long_run_of_waiting_replies_continues_in_python(table):
     front = front_with_ping(table)
     client = front.client()
@@ -57,6 +60,7 @@ def test_long_run_of_waiting_replies_continues_in_python(table):
     assert 0 < answered < 1000 and front.unread[client] == encode("PING") * (1000 - answered)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("state", ["holds_commands", "may_be_busy", "is_unavailable"])
 def test_ping_is_left_to_python_while_its_reply_may_differ(table, state):
     front = front_with_ping(table, **{state: True})
@@ -65,6 +69,7 @@ def test_ping_is_left_to_python_while_its_reply_may_differ(table, state):
     assert (front.replies(client), front.unread[client]) == (b"", encode("PING"))
 
 
+@pytest.mark.process
 def test_ping_in_a_transaction_is_left_to_python(table):
     front = front_with_ping(table)
     client = front.client()

@@ -18,7 +18,10 @@ from azimuth.cluster.types import SLOT_COUNT
 from tests.native.scripted_front import MARK, ScriptedFront, encode, real_table, role
 from tests.support.seeds import seeds
 
-pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
+pytestmark = [
+    pytest.mark.quick,  # all tests share one engine
+    pytest.mark.skipif(native.core is None, reason="the native path is not built"),
+]
 
 ROLE = encode("ROLE")
 # `{a}…` and the numbers are served, and the other words are in slots of other shards.

@@ -31,6 +31,7 @@ def test_the_native_tls_path_is_available() -> None:
     assert native.HAS_TLS
 
 
+@pytest.mark.process
 def test_the_native_tls_path_is_off_if_the_buffers_are_not_shared() -> None:
     run = [sys.executable, "-P", "-c", OTHER_BUFFERS]
     done = subprocess.run(run, capture_output=True, text=True, check=True)

@@ -86,6 +86,7 @@ def test_the_same_steps_give_the_same_replies_and_logs(seed):
     assert native.handed_off > ROUNDS * OPERATIONS / 4
 
 
+@pytest.mark.process
 def test_a_run_reports_the_path_that_it_used():
     assert draw_config(3).native
     command = ("azimuth.cli.main", "sim", "run", "--seed", 3, "--json")

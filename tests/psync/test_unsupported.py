@@ -35,6 +35,7 @@ def effects():
     return commands
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("server", "binary"), [(Server.REDIS_7, redis_binary()), (Server.REDIS_8, redis8_binary())]
 )

@@ -65,6 +65,7 @@ def apply(engine, events):
     return contents(engine.client)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("bytes_max", [AS_RESTORE, AS_COMMANDS])
 def test_commands_recreate_every_key_of_a_real_server(source, engine, bytes_max):
     data, expected = source
@@ -78,11 +79,13 @@ def test_commands_recreate_every_key_of_a_real_server(source, engine, bytes_max)
     assert sum(isinstance(it, KeyCommands) and it.is_last for it in events) == len(expected) + 1
 
 
+@pytest.mark.process
 def test_events_do_not_depend_on_where_the_file_is_cut(source):
     data, _ = source
     assert read(data, 13) == read(data, 1000) == read(data, len(data))
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("bytes_max", [AS_RESTORE, AS_COMMANDS])
 @pytest.mark.parametrize("name", ENCODED)
 def test_encodings_of_other_releases_are_converted(engine, name, bytes_max):
@@ -98,6 +101,7 @@ def test_expiry_in_seconds_is_converted():
     assert event.expire_ms == 2_000_000_000_000 and event.commands[0][-2:] == [b"PXAT", b"2000000000000"]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("bytes_max", [AS_RESTORE, AS_COMMANDS])
 def test_redis_8_arrays_are_refused_and_released_entries_stay_pending(engine, tmp_path, bytes_max):
     with server_of("redis8", tmp_path) as server:

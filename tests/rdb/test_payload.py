@@ -24,6 +24,7 @@ from tests.rdb.samples import (
 LONG_FIELD = compressed_run(65_737) + strings(b"v")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("kind", BINARIES)
 def test_every_payload_of_a_real_server_can_be_restored(kind, tmp_path_factory):
     with (

@@ -53,6 +53,7 @@ def test_only_a_wrong_kms_key_forbids_a_restart(kms, error, outcome) -> None:
     assert failure_of("kms:one") == outcome
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("code", "outcome"), [(os.EX_TEMPFAIL, (75, True)), (1, (75, False))])
 def test_failed_key_command_allows_a_restart(code, outcome) -> None:
     assert failure_of(f"command:{sys.executable} -c 'exit({code})'") == outcome

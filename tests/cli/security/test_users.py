@@ -66,6 +66,7 @@ def test_default_user_without_password_means_no_login_is_required(record: list[A
     assert "no login is required" in output("user", "list")
 
 
+@pytest.mark.process
 def test_documented_access_strings_allow_cluster_commands_and_deny_dangerous_ones() -> None:
     text = (ROOT / "docs" / "operate" / "access.md").read_text() + (
         ROOT / "cli/security/users.py"

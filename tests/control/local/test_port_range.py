@@ -10,6 +10,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.errors import ConfigError
 
 
+@pytest.mark.process
 def test_child_process_has_the_range_of_its_test_worker():
     program = f"from {client_port_range.__module__} import client_port_range; print(client_port_range())"
     printed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

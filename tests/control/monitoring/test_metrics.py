@@ -227,6 +227,7 @@ def test_every_memorydb_metric_is_documented() -> None:
     assert [metric.name for metric in METRICS if f"`{metric.name}`" not in explained] == []
 
 
+@pytest.mark.process
 def test_replica_lag_is_the_age_of_the_first_unapplied_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -31,6 +31,7 @@ def case(series: list[dict], *alerts: str) -> dict:
     return {"interval": "1m", "input_series": series, "promql_expr_test": [test]}
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's prometheus")
 def test_alerts_fire_only_for_the_failing_cluster(tmp_path: Path) -> None:
     gone, lost = "1+0x5 stale", "1+0x5 0+0x24"

@@ -31,6 +31,7 @@ def test_plan_copies_a_relative_file_to_each_host_and_keeps_an_absolute_path(tmp
     assert find_modules([copied], host)[0].arguments == ("X", "1")
 
 
+@pytest.mark.process
 @needs_helm
 def test_chart_passes_modules_to_the_nodes_and_restarts_them() -> None:
     modules = ["/opt/none.so X 1"]

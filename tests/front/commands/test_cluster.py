@@ -267,6 +267,7 @@ def shape(reply: object) -> object:
             return type(reply).__name__
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_shapes_are_those_of_valkey(clustered: Connection, protocol: int) -> None:
     (shard,) = make(shards=1).shards

@@ -2,6 +2,8 @@
 
 import itertools
 
+import pytest
+
 from azimuth.cluster.front.protocol.channel_patterns import matches
 from tests.support.stock_engine import stock_engine, valkey_binary
 
@@ -11,6 +13,7 @@ def words(alphabet: bytes, length_max: int) -> list[bytes]:
     return [bytes(word) for length in lengths for word in itertools.product(alphabet, repeat=length)]
 
 
+@pytest.mark.process
 def test_patterns_match_the_same_names_as_in_valkey() -> None:
     names = words(b"ab-]\\", 2)
     with stock_engine(valkey_binary()) as engine, engine.connect() as connection:

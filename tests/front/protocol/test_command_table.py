@@ -95,6 +95,7 @@ def test_keys_are_those_that_valkey_finds(valkey: StockEngine, table: CommandTab
     assert assert_same_keys(valkey, table, cases) >= len(cases) - 3  # eval s 0 and evalsha_ro s 0 have none
 
 
+@pytest.mark.process
 def test_keys_are_those_that_redis_7_finds(redis7: StockEngine) -> None:
     # With two STOREs, Redis 7 reports both keys. The command writes only the last, as Valkey and the table
     # report.

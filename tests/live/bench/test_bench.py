@@ -145,6 +145,7 @@ def test_page_shows_the_results_and_loads_no_external_resources() -> None:
     assert set(re.findall(r'(?:src|href)="([^"]{0,5})', text)) == {"data:", "#main", "#logo"}
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("start", [durable_valkey, redis_cluster])
 def test_peer_confirms_replication_of_a_write(start: Callable[[Path], AbstractContextManager[Side]]) -> None:
     with start(VALKEY) as peer, client(peer.port) as one:
@@ -173,6 +174,7 @@ def test_measurements_are_selected_by_name_id_or_group_in_any_case() -> None:
         select_measures(["P99"])
 
 
+@pytest.mark.process
 def test_missing_tool_is_named_before_anything_is_measured(tmp_path, monkeypatch) -> None:
     monkeypatch.setitem(sys.modules, "rq", None)
     with pytest.raises(ConfigError, match=r"cannot measure rq: .*pip install rq"):
@@ -212,6 +214,7 @@ def test_failed_round_is_repeated_only_if_the_primary_changed(primary_changes: b
             OurCluster.run(ours, Load(port=0))
 
 
+@pytest.mark.process
 def test_filling_gives_up_if_the_primary_refuses_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "WRITE_TIMEOUT_S", 0.5)
     with plain_valkey(VALKEY) as peer, client(peer.port) as one:
@@ -221,6 +224,7 @@ def test_filling_gives_up_if_the_primary_refuses_every_write(monkeypatch: pytest
             recovery.write(ours, 10, seed=0)
 
 
+@pytest.mark.process
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the proportional set size")
 def test_memory_includes_forks_and_counts_their_shared_pages_once() -> None:
     program = """

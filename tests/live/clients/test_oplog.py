@@ -246,6 +246,7 @@ def test_nothing_is_logged_after_a_failed_write(tmp_path: Path) -> None:
     assert log.totals()[Result.OK] == 0
 
 
+@pytest.mark.process
 def test_a_log_survives_the_kill_of_its_writer(tmp_path: Path) -> None:
     """Each record has reached the kernel when the call returns; the process buffers nothing."""
     script = (

@@ -57,6 +57,7 @@ def checker(node):
     return ConsistencyChecker(node, None, None, NullLog(), logs_keys=True)
 
 
+@pytest.mark.process
 def test_replica_counts_as_diverged_until_its_last_mismatch_is_repaired(members, node, checker):
     def diverged_after(ours, theirs):
         members.fill(ours, theirs)

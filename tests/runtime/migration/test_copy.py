@@ -2,12 +2,15 @@
 
 from pathlib import Path
 
+import pytest
+
 from azimuth.cluster.runtime.migration.copy import BATCH_BYTES, LARGE_STREAM_OMISSION, CopyDecoder
 from tests.rdb.samples import lengths, rdb_file, record, strings
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
 
 
+@pytest.mark.process
 def test_consumers_of_a_large_stream_are_reported_as_incomplete():
     with source_server(valkey_binary(), "--rdbcompression", "no") as server:
         client = server.client

@@ -501,6 +501,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("child_id", [A, B])
 async def test_transport_recovers_from_killed_and_stopped_peers(child_id: NodeId) -> None:
     ports = two_ports()

@@ -120,6 +120,7 @@ print(line[::-1])
 """
 
 
+@pytest.mark.process
 def test_command_provider_wraps_keys_and_reports_errors(tmp_path: Path) -> None:
     script = tmp_path / "wrap.py"
     script.write_text(SCRIPT, encoding="utf-8")
@@ -193,11 +194,13 @@ def test_key_opens_at_every_stage_of_a_provider_change(tmp_path: Path, provider:
     assert first.trouble() == ""
 
 
+@pytest.mark.process
 def test_node_that_missed_a_change_of_the_key_command_gets_its_own_key(tmp_path: Path) -> None:
     before = open_keys(tmp_path, unauthenticated_command(1), needed=False)
     assert open_keys(tmp_path, unauthenticated_command(2), needed=True)._key == before._key
 
 
+@pytest.mark.process
 def test_wrong_key_from_a_command_stops_the_start_and_changes_nothing(tmp_path: Path) -> None:
     data, program = tmp_path / "data", tmp_path / "key.sh"
     provider = f"command:sh {program}"

@@ -389,6 +389,7 @@ while True:
 """
 
 
+@pytest.mark.process
 def test_a_killed_process_loses_nothing_that_it_acknowledged(tmp_path: Path) -> None:
     acked = 0
     for round_ in range(3):

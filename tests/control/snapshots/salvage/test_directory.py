@@ -126,6 +126,7 @@ def files_of(path):
     return {it: (it.stat().st_mtime_ns, it.is_file() and it.read_bytes()) for it in path.rglob("*")}
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_snapshot_and_log_are_salvaged_without_changing_the_directory(tmp_path, provider, is_encrypted):
     node = Node(tmp_path / "node", provider if is_encrypted else "")
@@ -143,6 +144,7 @@ def test_snapshot_and_log_are_salvaged_without_changing_the_directory(tmp_path, 
     assert (b"in plain text" in stored.read_bytes()) != is_encrypted
 
 
+@pytest.mark.process
 def test_salvage_continues_past_completion_records_but_not_past_an_unknown_record(node):
     for tag in (ledger.TAG, "of a newer version"):
         node.write(2)
@@ -152,6 +154,7 @@ def test_salvage_continues_past_completion_records_but_not_past_an_unknown_recor
     assert salvaged(node) == {b"n": b"4"}
 
 
+@pytest.mark.process
 def test_output_names_the_writes_that_are_missing(node, tmp_path):
     node.write(60)
     node.damage(50)
@@ -182,6 +185,7 @@ def test_damage_that_a_snapshot_covers_loses_nothing(node):
     assert copy.history.index == copy.known_index == 65 and len(copy.damage) == 2
 
 
+@pytest.mark.process
 def test_damaged_snapshot_is_replaced_by_the_older_one(node):
     node.write(30)
     node.snapshot()
@@ -201,6 +205,7 @@ def test_log_without_its_beginning_is_not_used(node):
         read(node)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("is_damaged", [False, True])
 def test_replaced_entries_are_never_mixed_with_their_replacements(node, is_damaged):
     node.write(3)
@@ -223,6 +228,7 @@ def test_log_that_a_restart_has_set_aside_is_used(node):
     assert read_copy(node.path, [], no_report).history.index == 9
 
 
+@pytest.mark.process
 def test_restore_in_the_log_replaces_earlier_data(node):
     node.write(2, b"SET", b"before", b"1")
     data = rdb_file(11, record(0, b"n", strings(b"100")))
@@ -251,6 +257,7 @@ def test_any_damage_leaves_a_prefix_of_the_writes(node):
     assert len(ends) > 10
 
 
+@pytest.mark.process
 def test_log_that_the_engine_cannot_replay_is_refused(tmp_path):
     newer, with_module = Node(tmp_path / "newer"), Node(tmp_path / "with module")
     newer.write(1, version=major_minor_of("Valkey 30.0.0"))
@@ -278,6 +285,7 @@ def test_store_inside_the_directory_is_refused(node):
         salvage(store, "it", Launcher(node.path), options, no_report)
 
 
+@pytest.mark.process
 def test_master_key_is_taken_only_from_trusted_places(tmp_path, provider):
     node = Node(tmp_path / "node", provider)
     node.write(1)

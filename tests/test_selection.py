@@ -1,0 +1,68 @@
+"""Which tests `make test` runs, and what it reports."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.selection import LONG_PATHS, PROCESS_PATHS
+
+ROOT = Path(__file__).parents[1]
+EXAMPLES = """
+import asyncio, os, subprocess, sys, pytest, uvloop
+
+@pytest.fixture
+def program(): subprocess.run("true")
+@pytest.fixture
+def valkey(): subprocess.run("true")
+
+def test_subprocess(): subprocess.run("true")
+def test_pure(): pass
+def test_fixture(program): pass
+def test_fork(): os.waitpid(os.fork() or os._exit(0), 0)
+def test_uvloop():
+    async def run(): await (await asyncio.create_subprocess_exec("true")).wait()
+    uvloop.run(run())
+def test_listed_fixture(valkey): pass
+@pytest.mark.process
+def test_process(): subprocess.run("true")
+@pytest.mark.nightly
+def test_nightly(): pass
+@pytest.mark.e2e
+def test_nodes(): pass
+@pytest.mark.e2e
+@pytest.mark.quick
+def test_quick():
+    subprocess.run([sys.executable, "-Sc", "import time\\nwhile time.process_time() < 0.3: pass"])
+"""
+
+
+def run_examples(directory, *options):
+    """Run EXAMPLES with the project's plugins, and return the output and each test's outcome."""
+    (directory / "test_examples.py").write_text(EXAMPLES)
+    plugins = ["-p", "tests.support.selection", "-p", "tests.support.cpu_report", "-p", "no:cacheprovider"]
+    settings = ["-c", "pyproject.toml", "--rootdir", directory, "-rA"]
+    command = [sys.executable, "-m", "pytest", *settings, *plugins, *options, directory]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True).stdout
+    return output, {name: outcome for outcome, name in re.findall(r"(?m)^(\w+) \S*::test_(\w+)", output)}
+
+
+@pytest.mark.process
+def test_the_quick_run_fails_unmarked_tests_that_start_a_process_and_reports_cpu_time(tmp_path):
+    output, outcomes = run_examples(tmp_path, "--quick", "--cpu-report", "-n", "1")
+    unmarked = dict.fromkeys(["subprocess", "fixture", "fork", "uvloop"], "FAILED")
+    assert outcomes == {"pure": "PASSED", "quick": "PASSED", **unmarked}, output
+    assert "@pytest.mark.process" in output
+    assert float(re.search(r"([\d.]+) s  test_examples.py", output)[1]) >= 0.3  # used by the child
+
+
+@pytest.mark.process
+def test_the_target_for_processes_runs_marked_tests_and_those_with_a_listed_fixture(tmp_path):
+    output, outcomes = run_examples(tmp_path, "-m", "process and not nightly")
+    assert outcomes == {"process": "PASSED", "listed_fixture": "PASSED"}, output
+
+
+def test_all_listed_paths_exist():
+    assert [path for path in PROCESS_PATHS | LONG_PATHS if not path.exists()] == []
