@@ -7,8 +7,9 @@ Rules:
 1. Between two measurements, the data may grow only by what would fit even if no free block were reused.
 2. While a fragmented heap grows above its soft limit, the data get a limit of their own. It falls from their
    present size to zero as the heap approaches its hard limit.
-3. That limit ends when the heap shrinks or half of the data are deleted. Nothing else raises it, because
-   each attempt to grow the data again would enlarge the heap.
+3. That limit ends when the heap shrinks or half of the data are deleted.
+4. It also ends after a while without growth, because later values may fit into the free blocks. Each failed
+   attempt enlarges the heap, so this stops halfway between the soft and the hard limit.
 
 This module only decides. engine.py measures, and applies the result.
 """
@@ -18,6 +19,7 @@ from typing import Final
 from azimuth.cluster.runtime.memory.node import HEAP_PER_DATA_BYTE, MAXMEMORY_BYTES_MIN, MB
 
 SOFT_FRACTION: Final = 0.9  # of the hard limit
+RETRY_MEASUREMENTS: Final = 100  # without growth; at least 5 s
 GROWTH_BYTES_MIN: Final = MB  # smaller changes of the heap come from buffers and threads
 
 
@@ -28,6 +30,7 @@ class FragmentationLimit:
         self.data_bytes_max: int | None = None  # None: fragmentation does not reduce the capacity
         self.next_bytes_max: int | None = None  # for the data until the next measurement; None: no limit
         self._heap_bytes = 0  # the highest size that has been accounted for
+        self._measurements = 0  # since the heap last grew
 
     def update(self, *, heap_bytes: int, data_bytes: int, heap_bytes_max: int) -> None:
         """Recompute both limits from a new measurement. `heap_bytes_max` is the heap's hard limit."""
@@ -38,14 +41,17 @@ class FragmentationLimit:
         if heap_bytes <= soft or data_bytes > soft:  # in the second case, the data themselves are too large
             self.data_bytes_max, self._heap_bytes = None, heap_bytes
         elif heap_bytes >= before + GROWTH_BYTES_MIN:
-            self._heap_bytes = heap_bytes
+            self._heap_bytes, self._measurements = heap_bytes, 0
             if heap_bytes > data_bytes * HEAP_PER_DATA_BYTE * SOFT_FRACTION:
                 # One large step halves the limit at most, so that a single large reply cannot empty a cache.
                 factor = max((heap_bytes_max - heap_bytes) / max(heap_bytes_max - before, 1), 0.5)
                 present = min(data_bytes, self.data_bytes_max or data_bytes)
                 self.data_bytes_max = max(int(present * min(factor, 1)), MAXMEMORY_BYTES_MIN)
-        elif self.data_bytes_max is not None and _has_room_again(data_bytes, self.data_bytes_max):
-            self.data_bytes_max = None
+        elif self.data_bytes_max is not None:
+            self._measurements += 1
+            may_retry = self._measurements >= RETRY_MEASUREMENTS and heap_bytes < (soft + heap_bytes_max) // 2
+            if may_retry or _has_room_again(data_bytes, self.data_bytes_max):
+                self.data_bytes_max = None
 
 
 def _has_room_again(data_bytes: int, data_bytes_max: int) -> bool:

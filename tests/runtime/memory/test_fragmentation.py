@@ -39,6 +39,12 @@ def test_limit_ends_when_the_heap_shrinks_or_half_of_the_data_are_deleted() -> N
     assert limits_after((1230, 400), (1230, 150), (1240, 600))[0] == 550
 
 
+def test_limit_ends_after_a_while_unless_the_heap_is_near_its_hard_limit() -> None:
+    assert limits_after(*[(1230, 400)] * 50)[0] == 355
+    assert limits_after(*[(1230, 400)] * 200)[0] is None
+    assert limits_after(*[(1290, 400)] * 200)[0] == 200
+
+
 def test_data_above_the_budget_are_not_taken_for_fragmentation() -> None:
     assert limits_after(*((data * 11 // 10, data) for data in range(1000, 2000, 50)))[0] is None
 
