@@ -6,10 +6,7 @@ cgroups.
 
 import os
 import random
-import subprocess
-import sys
 from contextlib import suppress
-from pathlib import Path
 
 import pytest
 import redis
@@ -17,8 +14,8 @@ import redis
 from azimuth.cluster.control.local.up import down
 from azimuth.cluster.runtime.config import SnapshotSettings
 from tests.e2e.small_logs import NODES, SmallLogs
+from tests.support.cgroups import memory_cgroups, oom_kills, start_in_cgroup
 from tests.support.programs import azimuth_json, run_azimuth
-from tests.support.waiting import wait_until
 
 PARENT = os.environ.get("AZIMUTH_TEST_CGROUP", "")
 pytestmark = [
@@ -29,30 +26,12 @@ pytestmark = [
 LIMIT_BYTES = 768 << 20
 VALUE_BYTES = 4000
 BATCH = 250
-START = """
-import os, pathlib, sys
-pathlib.Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
-from azimuth.cluster.control.local.launcher import Launcher
-Launcher(pathlib.Path(sys.argv[2])).start([sys.argv[3]])
-"""
 
 
 @pytest.fixture
 def cgroups():
-    made = {node: Path(PARENT, f"azimuth-{os.getpid()}-{node}") for node in NODES}
-    for path in made.values():
-        path.mkdir()
-        (limit,) = [*path.glob("memory.max"), *path.glob("memory.limit_in_bytes")]
-        limit.write_text(str(LIMIT_BYTES))
-    yield made
-    for path in made.values():
-        wait_until(lambda path=path: not (path / "cgroup.procs").read_text(), "its processes have ended")
-        path.rmdir()
-
-
-def oom_kills(cgroup):
-    (events,) = [*cgroup.glob("memory.events"), *cgroup.glob("memory.oom_control")]
-    return int(dict(line.split() for line in events.read_text().splitlines())["oom_kill"])
+    with memory_cgroups(NODES, LIMIT_BYTES) as made:
+        yield made
 
 
 def write(client, numbers, value):
@@ -71,9 +50,7 @@ def test_full_shard_under_load_keeps_taking_snapshots_and_no_process_is_killed(c
     with SmallLogs(tmp_path / "c", plain=True, **settings) as cluster:
         down(cluster.launcher)
         for node, cgroup in cgroups.items():
-            subprocess.run(
-                [sys.executable, "-c", START, cgroup, cluster.launcher.directory, node], check=True
-            )
+            start_in_cgroup(cluster.launcher, node, cgroup)
         cluster.launcher.wait_serving()
         keys = 0
         with cluster.node_client(cluster.primary()) as client:

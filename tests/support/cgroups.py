@@ -1,0 +1,59 @@
+"""Runs nodes in memory cgroups of version 1 or 2, which the test creates and removes."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.types import NodeId
+from tests.support.waiting import wait_until
+
+_START = """
+import os, pathlib, sys
+pathlib.Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
+from azimuth.cluster.control.local.launcher import Launcher
+Launcher(pathlib.Path(sys.argv[2])).start([sys.argv[3]])
+"""
+
+
+def parent_cgroup() -> Path | None:
+    """Return the directory in which tests may create memory cgroups, or None if there is none.
+
+    That is AZIMUTH_TEST_CGROUP, or else this process's own group of version 1. In version 2, a group that has
+    processes cannot limit its children.
+    """
+    if named := os.environ.get("AZIMUTH_TEST_CGROUP"):
+        return Path(named)
+    lines = Path("/proc/self/cgroup").read_text("utf-8").splitlines() if sys.platform == "linux" else []
+    own = [Path("/sys/fs/cgroup/memory" + line.split(":", 2)[2]) for line in lines if ":memory:" in line]
+    return next((path for path in own if os.access(path, os.W_OK)), None)
+
+
+@contextmanager
+def memory_cgroups(nodes: Iterable[NodeId], limit_bytes: int) -> Iterator[dict[NodeId, Path]]:
+    """Create one cgroup for each node. The groups are removed once their processes have ended."""
+    made = {}
+    try:
+        for node in nodes:
+            path = Path(parent_cgroup(), f"azimuth-{os.getpid()}-{node}")
+            path.mkdir()
+            made[node] = path
+            (limit,) = [*path.glob("memory.max"), *path.glob("memory.limit_in_bytes")]
+            limit.write_text(str(limit_bytes))
+        yield made
+    finally:
+        for path in made.values():
+            wait_until(lambda path=path: not (path / "cgroup.procs").read_text(), "its processes have ended")
+            path.rmdir()
+
+
+def start_in_cgroup(launcher: Launcher, node: NodeId, cgroup: Path) -> None:
+    subprocess.run([sys.executable, "-c", _START, cgroup, launcher.directory, node], check=True)
+
+
+def oom_kills(cgroup: Path) -> int:
+    (events,) = [*cgroup.glob("memory.events"), *cgroup.glob("memory.oom_control")]
+    return int(dict(line.split() for line in events.read_text().splitlines())["oom_kill"])
