@@ -19,6 +19,8 @@ from azimuth.cluster.live.app.commands import NOT_DATA
 from azimuth.cluster.live.fixture_cluster import AzimuthCluster
 
 INFO_TIMEOUT_S: Final = 1.0
+# A node sends these to its own engine, when it becomes primary and in its consistency check.
+IGNORED: Final = NOT_DATA | {b"debug", b"exec", b"function", b"pexpiretime", b"scan", b"type"}
 AIM: Final = 'aim it with of="KEY", and use that key inside the block'
 
 
@@ -35,11 +37,11 @@ def counts_of(info: dict[str, Any]) -> Counts:
     for field, values in info.items():
         section, _, name = field.partition("_")
         command = name.partition("|")[0]
-        if section == "errorstat":
+        if section == "errorstat" and name != "ERR":  # redis-py's handshake causes an ERR
             attempts += values["count"]
         elif section == "cmdstat" and command == "cluster":
             attempts += values["calls"]
-        elif section == "cmdstat" and command.encode() not in NOT_DATA:
+        elif section == "cmdstat" and command.encode() not in IGNORED:
             executed += values["calls"]
     return Counts(executed, attempts)
 

@@ -84,6 +84,16 @@ def test_a_cluster_that_does_not_start_fails_in_one_line(
     assert list((pytester.path / "tmp").iterdir()) == []
 
 
+def test_commands_that_the_nodes_send_themselves_are_no_evidence_of_use() -> None:
+    from azimuth.cluster.live.fixture_exposure import counts_of
+
+    own = ("exec", "multi", "function|list", "scan", "memory|usage", "debug", "client|no-touch", "info")
+    info = {f"cmdstat_{name}": {"calls": 1} for name in own} | {"errorstat_ERR": {"count": 1}}
+    assert counts_of(info) == (0, 0)
+    info |= {"cmdstat_get": {"calls": 2}, "cmdstat_cluster|slots": {"calls": 3}}
+    assert counts_of(info | {"errorstat_CLUSTERDOWN": {"count": 1}}) == (2, 4)
+
+
 # -- with a cluster ----------------------------------------------------------------------------------------
 
 
