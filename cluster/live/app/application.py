@@ -214,7 +214,7 @@ def command_table_of(cluster: LiveCluster) -> CommandTable:
         with redis.Redis(host, port, protocol=2, socket_timeout=TIMEOUT_S, **options) as client:
             client.set_response_callback("COMMAND", lambda reply, **_: reply)
             try:
-                reply = client.execute_command("COMMAND")  # type: ignore[no-untyped-call]
+                reply = client.execute_command("COMMAND")
                 return CommandTable.from_engine(reply, together=setup.plain)
             except redis.RedisError as error:
                 failure = error
