@@ -27,6 +27,7 @@ from typing import Final
 
 MODULE: Final = "azimuth.cluster.runtime.fork_server"
 OWN_MEMORY: Final = Path("/proc/self/mem")
+OWN_STAT: Final = Path("/proc/self/stat")
 # Followed by the module whose `main` runs the node, and arguments
 PYTHON: Final = (sys.executable, "-P", "-m")
 
@@ -39,7 +40,9 @@ class SpawnRequest:
 
 
 def is_possible(commands: Sequence[Sequence[str]]) -> bool:
-    return OWN_MEMORY.exists() and all(tuple(argv[: len(PYTHON)]) == PYTHON for argv in commands)
+    """Return whether all `commands` run a Python module, and a process here can change its command line."""
+    can_rename = OWN_MEMORY.exists() and bool(_command_line_addresses())
+    return can_rename and all(tuple(argv[: len(PYTHON)]) == PYTHON for argv in commands)
 
 
 # -- the caller -------------------------------------------------------------------------------------------
@@ -121,14 +124,19 @@ def _line(argv: Sequence[str]) -> bytes:
     return b"".join(os.fsencode(word) + b"\0" for word in argv)
 
 
+def _command_line_addresses() -> range:
+    """Return where this process's command line lies in memory (`arg_start` in proc(5)). The range is empty if
+    the system omits these fields, as qemu-user does, or reports zeros."""
+    fields = OWN_STAT.read_bytes().rpartition(b")")[2].split()
+    return range(int(fields[45]), int(fields[46])) if len(fields) > 46 else range(0)
+
+
 def _rename(argv: Sequence[str]) -> None:
-    """Overwrite this process's command line in memory, so that `ps` shows `argv`. See `arg_start` in
-    proc(5)."""
-    fields = Path("/proc/self/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
-    start, end = int(fields[45]), int(fields[46])
+    """Overwrite this process's command line in memory, so that `ps` shows `argv`."""
+    addresses = _command_line_addresses()
     with OWN_MEMORY.open("r+b", buffering=0) as memory:
-        memory.seek(start)
-        memory.write(_line(argv).ljust(end - start, b"\0"))
+        memory.seek(addresses.start)
+        memory.write(_line(argv).ljust(len(addresses), b"\0"))
 
 
 if __name__ == "__main__":

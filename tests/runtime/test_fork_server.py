@@ -27,6 +27,13 @@ def opened(*paths: Path) -> Iterator[list[int]]:
         yield [files.enter_context(path.open("ab")).fileno() for path in paths]
 
 
+@pytest.mark.parametrize("fields", [42, 50], ids=["missing", "zero"])
+def test_nodes_are_not_forked_where_the_address_of_the_command_line_is_unknown(tmp_path, monkeypatch, fields):
+    (tmp_path / "stat").write_text("7 (python)" + " 0" * fields)
+    monkeypatch.setattr(f"{MODULE}.OWN_STAT", tmp_path / "stat")
+    assert not is_possible([SLEEP])
+
+
 def test_forked_node_has_its_own_session_directory_log_and_command_line(tmp_path: Path) -> None:
     with opened(tmp_path / "a.log", tmp_path / "b.log") as logs:
         with forker([SLEEP, FAIL], logs) as server:
