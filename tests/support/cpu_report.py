@@ -1,7 +1,7 @@
 """A pytest plugin that prints the test files that have used the most CPU time (`--cpu-report`).
 
 A file's time covers its import by each worker, its tests and their fixtures. Like the shell's `time`, it
-includes child processes once they have been waited for.
+includes child processes once they have been waited for. That leaves out nodes, which outlive their parent.
 """
 
 import os
@@ -37,7 +37,9 @@ class CpuReport:
     def _measuring(self, node: pytest.Item | pytest.Collector) -> Iterator[None]:
         before_s = cpu_seconds()
         yield
-        self._seconds_by_file[node.nodeid.partition("::")[0]] += cpu_seconds() - before_s
+        name = node.nodeid.partition("::")[0]
+        if name.endswith(".py"):  # folders are collected, too
+            self._seconds_by_file[name] += cpu_seconds() - before_s
 
     @pytest.hookimpl(wrapper=True)
     def pytest_make_collect_report(self, collector: pytest.Collector) -> Generator[None, object, object]:

@@ -63,6 +63,7 @@ def engine(*, used_mb: int, ratio: float = 1.1, evictable: int = 0) -> list[dict
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's prometheus")
+@pytest.mark.process
 def test_memory_alerts_ignore_a_full_cache_and_report_fragmentation(tmp_path: Path) -> None:
     tests = [
         case(engine(used_mb=900), "MemoryNearlyFull"),
