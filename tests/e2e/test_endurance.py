@@ -34,6 +34,7 @@ pytestmark = [
 MB = 1 << 20
 MEMORY_BYTES = 512 * MB  # which gives a `maxmemory` of 170 MB
 DISK_MB = 96
+LOG_BYTES = 12 * MB  # the reserve is two such segments; a snapshot can fill a smaller one between two checks
 BATCH_BYTES = MB // 2
 HANG_S = 6.0
 PAUSE_S = 3.0  # between rounds, so that the test leaves most of the machine to others
@@ -198,7 +199,7 @@ def test_shard_with_little_memory_and_disk_survives_changing_values_and_faults(t
         cgroups = stack.enter_context(memory_cgroups(NODES, MEMORY_BYTES))
         mounts = stack.enter_context(ExitStack())  # unmounted after the nodes have ended
         cluster = stack.enter_context(
-            SmallLogs(tmp_path / "c", options=options, log_bytes=4 * MB, size_fraction=1)
+            SmallLogs(tmp_path / "c", options=options, log_bytes=LOG_BYTES, size_fraction=1)
         )
         down(cluster.launcher)
         disks = [mounts.enter_context(small_disk(cluster.data(node))) for node in NODES]
