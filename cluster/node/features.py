@@ -59,6 +59,10 @@ class PeerFeatures:
         announced = frozenset(names)
         self._usable[peer] = frozenset(feature for feature in self._own if feature in announced)
 
+    def of(self, node: NodeId) -> frozenset[Feature]:
+        """Return the features that are known to be usable with `node`."""
+        return self._usable.get(node, frozenset())
+
     def has(self, node: NodeId, feature: str) -> bool:
         """Return whether `feature` is known to be usable with `node`."""
         return feature in self._usable.get(node, ())

@@ -29,7 +29,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import AccessRecord, Gossip
 from azimuth.cluster.shard.routing.health import SilenceTracker
 from azimuth.cluster.shard.routing.members import shard_of
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, ShardId
 
 SMALL_CLUSTER_SHARDS_MAX: Final = 4
 
@@ -119,6 +119,12 @@ class Gossiping(Part):
     def _send(
         self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes], *, with_all_leaders: bool = False
     ) -> None:
+        self._context.host.send(peer, self._build(peer, grace_us, bodies, with_all_leaders=with_all_leaders))
+
+    def _build(
+        self, peer: NodeId, grace_us: int, bodies: dict[Feature, bytes], *, with_all_leaders: bool = False
+    ) -> Gossip:
+        """Build the next gossip for `peer`, which the caller must send."""
         context, shard_map, features = self._context, self._context.shard_map, self._context.features
         is_small = len(context.topology.shards) <= SMALL_CLUSTER_SHARDS_MAX
         names_all = with_all_leaders or is_small or peer in self._newly_connected
@@ -137,13 +143,23 @@ class Gossiping(Part):
             envelopes=tuple([one for one in envelopes if features.has(peer, one.tag)]),
         )
         if features.has(peer, Feature.ENVELOPES):
-            context.host.send(peer, gossip)
-        else:
-            context.host.send(peer, legacy.write_side_messages(replace(gossip, envelopes=()), envelopes))
+            return gossip
+        return legacy.write_side_messages(replace(gossip, envelopes=()), envelopes)
 
     def send_to_all(self) -> None:
-        for peer in self._context.peers:
-            self.send(peer)
+        """Send this node's gossip to all peers. Nodes of another shard that have the same features get the
+        same message, which is built only once."""
+        context = self._context
+        built: dict[tuple[ShardId, frozenset[Feature]], Gossip] = {}
+        for peer in context.peers:
+            shard = shard_of(peer)
+            if shard == context.shard.id:
+                self.send(peer)
+                continue
+            key = shard, context.features.of(peer)
+            if key not in built:
+                built[key] = self._build(peer, 0, self._periodic_side_messages(peer))
+            context.host.send(peer, built[key])
 
     def _send_to_members(self) -> None:
         for peer in self._context.peers:
