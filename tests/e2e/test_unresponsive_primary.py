@@ -1,6 +1,7 @@
 """A shard of real nodes gets a working primary after hangs and exhausted descriptors, and bytes on its ports
 end no node."""
 
+import os
 import random
 import resource
 import socket
@@ -65,10 +66,13 @@ def test_bytes_end_no_node_and_a_primary_without_descriptors_hands_over(make_clu
     assert process_of(cluster, old) == process
 
     limits = process.rlimit(resource.RLIMIT_NOFILE)
-    process.rlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+    in_use = {int(name) for name in os.listdir(f"/proc/{process.pid}/fd")}
+    process.rlimit(resource.RLIMIT_NOFILE, (min(set(range(len(in_use) + 1)) - in_use), limits[1]))
     log = cluster.launcher.node_directory(old) / "node.log"
-    with socket.create_connection((spec.host, spec.port)):
+    with ExitStack() as clients:
+        for _ in range(50):  # more than the descriptors that the node may close meanwhile
+            clients.enter_context(socket.create_connection((spec.host, spec.port)))
         wait_until(lambda: "cannot_accept" in log.read_text(encoding="utf-8"), "the primary hands over")
-    process.rlimit(resource.RLIMIT_NOFILE, limits)
+        process.rlimit(resource.RLIMIT_NOFILE, limits)
     assert cluster.primary(but=old) != old
     cluster.try_until_acked(cluster.client(), "SET", "key", "value")

@@ -155,10 +155,13 @@ class Wire(asyncio.Protocol):
         state = None if self.transport.get_write_buffer_size() else self._stream.hand_off()
         if state is None:
             return None
+        try:
+            self._handed_off = os.dup(self.transport.get_extra_info("socket").fileno())
+        except OSError:  # no descriptor is free
+            return None
         self.reclaim = reclaim
         self.transport.pause_reading()
         self._stop_watching()
-        self._handed_off = os.dup(self.transport.get_extra_info("socket").fileno())
         return self._handed_off, tls, state
 
     def resume(self, state: StreamState, unread: bytes, unsent: bytes) -> None:

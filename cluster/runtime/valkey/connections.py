@@ -400,12 +400,15 @@ class Tap(asyncio.Protocol):
 
     def hand_off(self) -> int | None:
         """Let the C extension take over reading the engine's replication stream. Returns a duplicate of the
-        socket's descriptor, or None if the connection is not open."""
+        socket's descriptor, or None if the connection is not open or no descriptor is free."""
         if not self.open or self._closed or self._transport is None:
             return None
         transport = cast(asyncio.Transport, self._transport)
+        try:
+            self._handed_off = os.dup(cast(int, transport.get_extra_info("socket").fileno()))
+        except OSError:
+            return None
         transport.pause_reading()
-        self._handed_off = os.dup(cast(int, transport.get_extra_info("socket").fileno()))
         return self._handed_off
 
     def resume(self, offset: Offset) -> None:
