@@ -16,6 +16,7 @@ import shutil
 import socket
 import struct
 import sys
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -32,6 +33,7 @@ from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
 from azimuth.cluster.wal.encryption import FileKeys
 
 PIECE_BYTES = 1 << 20
+FILLING_PAUSE_S = 0.1  # twice the interval at which a snapshot job polls the free space
 WRITEBACK_BYTES = 16 << 20
 RECEIVE_TIMEOUT_US = 20_000
 POLL_MS = 100  # how often a blocked sender checks whether the connection is gone
@@ -169,9 +171,11 @@ def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: Fi
             if isinstance(file, EncryptedFile):
                 file.begin()
             position = written_back = 0
+            free_blocks = os.fstatvfs(descriptor).f_bavail
             for piece in _with_checksum(_rdb_pieces(connection, received)):
                 file.write(position, piece)
                 position += len(piece)
+                free_blocks = _pause_if_disk_is_filling(descriptor, free_blocks)
                 if sys.platform == "linux" and position - written_back >= WRITEBACK_BYTES:
                     # Starts writeback without waiting. One sync of a whole large file would stall the WAL.
                     os.posix_fadvise(descriptor, written_back, 0, os.POSIX_FADV_DONTNEED)
@@ -179,6 +183,19 @@ def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: Fi
     except BaseException:
         path.unlink(missing_ok=True)
         raise
+
+
+def _pause_if_disk_is_filling(descriptor: int, free_blocks_before: int) -> int:
+    """Pause if the disk has lost a quarter of its free blocks, and return the free blocks at the last pause.
+
+    The node polls the free space, and abandons a snapshot that takes the log's reserve. Without the pauses, a
+    fast disk could fill completely between two polls.
+    """
+    free_blocks = os.fstatvfs(descriptor).f_bavail
+    if 4 * free_blocks >= 3 * free_blocks_before:
+        return free_blocks_before
+    time.sleep(FILLING_PAUSE_S)
+    return free_blocks
 
 
 def _rdb_pieces(connection: socket.socket, data: bytes) -> Iterator[tuple[bytes, bool]]:
