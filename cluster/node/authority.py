@@ -16,14 +16,13 @@ front/session/cluster_changes.py.
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
-
-import msgpack
+from typing import Final
 
 from azimuth.cluster.errors import InDoubt, NoPermission
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol.resp import OK
+from azimuth.cluster.node.confirmation import Confirmation, decode_confirmation
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.types import NodeId, ShardId
@@ -33,26 +32,6 @@ from azimuth.cluster.types import NodeId, ShardId
 WAIT_FACTOR: Final = 4
 RESEND_US: Final = 100_000
 _NOT_COMMITTED: Final = InDoubt("The change was not committed in time, but it may still take effect").resp()
-
-
-class Confirmation(NamedTuple):
-    """A request for a confirmation, or its answer."""
-
-    is_answer: bool
-    number: int
-    access_version: int = 0  # in an answer: the version of the primary's users
-
-    def encode(self) -> bytes:
-        packed: bytes = msgpack.packb(self)
-        return packed
-
-
-def decode_confirmation(data: bytes) -> Confirmation:
-    """Decode the result of `Confirmation.encode`. Raises ValueError if `data` is malformed."""
-    match msgpack.unpackb(data):
-        case [bool(is_answer), int(number), int(access_version), *_]:
-            return Confirmation(is_answer, number, access_version)
-    raise ValueError("not a confirmation")
 
 
 @dataclass(slots=True, eq=False)

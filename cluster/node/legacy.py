@@ -19,7 +19,7 @@ from typing import Final
 
 import msgpack
 
-from azimuth.cluster.node.authority import Confirmation, decode_confirmation
+from azimuth.cluster.node.confirmation import Confirmation, decode_confirmation
 from azimuth.cluster.node.features import Feature, Handshake
 from azimuth.cluster.node.migration.record import PREFIX as MIGRATION_PREFIX
 from azimuth.cluster.node.setting_names import PARAMETER_PREFIX

@@ -99,6 +99,7 @@ from azimuth.cluster.runtime.system.process_setup import (
     EXIT_USAGE,
     JsonLog,
     leave_no_core,
+    log_dropped_lines,
     now_us,
     process_age_us,
     raise_descriptors,
@@ -143,6 +144,7 @@ class NodeProcess:
         self.topology = config.topology
         self.spec = self.topology.node(node_id)
         self.history = History(data)
+        self.history.on_dropped.add(log_dropped_lines)
         self.log = JsonLog(self.history, node=node_id, shard=self.spec.shard, az=self.spec.az)
         self.loop = asyncio.get_running_loop()
         self.started_us = now_us()

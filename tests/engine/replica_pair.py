@@ -114,3 +114,8 @@ def _stream(reply: list, *, counts_reads: bool) -> object:
 
 def _fields(flat: list) -> dict:
     return dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+def let_a_millisecond_expire(engine: Connection) -> None:
+    engine.call(b"SET", b"clock", b"", b"PX", b"3")
+    wait_until(lambda: not engine.call(b"EXISTS", b"clock"), "the engine's clock has advanced")

@@ -13,11 +13,10 @@ from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import Disposition
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.engine.random_writes import EXPIRE_FIELDS, GROUPS, KEYS, SETUP, expand
-from tests.engine.replica_pair import ReplicaPair, replica_pair, value_of
+from tests.engine.replica_pair import ReplicaPair, let_a_millisecond_expire, replica_pair, value_of
 from tests.engine.rewriting_front import LIBRARY, WAYS, Front
 from tests.support.seeds import seeds
 from tests.support.stock_engine import Connection, StockEngine, redis_binary, stock_engine, valkey_binary
-from tests.support.waiting import wait_until
 
 # Each differs between a stock primary and its replica, if the field `a` is expired and not yet removed.
 DIVERGING = [
@@ -30,11 +29,6 @@ DIVERGING = [
     "ZRANGESTORE @out @zset (c (p BYLEX", "ZRANGESTORE @zset @zset (j (k BYLEX",
     "ZRANGESTORE @set @zset 9 0 BYSCORE REV LIMIT -1 1", "HSETEX @h:old KEEPTTL FIELDS 1 a 2",
 ]  # fmt: skip
-
-
-def let_a_millisecond_expire(engine: Connection) -> None:
-    engine.call(b"SET", b"clock", b"", b"PX", b"3")
-    wait_until(lambda: not engine.call(b"EXISTS", b"clock"), "the engine's clock has advanced")
 
 
 def fill(engine: Connection, prefix: str) -> None:

@@ -15,7 +15,7 @@ from azimuth.cluster.live.report.page import body, write_report
 from azimuth.cluster.live.report.summary import summary
 from azimuth.cluster.sim.scenario.effects import outcome_of
 from azimuth.cluster.sim.scenario.parser import parse_scenario
-from tests.live.report.test_views_agree import HEIGHTS
+from tests.live.report.samples import HEIGHTS
 from tests.sim.result.runs import simulate, step
 
 TEXT = """

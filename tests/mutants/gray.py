@@ -25,8 +25,8 @@ MUTANTS = (
     Mutant(
         why="balancing ignores the members' reports",
         file="cluster/node/health/monitor.py",
-        old="            any(detector.is_suspect for detector in self.detectors.values()),\n"
-        "            bool(self.slow),",
+        old="self.cannot_accept or any(detector.is_suspect for detector in self.detectors.values()),\n"
+        "            self.cannot_accept or bool(self.slow),",
         new="False, False,",
         test=regression(46),
         not_swept=NO_PROMISE,

@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from azimuth.cluster.node import legacy
-from azimuth.cluster.node.authority import Confirmation
+from azimuth.cluster.node.confirmation import Confirmation
 from azimuth.cluster.node.features import Feature
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import Envelope

@@ -14,7 +14,6 @@ test suite finds them there, however a cluster was started and even after its di
 """
 
 import os
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,6 +21,7 @@ from typing import Final
 from azimuth.cluster.front.engine import client_errors
 from azimuth.cluster.runtime.logs.background_writer import BackgroundWriter, flush_writers
 from azimuth.cluster.runtime.logs.rotating_file import LineFile, old_of
+from azimuth.cluster.types import Subscribers
 
 NAME: Final = "events.jsonl"
 AUDIT_NAME: Final = "audit.jsonl"
@@ -81,7 +81,7 @@ class History:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.on_dropped: Callable[[str, int], None] = lambda name, count: None  # called on a writer's thread
+        self.on_dropped = Subscribers[[str, int]]()  # with a file name and a count, on a writer's thread
         audit = LineFile(directory / AUDIT_NAME, AUDIT_BYTES_MAX)
         refused = LineFile(directory / REFUSED_NAME, AUDIT_BYTES_MAX)
         self._durable = {audit: self._make_writer(audit), refused: self._make_writer(refused)}
@@ -94,7 +94,7 @@ class History:
             self._writers[client_errors.EVENT] = self._make_writer(LineFile(Path(path), BYTES_MAX))
 
     def _make_writer(self, file: LineFile) -> BackgroundWriter:
-        return BackgroundWriter(file.add, lambda count: self.on_dropped(file.path.name, count))
+        return BackgroundWriter(file.add, lambda count: self.on_dropped.notify(file.path.name, count))
 
     def note(self, event: str, line: str) -> None:
         """Queue the log `line` for the file of events of type `event`. There are files for cluster events,

@@ -69,11 +69,11 @@ class EngineMemory:
         self._logged: MemoryBudget | None = None
         node.problem = ""
         node.set_rlimit_room(room)
-        node.on_change = self.update
+        node.update_engine = self.update
 
     def close(self) -> None:
         """Withdraw the limits that belong to this process, which has ended."""
-        self._node.on_change = lambda: None
+        self._node.update_engine = None
         self._node.shard.shown_limits = None
         self._node.shard.report_fragmentation(None)
 

@@ -105,7 +105,7 @@ class NodeMemory:
         self._topology = topology
         self.shard = ShardMemory()
         self.write_refusal = ""  # why writes that add data are refused, whatever the memory allows
-        self.on_change: Callable[[], None] = lambda: None  # set by the present engine's `EngineMemory`
+        self.update_engine: Callable[[], None] | None = None  # set by the running engine's `EngineMemory`
         self._rlimit_room: int | None = None
         self.problem = ""  # for `azimuth status`, while the primary refuses writes
         self._refresh()
@@ -115,7 +115,7 @@ class NodeMemory:
         with the shard's other nodes."""
         self.shard = shard
         shard.own_bytes = self._own.maxmemory
-        shard.on_fragmentation_reported.add(lambda: self.on_change())
+        shard.on_fragmentation_reported.add(self._on_change)
 
         def refresh() -> None:
             self._refresh()
@@ -137,7 +137,11 @@ class NodeMemory:
         """
         if reason != self.write_refusal:
             self.write_refusal = reason
-            self.on_change()
+            self._on_change()
+
+    def _on_change(self) -> None:
+        if self.update_engine is not None:
+            self.update_engine()
 
     def set_rlimit_room(self, size: int | None) -> None:
         """Record how many bytes a new engine may allocate under its rlimits, and recompute the memory budget.

@@ -110,11 +110,12 @@ def _write_stderr(text: str) -> None:
         rotate_stderr(Stderr.rotated_path)
 
 
-def _log_dropped_lines(destination: str, count: int) -> None:
+def log_dropped_lines(destination: str, count: int) -> None:
+    """Report on stderr that `count` lines for the blocked `destination` were dropped."""
     JsonLog().warning("log_lines_dropped", destination=destination, lines=count)
 
 
-_STDERR_WRITER = BackgroundWriter(_write_stderr, partial(_log_dropped_lines, "stderr"))
+_STDERR_WRITER = BackgroundWriter(_write_stderr, partial(log_dropped_lines, "stderr"))
 
 
 def rotate_stderr(path: Path) -> None:
@@ -137,7 +138,7 @@ class JsonLog:
         self._history = history
         self._always = always
         if history is not None:
-            Stderr.rotated_path, history.on_dropped = history.directory / LOG_NAME, _log_dropped_lines
+            Stderr.rotated_path = history.directory / LOG_NAME
 
     def bind(self, **more: object) -> "JsonLog":
         return JsonLog(self._history, **self._always, **more)

@@ -201,3 +201,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+
+
+HEIGHTS = {name: {"layout": {"height": 100}} for name in ("timeline", "latency")}

@@ -18,10 +18,10 @@ from azimuth.cluster.live.simulated import report_of
 from azimuth.cluster.sim.outcome import as_json
 from azimuth.cluster.sim.result.verdict import loss_text
 from azimuth.cluster.sim.scenario.schema import WORKLOADS
+from tests.live.report.samples import HEIGHTS
 from tests.sim.result.runs import simulate, step
 
 COUNTS = ("acked", "failed", "in_doubt", "acked_writes", "checked_writes", "lost", "stale_reads", "failovers")
-HEIGHTS = {name: {"layout": {"height": 100}} for name in ("timeline", "latency")}
 
 
 def random_run(seed):

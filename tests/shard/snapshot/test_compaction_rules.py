@@ -10,8 +10,8 @@ from azimuth.cluster.runtime.health import snapshot_problems
 from azimuth.cluster.shard.snapshot.job import STALL_US
 from azimuth.cluster.shard.snapshot.manager import DiskSpace
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
+from tests.shard.snapshot.follower import LEADER, RESERVE_BYTES, Follower
 from tests.shard.snapshot.harness import files_of
-from tests.shard.snapshot.test_manager import LEADER, RESERVE_BYTES, Follower
 
 RETRY_US = 30_000_000
 FAILED_CHECKS = [SnapshotInvalid("a bad stream"), CheckIncomplete("no memory")]
