@@ -85,8 +85,8 @@ class UserApplication:
         self._command = command
         self._check = check
         self._timeout_s = timeout_s or TIMEOUT_S * slowness()
-        self._meter = TrafficMeter(now_us, lambda args: self._classify(args))
-        self._classify: Callable[[Sequence[bytes]], CommandKind] = lambda args: CommandKind(args[0].lower())
+        self._meter = TrafficMeter(now_us, self._kind_of)
+        self._classify: Callable[[Sequence[bytes]], CommandKind] | None = None  # once the cluster runs
         self._cleanup = ExitStack()
         self._program: Program | None = None
         self._early_exit: ProgramExit | None = None  # set if the program ended before the steps
@@ -101,6 +101,9 @@ class UserApplication:
 
         if not self._has_router:  # otherwise each command would be counted twice
             cluster.announce_ports(port_of)
+
+    def _kind_of(self, args: Sequence[bytes]) -> CommandKind:
+        return CommandKind(args[0].lower()) if self._classify is None else self._classify(args)
 
     def _listen(self, backends: Callable[[], Sequence[Address]]) -> Address:
         proxy = LoadBalancer(backends, self._observers, self._tls, rotates=False)
