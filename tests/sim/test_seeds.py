@@ -1,7 +1,7 @@
 """Seeds and scenario files that must pass.
 
-`make test` runs a few short seeds that have every kind of fault and workload, and three files.
-`make nightly-pure` adds a quarter of the other seeds and all files, and `make nightly-extended` the rest.
+`make nightly-pure` runs a few short seeds that have every kind of fault and workload, a quarter of the other
+seeds, and all files. `make nightly-extended` runs the rest.
 """
 
 from dataclasses import replace
@@ -17,7 +17,6 @@ from tests.support.seeds import seeds
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 SCENARIOS = sorted((ROOT / "scenarios").glob("*.toml"))
-QUICK = {"az_loss", "power_cut_all", "uses_az_loss"}
 
 
 def covering_seeds_first() -> list[object]:
@@ -60,11 +59,7 @@ def test_plain_cluster_survives_client_connections_after_a_replacement() -> None
 
 @pytest.mark.apart
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
-@pytest.mark.parametrize(
-    "path",
-    [pytest.param(path, marks=[pytest.mark.nightly] * (path.stem not in QUICK)) for path in SCENARIOS],
-    ids=lambda path: path.stem,
-)
+@pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_every_scenario_holds(path: Path, seed: int) -> None:
     outcome = run_scenario(load(path), seed)
     assert outcome.violations == [], f"azimuth sim run --scenario {path.name} --seed {seed}"

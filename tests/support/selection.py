@@ -95,7 +95,8 @@ PROCESS_PATHS = {
 }
 # So do the tests that use one of these fixtures.
 PROCESS_FIXTURES = {"make_valkey", "valkey"}
-# The tests in these get the marker `nightly`. They run whole simulations, or use real files and servers.
+# The tests in these get the marker `nightly`. They put whole clusters through faults, or use real files and
+# servers.
 LONG_PATHS = {
     TESTS / name
     for name in (
@@ -109,7 +110,16 @@ LONG_PATHS = {
         "control/snapshots/test_store.py",
         "live/faults",
         "live/report",
+        "native/test_log.py",
         "node/migration",
+        "node/test_authority.py",
+        "node/test_chaos.py",
+        "node/test_settlement.py",
+        "node/test_slot_migration.py",
+        "raft/test_chaos.py",
+        "router/test_failovers.py",
+        "router/test_sharded.py",
+        "sim/checkers/test_random.py",
         "sim/faults",
         "sim/scenario/test_scenario_docs.py",
         "sim/result",
@@ -130,6 +140,7 @@ LONG_PATHS = {
         "sim/test_replay.py",
         "sim/test_replica_reader.py",
         "sim/test_scenario_shrink.py",
+        "sim/test_seeds.py",
         "sim/test_settings.py",
         "sim/test_settlement.py",
         "sim/test_shrink.py",

@@ -39,7 +39,7 @@ def test_log_of_recorded_replies_is_compacted_although_the_data_do_not_change(mo
     record = Envelope(ledger.TAG, b"x" * LOG_BYTES).encode()
     records = [Entry(Index(index), Term(1), EntryKind.RECORD, record) for index in range(6, 12)]
     offset = point_of(ENTRIES, 5).offset
-    monkeypatch.setitem(globals(), "ENTRIES", [*ENTRIES[:5], *records])
+    monkeypatch.setattr("tests.shard.snapshot.follower.ENTRIES", [*ENTRIES[:5], *records])
     follower = Follower()
     follower.tell(5)
     made = [follower.snapshot(entries=2) for _ in range(3)]
