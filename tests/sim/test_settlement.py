@@ -254,3 +254,8 @@ def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration()
     outcome = Simulation(config).run()
     assert outcome.violations == []
     assert outcome.marks["limit_no_primary"]
+
+
+def test_unsent_write_survives_the_loss_of_an_unbound_connection() -> None:
+    """The seed kills a new leader after it has answered a follower's greeting, and before the write is sent."""
+    assert Simulation(swarm.draw_config(12290165)).run().violations == []

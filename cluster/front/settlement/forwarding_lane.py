@@ -204,6 +204,11 @@ class ForwardingLane(PushingLane):
         return self._resumption is not None
 
     @property
+    def settles(self) -> bool:
+        """Whether the lane settles its requests after a loss. An unbound lane does so if it had sent none."""
+        return self.bound is not None or self.is_settling
+
+    @property
     def can_settle_all(self) -> bool:
         """Whether `leave` is expected to leave nothing in doubt."""
         is_unsettled = any(request.kind is RequestKind.UNSETTLED for request in self._in_flight)
@@ -235,7 +240,9 @@ class ForwardingLane(PushingLane):
 
     def _on_connection_lost(self) -> None:
         shared = self._shared
-        if self.closed or self.bound is None or self._roles_pending:
+        # Requests that were never sent are not in doubt, even if the primary records no replies.
+        has_sent_none = self.front.reached and shared is None and not self._in_flight
+        if self.closed or not (self.bound is not None or has_sent_none) or self._roles_pending:
             self._is_lost = True
             self._report_loss()
         elif self._is_lost:

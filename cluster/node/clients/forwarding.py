@@ -184,7 +184,7 @@ class Passing:
         health, shard = self._context.shard_map.health, self._context.shard.id
         for session in left:
             lane = session.lanes.dedicated
-            bound = lane if isinstance(lane, ForwardingLane) and lane.bound is not None else None
+            bound = lane if isinstance(lane, ForwardingLane) and lane.settles else None
             # A leader that has lost power and is elected again has not closed its connections.
             has_expired = bound is not None and bound.is_bound_before(term)
             if (
