@@ -257,5 +257,5 @@ def test_node_without_a_leader_may_disconnect_after_loading_during_a_migration()
 
 
 def test_unsent_write_survives_the_loss_of_an_unbound_connection() -> None:
-    """The seed kills a new leader after it has answered a follower's greeting, and before the write is sent."""
+    """The seed kills a new leader between its answer to a follower's greeting and the first write."""
     assert Simulation(swarm.draw_config(12290165)).run().violations == []

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from azimuth.cluster.errors import ConfigError
 
+SMALL_FILES_BYTES = 16 << 10  # segments and snapshots leave this much free, for manifests and marks
 _dsync_flag = getattr(os, "RWF_DSYNC", 0)  # becomes 0 once the system has refused it
 # How a kernel, a sandbox (gVisor, seccomp), an emulator (qemu-user) or a file system refuses a call or flag.
 # None of these reports lost data, so another call may be tried. cluster/native/c/system.c has the same list.
@@ -68,6 +69,15 @@ def write_and_sync(descriptor: int, data: bytes, position: int) -> int:
     count = os.pwrite(descriptor, data, position)
     sync_file(descriptor)
     return count
+
+
+def check_room(descriptor: int, size: int) -> None:
+    """Raise ENOSPC unless `size` more bytes leave SMALL_FILES_BYTES free on the file system of `descriptor`.
+    A file system that reports no size passes."""
+    disk = os.fstatvfs(descriptor)
+    free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
+    if disk.f_blocks and free_blocks * disk.f_frsize < size + SMALL_FILES_BYTES:
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 class RealFile:
@@ -177,6 +187,7 @@ class RealDirectory:
         descriptor = self._open(name, _FLAGS | os.O_CREAT | os.O_EXCL)
         try:
             if hasattr(os, "posix_fallocate") and size > 0:
+                check_room(descriptor, size)  # a failing fallocate first takes all free blocks
                 os.posix_fallocate(descriptor, 0, size)
             else:
                 os.ftruncate(descriptor, size)

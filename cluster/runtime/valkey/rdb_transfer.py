@@ -26,7 +26,7 @@ import google_crc32c
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.rdb.encoding import crc64
-from azimuth.cluster.runtime.system.directory import RealFile
+from azimuth.cluster.runtime.system.directory import RealFile, check_room
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Feed, command
 from azimuth.cluster.wal.encrypted_files import BLOCK_BYTES, EncryptedFile
@@ -173,6 +173,7 @@ def receive_rdb(connection: socket.socket, received: bytes, path: Path, keys: Fi
             position = written_back = 0
             free_blocks = os.fstatvfs(descriptor).f_bavail
             for piece in _with_checksum(_rdb_pieces(connection, received)):
+                check_room(descriptor, len(piece))
                 file.write(position, piece)
                 position += len(piece)
                 free_blocks = _pause_if_disk_is_filling(descriptor, free_blocks)

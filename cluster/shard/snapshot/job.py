@@ -24,6 +24,7 @@ from azimuth.cluster.shard.snapshot.store import Checksums, DumpValidation, Snap
 from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.format import Directory
 
+NO_SPACE = "No space left on device"  # in the reason of a failure, if a write has got ENOSPC
 FREE_SPACE_POLL_US = 50_000  # even a fast disk cannot use up the log's reserve in this interval
 STALL_US = 30_000_000
 WORK_US_MAX = 1_800_000_000
@@ -216,6 +217,7 @@ class SnapshotJob(ABC):
         if not self.over:
             self._log.warning("snapshot_failed", phase=self.phase.value, reason=reason)
             self.failed_in = self.phase
+            self.outgrew_space |= NO_SPACE in reason
             self._give_up(reason)
 
     def _give_up(self, reason: str) -> None:

@@ -207,3 +207,12 @@ def test_fsync_suffices_if_f_fullfsync_is_unsupported_but_not_if_it_fails(tmp_pa
     with pytest.raises(OSError, match=os.strerror(errno.EIO)):
         files.sync_directory(tmp_path)
     assert syncs == ["fsync", "unsupported", "fsync", "failed"]
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="space is not allocated in advance")
+def test_file_that_does_not_fit_takes_no_free_block(tmp_path, monkeypatch):
+    calls, disk = [], os.statvfs(tmp_path)
+    monkeypatch.setattr(os, "posix_fallocate", lambda *arguments: calls.append(arguments))
+    with closing(RealDirectory(tmp_path)) as directory, pytest.raises(OSError, match="No space left"):
+        directory.create("log", disk.f_blocks * disk.f_frsize)
+    assert calls == []
