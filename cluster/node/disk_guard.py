@@ -7,7 +7,8 @@
 
 The front refuses the commands that always add data. Only the engine knows what a script does, so it gets a
 memory limit that refuses the same commands there (runtime/memory/engine.py). But the engine lets a script
-add data after a deletion. So if the log keeps growing, the front also refuses all scripts that may write.
+add data after a deletion, and the reply of a forwarded script is logged. So if the log keeps growing, the
+front also refuses all scripts that may write.
 """
 
 import re
@@ -51,7 +52,7 @@ class DiskGuard(Part):
         self._ask_info: Callable[[Callable[[bytes], None]], None] | None = None
         self._reports: dict[NodeId, tuple[DiskSpace, int]] = {}  # with the time of receipt
         self._next_measure_us = 0
-        self._refused_at_offset = 0  # the end of the committed stream when the refusal began
+        self._refused_at_bytes = 0  # the stream's `payload_bytes` when the refusal began
 
     def enable(self, ask_info: Callable[[Callable[[bytes], None]], None] | None) -> None:
         """Start measuring the disk. `ask_info` requests the engine's INFO, and is None without an engine."""
@@ -104,10 +105,10 @@ class DiskGuard(Part):
             journal_only = [node.id for node in context.shard.nodes if node.journal_only]
             if full := blocking_members(spaces, raft.membership.voters, journal_only):
                 reason = f"the disk of {', '.join(full)} is nearly full: delete keys, or add disk space"
-        offset, snapshots = context.replica.stream.offset, context.snapshots
+        logged, snapshots = context.replica.stream.payload_bytes, context.snapshots
         if not (reason and self.refusal.reason):
-            self._refused_at_offset = offset
-        has_grown = snapshots is not None and offset - self._refused_at_offset > snapshots.script_bytes_max
+            self._refused_at_bytes = logged
+        has_grown = snapshots is not None and logged - self._refused_at_bytes > snapshots.script_bytes_max
         if (refusal := DiskRefusal(reason, has_grown)) != self.refusal:
             self.refusal = refusal
             if reason:

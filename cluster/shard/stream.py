@@ -120,6 +120,11 @@ class CommittedStream:
         self._record_indexes.append(index)
         self._record_totals.append(self._record_totals[-1] + size)
 
+    @property
+    def payload_bytes(self) -> int:
+        """A counter that grows by the size of all committed effects and RECORD entries."""
+        return self.offset + self._record_totals[-1]
+
     def record_bytes_after(self, index: int) -> int:
         """Return the size of the tracked RECORD entries after the entry `index`."""
         return self._record_totals[-1] - self._record_totals[bisect_right(self._record_indexes, index)]

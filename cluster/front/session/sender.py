@@ -117,7 +117,7 @@ class Sender:
         if spec.name == "pfcount" and (route is Route.REPLICA or refusal):
             # With a single key the engine would cache the result in it, and diverge from the other members.
             raw = encode_command([*command.args, command.args[1]])
-        if command_id is None:
+        if command_id is None or self._omits_record(spec):
             receiver = self._receiver(command, spec, rewrite)
         else:
             completion = Completion(self._client, command_id, rewrite or bytes, may_block=_may_block(spec))
@@ -126,6 +126,11 @@ class Sender:
             lane.completions.add(receiver, completion)
         self._submit(lane, receiver, spec, raw)
         return True
+
+    def _omits_record(self, spec: CommandSpec) -> bool:
+        """Return whether a numbered command gets no completion record, because it only reads and the disks
+        are full. A forwarder treats such a read as not executed. The ledger must know of a blocking one."""
+        return not (spec.is_write or _may_block(spec)) and bool(self._host.server_state.disk_refusal().reason)
 
     def _submit(self, lane: ClientLane, receiver: Receiver, spec: CommandSpec, raw: bytes) -> None:
         """Submit one command on `lane`, preceded by the client's pending CLIENT CACHING, if any."""
