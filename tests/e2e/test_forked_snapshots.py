@@ -19,7 +19,7 @@ from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
 from tests.support.checked_load import CheckedLoad
 from tests.support.modules import ALL, needs_modules
 from tests.support.programs import azimuth_json
-from tests.support.releases import COMMITS, install_release
+from tests.support.releases import install_release
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -228,7 +228,7 @@ def test_cluster_mixed_with_the_previous_release_takes_and_exchanges_snapshots(t
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("release", COMMITS)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"])  # those without forks
 def test_snapshots_and_logs_of_an_earlier_release_open_and_are_replaced_by_forks(tmp_path, release):
     old = install_release(release, tmp_path)
     cluster = SmallLogs(tmp_path / "c")

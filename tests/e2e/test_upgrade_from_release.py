@@ -21,7 +21,7 @@ LIBRARY = (
 
 
 @pytest.mark.parametrize(
-    "release", ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade"))]
+    "release", ["0.2.0", pytest.param("0.3.0", marks=pytest.mark.feature("operate/upgrade")), "0.4.0"]
 )
 def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
     old = install_release(release, tmp_path)
@@ -58,5 +58,14 @@ def test_a_cluster_of_an_earlier_release_upgrades_under_load(release, tmp_path):
             with cluster.client(**login) as client:
                 load.verify(client)
                 assert client.fcall("add", 1, "counter") == 2
+            if release == "0.4.0":  # it reads every format that the current release writes
+                run(AZIMUTH, "snapshot", "create", "after")
+                assert run_azimuth(launcher.directory, "down").returncode == 0
+                run(old, "up")
+                assert __version__ not in versions()
+                run(old, "snapshot", "verify", "after")
+                with cluster.client(**login) as client:
+                    load.verify(client)
+                    assert client.fcall("add", 1, "counter") == 3
         finally:
             cluster.close()
