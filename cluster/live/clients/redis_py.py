@@ -63,22 +63,21 @@ def connect(
 ) -> Any:
     """Return a redis-py RedisCluster client with automatic retries disabled.
 
-    `make` is the client class to instantiate. `options`, such as `protocol`, are passed to that class. Raises
-    RedisClusterException if no address answers.
+    `make` is the client class to instantiate. `options`, such as `protocol`, are passed to that class, and
+    replace the defaults. Raises RedisClusterException if no address answers.
     """
     if timeout_s is None:
         timeout_s = SOCKET_TIMEOUT_S * slowness()
     if REFRESH_OPTION in inspect.signature(RedisCluster.__init__).parameters:
         options = {REFRESH_OPTION: REFRESH_INTERVAL_S, **options}
-    return make(
-        startup_nodes=[_make_node(host, port) for host, port in addresses],
-        retry=Retry(NoBackoff(), 0),
-        # One shard without a primary must not stop work on the others.
-        require_full_coverage=False,
-        socket_timeout=timeout_s,
-        socket_connect_timeout=timeout_s,
-        **{"decode_responses": True, **options},
-    )
+    defaults = {
+        "retry": Retry(NoBackoff(), 0),
+        "require_full_coverage": False,  # one shard without a primary must not stop work on the others
+        "socket_timeout": timeout_s,
+        "socket_connect_timeout": timeout_s,
+        "decode_responses": True,
+    }
+    return make(startup_nodes=[_make_node(host, port) for host, port in addresses], **(defaults | options))
 
 
 def classify(error: Exception) -> Outcome:

@@ -82,3 +82,9 @@ def test_refused_connection_counts_as_refused() -> None:
     # The first call may have used an existing connection. The others were certainly never sent.
     assert outcomes[1:] == [Outcome.REFUSED, Outcome.REFUSED]
     assert server.count("INCRBY") == 0
+
+
+def test_options_replace_the_defaults() -> None:
+    options = {"socket_timeout": 0.5, "socket_connect_timeout": None, "require_full_coverage": True}
+    passed = connect([("127.0.0.1", 1)], 3.0, make=dict, **options)
+    assert passed.items() >= options.items() and passed["retry"].get_retries() == 0
