@@ -2,7 +2,8 @@
 
 An exit code of 0 counts only if the program met a fault and worked through it. A fault must have reached a
 node that the program used, the program must have tried to use that shard meanwhile, and the shard must have
-answered it again. If any fault hit a primary, only such faults count.
+answered it again. If any fault hit a primary, only such faults count, and the answer must follow the failover
+or the fault's end.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -96,7 +97,9 @@ def exposure_check(app: ProgramRun, run: Observations) -> Check:
     met = _faults_met(app.traffic, run)
     if reason := reason or _why_not_exposed(app.traffic, run, met):
         return Check("app_traffic", what, Verdict.NOT_VERIFIED, reason)
-    answered = sum(app.traffic.shards("answered", period.from_us)[shard] for shard, period in met.items())
+    answered = sum(
+        app.traffic.shards("answered", period_of(fault).from_us)[shard] for shard, fault in met.items()
+    )
     found = f"{answered:,} commands answered by {_shards_text(met)} after the fault began"
     if untested := app.traffic.shards("answered").keys() - met.keys():
         found += f"; it met no fault in {_shards_text(untested)}"
@@ -130,7 +133,7 @@ def _why_unused(app: ProgramRun, faults: Sequence[Period]) -> str:
     return ""
 
 
-def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, Period]) -> str:
+def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, StepDone]) -> str:
     """Return why a program that has met the faults `met` is not verified, or "" if it is."""
     if not any(_shards_reached(traffic, run, fault) for fault in _decisive_faults(run)):
         hit = {shard for fault in run.faults for shard in fault.hit}
@@ -141,15 +144,34 @@ def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, 
         return f"it sent no command while a fault lasted on its nodes; {KEEP_RUNNING}"
     last_us = max(period_of(fault).from_us for fault in run.faults)
     failing = [
-        shard for shard, period in met.items() if not traffic.shards("answered", period.from_us)[shard]
+        shard
+        for shard, fault in met.items()
+        if not traffic.shards("answered", _recovered_us(run, fault, shard))[shard]
     ]
     if failing or not traffic.count("answered", last_us):
-        where = f" by {_shards_text(failing)}" if failing else ""
+        when = f"by {_shards_text(failing)} after the fault" if failing else "after the last fault began"
         return (
-            f"none of its commands was answered{where} after the last fault began; it needs a timeout, must "
-            "reconnect, and must work until the file $AZIMUTH_DONE_FILE exists"
+            f"none of its commands was answered {when}; it needs a timeout, must reconnect, and must work "
+            "until the file $AZIMUTH_DONE_FILE exists"
         )
     return ""
+
+
+def _recovered_us(run: Observations, fault: StepDone, shard: ShardId) -> int:
+    """Return the time from which an answer of `shard` shows that the program has survived `fault`.
+
+    If the fault hit the shard's primary, that is the failover, or else the fault's end. Earlier answers prove
+    nothing: an isolated primary, for example, answers reads until its lease expires.
+    """
+    from_us, until_us = period_of(fault)
+    if shard not in fault.hit:
+        return from_us
+    failovers_us = (
+        seen.at_us
+        for seen in run.primaries
+        if seen.shard == shard and fault.began_us < seen.at_us < _effects_end_us(fault)
+    )
+    return max(from_us, min(failovers_us, default=until_us))
 
 
 def _decisive_faults(run: Observations) -> list[StepDone]:
@@ -177,15 +199,15 @@ def _effects_end_us(fault: StepDone) -> int:
     return max(until_us, from_us + FAULT_US_LEAST)
 
 
-def _faults_met(traffic: Traffic, run: Observations) -> dict[ShardId, Period]:
+def _faults_met(traffic: Traffic, run: Observations) -> dict[ShardId, StepDone]:
     """Return, for each shard, the last fault that reached the program while it tried to use that shard."""
-    met: dict[ShardId, Period] = {}
+    met: dict[ShardId, StepDone] = {}
     for fault in _decisive_faults(run):
         period, until_us = period_of(fault), _effects_end_us(fault)
         attempts = traffic.shards("unanswered", fault.began_us - BUCKET_US, until_us)
         for event in ATTEMPTS:
             attempts += traffic.shards(event, period.from_us, until_us)
-        met |= dict.fromkeys(sorted(_shards_reached(traffic, run, fault) & attempts.keys()), period)
+        met |= dict.fromkeys(sorted(_shards_reached(traffic, run, fault) & attempts.keys()), fault)
     return met
 
 

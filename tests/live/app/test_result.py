@@ -1,5 +1,7 @@
 """When a run has tested the user's program, and when it has not."""
 
+from dataclasses import replace
+
 import pytest
 
 from azimuth.cluster.live.app.program import ProgramExit
@@ -83,6 +85,22 @@ def test_a_program_that_the_faults_could_not_affect_is_not_verified(run, reason)
 def test_a_program_that_exits_when_its_node_is_killed_is_not_verified():
     check = exposure_check(run_of([1, 3.05], ended_s=3.3), observed(kill(3, 5, took_us=200_000)))
     assert check.verdict is Verdict.NOT_VERIFIED
+
+
+@pytest.mark.parametrize(
+    ("from_s", "last_answer_s", "verdict"),
+    [
+        (3, 3.1, Verdict.NOT_VERIFIED),
+        (3, 4.1, Verdict.HELD),  # after the failover
+        (5, 5.1, Verdict.NOT_VERIFIED),
+        (5, 7.1, Verdict.HELD),  # after the end of a fault that caused no failover
+    ],
+)
+def test_reads_under_the_lease_of_an_isolated_primary_do_not_verify_a_program(from_s, last_answer_s, verdict):
+    isolation = replace(kill(from_s, from_s + 2), step=Step(1, Trigger(at_ms=0), "isolate", None))
+    run = observed(isolation)
+    run.primaries = [seen for seen in run.primaries if from_s < 4 or seen.at_us == 0]
+    assert exposure_check(run_of([1, from_s + 0.05, last_answer_s]), run).verdict is verdict
 
 
 def test_a_run_without_faults_is_not_verified():
