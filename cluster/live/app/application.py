@@ -158,7 +158,7 @@ class UserApplication:
         # A program that was ended because it never used the cluster has not failed a test.
         if not (self._early_exit and self._early_exit.timed_out):
             record.extra_checks.append(exit_check("app_exit", "the program", app.exit))
-        record.extra_checks.append(exposure_check(app, record))
+        record.extra_checks.append(exposure_check(app, record, done_us))
         record.why_unverifiable = interference(app.traffic, record, done_us)
         record.app_figures = app.figures(record)
         record.application = {

@@ -90,12 +90,14 @@ def exit_check(name: str, subject: str, end: ProgramExit) -> Check:
     return Check(name, f"{subject} exits with code 0", verdict, f"it {end.describe()}{advice}")
 
 
-def exposure_check(app: ProgramRun, run: Observations) -> Check:
-    """Return the check that the program met the faults of `run`, and worked again afterwards."""
+def exposure_check(app: ProgramRun, run: Observations, done_us: int | None = None) -> Check:
+    """Return the check that the program met the faults of `run`, and worked again afterwards. `done_us` is
+    when it was told that the scenario is over."""
     what = "the program meets a fault and works through it"
     reason = _why_unused(app, [period_of(fault) for fault in run.faults])
     met = _faults_met(app.traffic, run)
-    if reason := reason or _why_not_exposed(app.traffic, run, met):
+    reason = reason or _why_not_exposed(app.traffic, run, met)
+    if reason := reason or _why_hanging(app.traffic, run, met, done_us):
         return Check("app_traffic", what, Verdict.NOT_VERIFIED, reason)
     answered = sum(
         app.traffic.shards("answered", period_of(fault).from_us)[shard] for shard, fault in met.items()
@@ -155,6 +157,24 @@ def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, 
             "until the file $AZIMUTH_DONE_FILE exists"
         )
     return ""
+
+
+def _why_hanging(
+    traffic: Traffic, run: Observations, met: Mapping[ShardId, StepDone], done_us: int | None
+) -> str:
+    """Return a reason if the program's work hung until it exited, or "" if it did not.
+
+    Such a program may still read its data back through a new connection. A program with a long timeout also
+    gets its next answer late, but it has closed the silent connection by then.
+    """
+    hanging = [
+        shard
+        for shard in traffic.hanging & met.keys()
+        if not traffic.shards("answered", _recovered_us(run, met[shard], shard), done_us)[shard]
+    ]
+    if not hanging:
+        return ""
+    return f"a command for {_shards_text(hanging)} waited for its reply until the end; it needs a timeout"
 
 
 def _recovered_us(run: Observations, fault: StepDone, shard: ShardId) -> int:

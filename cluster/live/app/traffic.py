@@ -54,6 +54,8 @@ class Traffic:
     error_codes: Counter[str] = field(default_factory=Counter)
     connections: int = 0
     longest_pause_us: int = 0
+    # The shards for which a command still waited on a silent connection when they last answered.
+    hanging: set[ShardId] = field(default_factory=set)
 
     def add(self, event: Event, at_us: int, place: Place) -> None:
         self.buckets[event][at_us - at_us % BUCKET_US, place] += 1
@@ -117,6 +119,7 @@ class TrafficMeter:
         self.add("answered", command.place)
         with self._lock:
             self._answering[command.place.shard] = command.place
+            self._traffic.hanging.discard(command.place.shard)
             self._extend_pause(command, ends=True)
 
     def add_error(self, command: Pending, code: str) -> None:
@@ -131,9 +134,11 @@ class TrafficMeter:
         with self._lock:
             self._extend_pause(command, ends=False)
 
-    def add_wait(self, since_us: int) -> None:
-        """Record that the program has waited on a silent connection from `since_us` until now."""
+    def add_wait(self, since_us: int, hanging: Collection[ShardId]) -> None:
+        """Record that the program has waited for a lost reply from `since_us` until now. `hanging` has the
+        shards of those commands that it lost on a silent connection."""
         with self._lock:
+            self._traffic.hanging.update(hanging)
             self._traffic.longest_pause_us = max(self._traffic.longest_pause_us, self.now_us() - since_us)
 
     def _extend_pause(self, command: Pending, *, ends: bool) -> None:
@@ -186,6 +191,7 @@ class ConnectionObserver:
         self._replies = ReplySplitter()
         self._waiting: deque[Pending] = deque()
         self._lost_us: int | None = None  # when it first left a command unanswered
+        self._hanging: set[ShardId] = set()  # of the commands that it has lost silently
         self._matches_replies = True
         self._in_use: Place | None = None  # of its last data command, until the program ends the connection
         self._queued_risk = Risk.NONE  # of the open transaction
@@ -289,6 +295,7 @@ class ConnectionObserver:
     def _become_silent(self) -> None:
         """Drop all bytes from now on. A program that waits here is never told that the node has failed."""
         self._is_silent = True
+        self._hanging.update(command.place.shard for command in self._waiting if command.kind.is_data)
         self._abandon_commands()
 
     def _abandon_commands(self) -> None:
@@ -312,7 +319,7 @@ class ConnectionObserver:
     def on_closed(self) -> None:
         self._abandon_commands()
         if self._lost_us is not None:
-            self._meter.add_wait(self._lost_us)
+            self._meter.add_wait(self._lost_us, self._hanging)
         elif self._in_use is not None:
             self._meter.add("disconnects", self._in_use)
         self._meter.on_closed()

@@ -14,11 +14,12 @@ from azimuth.cluster.live.app.result import (
     timeline,
 )
 from azimuth.cluster.live.app.traffic import Place, Traffic
+from azimuth.cluster.live.faults.silence import Silence
 from azimuth.cluster.sim.result.observations import AppFigures, Observations, PrimarySeen
 from azimuth.cluster.sim.result.verdict import Verdict
 from azimuth.cluster.sim.scenario.effects import StepDone
 from azimuth.cluster.sim.scenario.schema import Scenario, Step, Trigger
-from tests.live.app.meters import PRIMARY, TOPOLOGY
+from tests.live.app.meters import PRIMARY, TOPOLOGY, Meter, commands
 
 SECOND = 1_000_000
 OTHER = Place("0002", "0002-001")
@@ -101,6 +102,41 @@ def test_reads_under_the_lease_of_an_isolated_primary_do_not_verify_a_program(fr
     run = observed(isolation)
     run.primaries = [seen for seen in run.primaries if from_s < 4 or seen.at_us == 0]
     assert exposure_check(run_of([1, from_s + 0.05, last_answer_s]), run).verdict is verdict
+
+
+@pytest.mark.parametrize(
+    ("closed_s", "answered_s", "verdict"),
+    [
+        (20, 15, Verdict.NOT_VERIFIED),  # only the final read succeeds
+        (14, 15, Verdict.HELD),  # a long timeout
+        (20, 6, Verdict.HELD),  # it went on, and left the old connection open
+    ],
+)
+def test_a_final_read_does_not_verify_a_program_whose_work_hangs(closed_s, answered_s, verdict):
+    meter, silence = Meter(), Silence()
+    first = meter.observe(PRIMARY, silence)
+
+    def read(connection):
+        connection.on_request_bytes(commands("GET b"))
+        connection.on_reply_bytes(b":1\r\n")
+
+    def lose_command():
+        undo = silence.begin([PRIMARY.node], "start")
+        first.on_request_bytes(commands("GET b"))
+        undo()
+
+    events = {
+        1: lambda: read(first),
+        3: lose_command,
+        closed_s: first.on_closed,
+        answered_s: lambda: read(meter.observe(PRIMARY, silence)),
+    }
+    for at_s in sorted(events):
+        meter.at_ms = at_s * 1000
+        events[at_s]()
+    check = exposure_check(ProgramRun(ending(), meter.take()), observed(kill(3, 5)), done_us=12 * SECOND)
+    assert check.verdict is verdict
+    assert ("it needs a timeout" in check.found) == (verdict is Verdict.NOT_VERIFIED)
 
 
 def test_a_run_without_faults_is_not_verified():
