@@ -410,7 +410,8 @@ class ShardSnapshots:
         )
         if now is None:
             return size
-        return min(size, size * now // then if then else now)
+        # The ratio alone can be too high, because keys may have been deleted before `then` was measured.
+        return min(size, now, size * now // then if then else now)
 
     def disk_space(self) -> DiskSpace:
         """Measure the node's disk."""

@@ -202,3 +202,11 @@ def test_size_of_the_next_snapshot_follows_the_present_data():
     assert snapshots.made == 1 and not snapshots._may_begin(follower.now_us())
     snapshots.data_bytes = size // 16
     assert snapshots._may_begin(follower.now_us())
+
+
+def test_keys_that_were_deleted_during_the_last_snapshot_lower_the_estimate_too():
+    follower = without_room(lambda size: size // 2)
+    wait(follower, 3_000_000)
+    snapshots = follower.snapshots
+    snapshots.data_bytes = snapshots._estimated_data_bytes = snapshots.newest.size // 16
+    assert snapshots._may_begin(follower.now_us())
