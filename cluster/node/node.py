@@ -95,10 +95,10 @@ from azimuth.cluster.shard.routing.gossip import (
 from azimuth.cluster.shard.routing.members import next_step
 from azimuth.cluster.shard.slot_moves.manager import SlotMoves
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
-from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, decode_load, load_timeout_us
+from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, load_timeout_us
 from azimuth.cluster.shard.snapshot.job import Origin
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
-from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint, decode_load
 from azimuth.cluster.types import Index, Log, NodeId, Offset, Term
 from azimuth.cluster.wal.writer import DiskTotals
 

@@ -17,8 +17,7 @@ from azimuth.cluster.raft import membership
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard import acl, settings, stream
 from azimuth.cluster.shard.routing import members, slot_ownership
-from azimuth.cluster.shard.snapshot.bulk_load import decode_load
-from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load
 
 _FIRST_FIELD_BYTES_MAX: Final = 256
 # The name and the format version of each record that is a MessagePack array with the version in front.

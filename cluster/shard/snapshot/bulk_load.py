@@ -32,10 +32,9 @@ from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot import store
-from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
+from azimuth.cluster.shard.snapshot.manifest import LOAD_INDEX_BYTES, Snapshot, decode_load
 from azimuth.cluster.types import Index, NodeId, Offset
 
-_INDEX_BYTES = 8
 _PIECES_AHEAD = 4  # uncommitted pieces allowed, so that a large file does not pile up in memory
 _RESTART_US = 30_000_000  # time allowed for an engine restart and an election
 _LOADED_BYTES_US = 2  # lowest expected rate of writing and loading a file, in bytes per microsecond
@@ -45,12 +44,6 @@ def load_timeout_us(size: int) -> int:
     """Return the timeout in microseconds for a shard to load a restored data file of `size` bytes and serve
     again."""
     return _RESTART_US + size // _LOADED_BYTES_US
-
-
-def decode_load(payload: bytes) -> tuple[Index, Snapshot]:
-    """Decode the LOAD log entry that completes a bulk load of an RDB file. Returns `(log index of the file's
-    first chunk, the file's manifest)`."""
-    return Index(int.from_bytes(payload[:_INDEX_BYTES], "little")), decode(payload[_INDEX_BYTES:])
 
 
 class Upload:
@@ -137,7 +130,9 @@ class Upload:
         except ValueError:
             return False
         manifest = replace(self._manifest, index=self._last + 1, term=self._term)
-        self._raft.propose(EntryKind.LOAD, self._first.to_bytes(_INDEX_BYTES, "little") + manifest.encode())
+        self._raft.propose(
+            EntryKind.LOAD, self._first.to_bytes(LOAD_INDEX_BYTES, "little") + manifest.encode()
+        )
         self._replica.restart_engine()  # no effect of this engine may follow the LOAD
         self.is_proposed = True
         return False

@@ -29,6 +29,7 @@ FORMAT_VERSION = 1
 MANIFEST_BYTES_MAX = 1 << 20
 CHECKSUM = "manifest_sha256"
 NO_DIGEST = "f" * 40  # for a file that no engine has loaded yet: from a fork, or built by a restore
+LOAD_INDEX_BYTES = 8  # in front of the manifest in a LOAD entry (bulk_load.py)
 DATA_SUFFIX, MANIFEST_SUFFIX = ".rdb", ".json"
 _HEX40, _HEX64 = re.compile(r"[0-9a-f]{40}"), re.compile(r"[0-9a-f]{64}")
 _HEX = re.compile(r"([0-9a-f]{2})*")
@@ -175,3 +176,9 @@ _KINDS: dict[str, type[Any]] = {
 
 def newest(snapshots: Iterable[Snapshot]) -> Snapshot | None:
     return max(snapshots, key=lambda snapshot: (snapshot.index, snapshot.term), default=None)
+
+
+def decode_load(payload: bytes) -> tuple[Index, Snapshot]:
+    """Decode the LOAD log entry that completes a bulk load of an RDB file. Returns `(log index of the file's
+    first chunk, the file's manifest)`."""
+    return Index(int.from_bytes(payload[:LOAD_INDEX_BYTES], "little")), decode(payload[LOAD_INDEX_BYTES:])

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.snapshot.bulk_load import decode_load
+from azimuth.cluster.shard.snapshot.manifest import decode_load
 from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
 from azimuth.cluster.sim.model import data as model_data
 from azimuth.cluster.sim.model.parser import cut_whole

@@ -8,8 +8,7 @@ from azimuth.cluster.errors import EngineError
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.routing.slot_ownership import decode_record
-from azimuth.cluster.shard.snapshot.bulk_load import decode_load
-from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.keyspace import Keyspace

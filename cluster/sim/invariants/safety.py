@@ -47,7 +47,7 @@ from azimuth.cluster.raft import Quorum, RaftNode, Role, invariants
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membership, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.shard.snapshot.bulk_load import decode_load
+from azimuth.cluster.shard.snapshot.manifest import decode_load
 from azimuth.cluster.shard.snapshot.store import KEPT
 from azimuth.cluster.shard.snapshot.transfer import GIVE_UP_US
 from azimuth.cluster.shard.stream import HEADER_BYTES

@@ -16,8 +16,7 @@ from azimuth.cluster.shard import ledger, modules, settings
 from azimuth.cluster.shard.archive.marks import MarkFormat, MarkKind
 from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
-from azimuth.cluster.shard.snapshot.bulk_load import decode_load
-from azimuth.cluster.shard.snapshot.manifest import Snapshot
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode_load
 from azimuth.cluster.shard.stream import (
     HEADER_BYTES,
     StreamDiverged,
