@@ -30,7 +30,8 @@
    recover from the other members. A snapshot that lacked space is retried as soon as there is enough, because
    the growing log would soon use it up. After that, older files are no longer held for readers.
 10. If that does not help, the disk is full and the shard refuses writes (node/disk_guard.py). A snapshot is
-    then the only way to free space, so it is due after any change and may use the reserve.
+    then the only way to free space, so it is due after any change and may use the reserve. The same holds
+    if the leader's snapshot does not fit on a follower that cannot continue without it.
 11. Requests of followers and of the archive respect the delay after a failure, and wait for a running copy.
     Otherwise they could keep the node from ever compacting its log.
 """
@@ -81,6 +82,7 @@ FAILED_FORKS_MAX = 2  # after so many in a row, the next snapshot is replayed
 OVERDUE_FACTOR = 4  # a log is overdue if it is this many times longer than wanted
 JOB_POLL_US = 100_000  # a received snapshot waits for the end of a running job
 FREEING_US = 2_000_000  # the time until deleted files show up as free space
+OFFER_VALID_US = 5_000_000  # a leader repeats its offer sooner while a follower needs the snapshot
 LAST_RESERVE_DIVISOR = 64  # this part of the reserve stays free even on a full disk
 ENTRY_BYTES = 64  # overhead of a log entry besides its effects
 
@@ -212,6 +214,7 @@ class ShardSnapshots:
         self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
         self._estimated_data_bytes: int | None = None  # `data_bytes` when that multiple was set
         self._freeing_until_us = 0  # files are being deleted
+        self._install_lacks_room_until_us = 0
         self._overdue_since_us: int | None = None
         self._no_copy_before_us = 0  # after a copy has failed its check
         self._next_offer_us = 0
@@ -418,6 +421,8 @@ class ShardSnapshots:
         policy, free_bytes = self._policy, self._host.free_bytes()
         is_waiting = self._lacked_space and self._host.now_us() >= self._freeing_until_us
         if free_bytes < policy.full_bytes or (is_waiting and not self._has_space_for_next()):
+            return DiskSpace.FULL
+        if self._host.now_us() < self._install_lacks_room_until_us:
             return DiskSpace.FULL
         if not policy.is_automatic:
             return DiskSpace.AMPLE if free_bytes >= 2 * policy.reserve_bytes else DiskSpace.LOW
@@ -844,10 +849,21 @@ class ShardSnapshots:
             return  # from an old leader, or from a new one that will repeat the offer
         if snapshot.index > raft.commit_index:
             if raft.leader == sender:
+                self._check_room_for_install(snapshot)
                 self.receiver.on_offer(sender, snapshot)
         elif sender in self._copies.sources() and self._wants_copy(snapshot):
             self._copy = snapshot
             self.receiver.on_offer(sender, snapshot)
+
+    def _check_room_for_install(self, snapshot: Snapshot) -> None:
+        """Count the disk as full while the leader keeps offering a `snapshot` that did not fit beside the
+        whole reserve. The download may then use the reserve, and the leader takes a smaller one if it can."""
+        now_us = self._host.now_us()
+        if self.receiver.busy:  # the file is allocated already
+            lacks_room = now_us < self._install_lacks_room_until_us
+        else:
+            lacks_room = self._host.free_bytes() - snapshot.size < self._policy.reserve_bytes
+        self._install_lacks_room_until_us = now_us + OFFER_VALID_US if lacks_room else 0
 
     def _wants_copy(self, snapshot: Snapshot) -> bool:
         """Return whether to download `snapshot`, which is committed here, in place of taking one."""

@@ -7,6 +7,7 @@ import pytest
 from azimuth.cluster.engine.forks import CheckIncomplete
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.runtime.health import snapshot_problems
+from azimuth.cluster.shard.messages import SnapshotOffer
 from azimuth.cluster.shard.snapshot.job import STALL_US
 from azimuth.cluster.shard.snapshot.manager import DiskSpace
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
@@ -210,3 +211,17 @@ def test_keys_that_were_deleted_during_the_last_snapshot_lower_the_estimate_too(
     snapshots = follower.snapshots
     snapshots.data_bytes = snapshots._estimated_data_bytes = snapshots.newest.size // 16
     assert snapshots._may_begin(follower.now_us())
+
+
+def test_snapshot_that_a_follower_cannot_continue_without_may_use_the_reserve():
+    sender, follower = Follower(), Forks().follower
+    sender.snapshot()
+    offered, guard = sender.snapshots.newest, follower.node.disk_guard
+    guard.enable(None)
+    follower.tell(1)
+    leave_free(follower, offered.size + RESERVE_BYTES * 7 // 8)
+    for _ in range(4):
+        follower.node.on_peer_messages(LEADER, [SnapshotOffer(1, offered.encode())])
+        wait(follower, 600_000)
+        assert guard.space is DiskSpace.FULL
+    assert follower.snapshots.receiver.snapshot == offered
