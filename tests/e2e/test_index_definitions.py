@@ -12,6 +12,7 @@ from tests.support.modules import SEARCH, needs_modules
 from tests.support.programs import run_azimuth
 from tests.support.source_servers import source_server
 from tests.support.stock_engine import valkey_binary
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, needs_modules]
 CREATE = "FT.CREATE i PREFIX 1 doc: SCHEMA n NUMERIC v VECTOR HNSW 6 TYPE FLOAT32 DIM 1 DISTANCE_METRIC L2"
@@ -62,7 +63,8 @@ def test_check_names_a_key_and_an_index_that_differ_until_they_are_repaired(make
         client.execute_command("FT.DROPINDEX", "i")
         client.execute_command(*CREATE.split())
     assert check(cluster).returncode == 0
-    assert cluster.overview()["verdict"] == "ok"
+    assert 'index "i"' not in (cluster.overview()["reason"] or "")
+    wait_until(lambda: cluster.overview()["verdict"] == "ok", "status is ok")
 
 
 def test_migration_does_not_start_beside_an_index_or_a_dictionary(make_cluster):
