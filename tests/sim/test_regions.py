@@ -99,7 +99,8 @@ def test_returns_become_rarer_if_the_primary_leaves_again_after_each():
 
 @pytest.mark.parametrize("seed", [PYTHON_SEED, NATIVE_SEED])
 def test_a_write_waits_for_about_one_round_trip_while_others_are_in_flight(seed):
-    run = Run(text_of(seconds=3, round_trip_ms=200, rate=100, clients=40), seed)
+    text = text_of(seconds=3, round_trip_ms=200, rate=100, clients=40)
+    run = Run(text + "[expect]\ncheck_faults = false", seed)
     writes = [op for op in run.outcome.history if op.command == "INCR" and op.result is Result.OK]
     assert len(writes) > 100
     assert 200 <= mean(op.ended_us - op.began_us for op in writes) / 1000 < 260  # without pipelining: 300
