@@ -179,6 +179,8 @@ class EngineMemory:
         if self._is_primary and self._evicts():
             kept = held + BUFFER_BYTES
             self._automatic = max(budget.maxmemory, min(kept, self._automatic or kept))
+        if _has_pages_to_release(info, budget.heap_bytes_max):
+            self._call(lambda reply: None, "MEMORY", "PURGE")
         if info.get("loading", "0") == "0" and (heap_bytes := self._heap_bytes(info)):
             self._fragmentation.update(
                 heap_bytes=heap_bytes, data_bytes=held, heap_bytes_max=budget.heap_bytes_max
@@ -264,6 +266,16 @@ class EngineMemory:
 def _held_bytes(info: dict[str, str]) -> int:
     """Return the bytes of memory that count against `maxmemory`, given the fields of INFO memory."""
     return int(info["used_memory"]) - int(info["mem_not_counted_for_evict"])
+
+
+def _has_pages_to_release(info: dict[str, str], heap_bytes_max: int) -> bool:
+    """Return whether jemalloc holds much freed memory, given the fields of INFO memory.
+
+    It returns such pages only over ten seconds. An engine that replays minutes of writes and deletions in
+    that time would outgrow its share.
+    """
+    unused = int(info.get("allocator_resident", 0)) - int(info.get("allocator_active", 0))
+    return info.get("mem_allocator", "").startswith("jemalloc") and unused > heap_bytes_max // 8
 
 
 def _lowest(*limits: int | None) -> int:
