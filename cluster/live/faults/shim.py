@@ -66,7 +66,7 @@ STALL_STEP_S = 0.005  # polling interval, because a stall may be ended early
 # Functions of `os` that the WAL may call: those that the shim patches, and those that change nothing.
 WRITES = ("open", "close", "write", "writev", "pwrite", "pwritev", "fsync", "fdatasync", "posix_fallocate",
           "ftruncate", "rename", "replace", "unlink", "remove", "mkdir", "rmdir")  # fmt: skip
-READS = ("fstat", "stat", "lseek", "pread", "listdir", "getpid")
+READS = ("fstat", "fstatvfs", "stat", "lseek", "pread", "listdir", "getpid", "geteuid", "strerror")
 _NEVER_ON_PATHS = ("link", "symlink", "truncate", "mknod", "mkfifo", "renames", "removedirs")
 _NEVER_ON_DESCRIPTORS = ("dup", "dup2", "sendfile", "copy_file_range", "splice", "fdopen")
 
