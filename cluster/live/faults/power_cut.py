@@ -12,7 +12,7 @@ could have lost. The model is that of `cluster/sim/kernel/disk.py`:
   everything.
 * **Length**: any length that the file had since its last sync.
 * **Names**: a prefix of each directory's unsynced changes survives. A removed or replaced file can come back,
-  because the recorder keeps a hard link to it.
+  because the recorder keeps a hard link to it. A renamed directory takes its unsynced changes along.
 
 This is harsher than most file systems, which write whole pages, order directory changes after data, and write
 everything back after half a minute. A node that passes here depends on none of that.
@@ -103,7 +103,7 @@ class NameChange:
     """An unsynced change to a directory's entries."""
 
     serial: int
-    kind: str  # create, mkdir, rename, unlink, rmdir
+    kind: str  # create, mkdir, rename, rename_over_directory, unlink, rmdir
     name: str
     to: str  # the new name, for a rename
     inode: int  # the inode that was renamed or removed
@@ -151,12 +151,26 @@ class Unsynced:
                   int() as inode, str() as kept):  # fmt: skip
                 change_of_name = NameChange(serial, kind, name, to, inode, kept)
                 self.names.setdefault(directory, []).append(change_of_name)
+                if kind == "mkdir":
+                    self._forget_names(os.path.join(directory, name))
+                elif to:
+                    self.move_names(os.path.join(directory, name), os.path.join(directory, to))
                 self.serial = serial
             case (Kind.SYNC_NAMES, int() as upto, str() as directory):
                 return self._sync_names(upto, directory)
             case _:
                 raise AssertionError(f"unknown record {record!r}")
         return []
+
+    def move_names(self, old: str, new: str) -> None:
+        """Move the unsynced changes in and below the directory `old` to its new path `new`."""
+        if old != new:
+            self._forget_names(new)
+            self.names = {renamed(path, old, new): changes for path, changes in self.names.items()}
+
+    def _forget_names(self, directory: str) -> None:
+        """Drop the changes of an earlier directory at the path `directory`, which another one takes over."""
+        self.names = {path: changes for path, changes in self.names.items() if not _is_in(path, directory)}
 
     def _sync(self, upto: int, number: int, low: int, high: int) -> None:
         changes = self.changes.get(number, [])
@@ -175,6 +189,15 @@ class Unsynced:
         if left:
             self.names[directory] = left
         return [change for change in changes if change.serial <= upto]
+
+
+def _is_in(path: str, directory: str) -> bool:
+    return path == directory or path.startswith(directory + os.sep)
+
+
+def renamed(path: str, old: str, new: str) -> str:
+    """Return what `path` is called after the directory `old` has been renamed to `new`."""
+    return new + path.removeprefix(old) if _is_in(path, old) else path
 
 
 def read_record(data: bytes) -> Unsynced:
@@ -383,9 +406,12 @@ def lose_unsynced(data: Path, rng: random.Random, wait_s: float = 10.0) -> Lost:
         return lost
     with _dead(side / "log", data, wait_s) as descriptor:
         state = read_record(_read_all(descriptor))
-        for directory in sorted(state.names):  # parents before their subdirectories
-            kept = rng.randint(0, len(state.names[directory]))
-            for change in reversed(state.names[directory][kept:]):
+        while state.names:
+            directory = min(state.names)  # parents before their subdirectories
+            changes = state.names.pop(directory)
+            for change in reversed(changes[rng.randint(0, len(changes)) :]):
+                if change.to:
+                    state.move_names(os.path.join(directory, change.to), os.path.join(directory, change.name))
                 if (data / directory).is_dir() and _undo(data / directory, change, side / "kept"):
                     lost.names.append(
                         " ".join(filter(None, (change.kind, directory, change.name, change.to)))
@@ -431,9 +457,11 @@ def _undo(directory: Path, change: NameChange, kept: Path) -> bool:
         case "unlink" if not path.exists():
             os.link(kept / change.kept, path)
             return True
-        case "rename" if _inode(directory / change.to) == change.inode:
+        case "rename" | "rename_over_directory" if _inode(directory / change.to) == change.inode:
             os.rename(directory / change.to, path)
-            if change.kept:
+            if change.kind == "rename_over_directory":
+                (directory / change.to).mkdir(mode=0o700)
+            elif change.kept:
                 os.link(kept / change.kept, directory / change.to)
             return True
         case "rmdir" if not path.exists():

@@ -6,6 +6,10 @@ The shim runs cluster/runtime/main.py unchanged in the same process, after patch
 that to the user. It is controlled through `DIR/shim` (`shim_control.py`) and keeps its undo log of unsynced
 changes in `DIR/shim.unsynced` (`power_cut.py`).
 
+The shim replaces no call. Unless a full disk refuses it, each write and each sync reaches the kernel once,
+with the node's own arguments. A change counts as durable only because of a flag or a sync that the node
+passed.
+
 **Files** under DIR are affected, except the engine and admin socket directories, text logs, and the shim's
 own files:
 
@@ -14,7 +18,7 @@ own files:
 | full | ENOSPC from calls that allocate: new files, fallocate, growth; on a thin volume from all writes |
 | stall | the bytes are in the page cache, but the call does not return before the stall is over |
 | slow | every sync, and every write that syncs, takes longer |
-| lying syncs | immediate success, although nothing became durable |
+| lying syncs | success, although nothing counts as durable |
 | power cut | `lose_unsynced` once the process is dead |
 
 **Clocks**: CLOCK_BOOTTIME and the wall clock are affected, through `clock_gettime`, `time` and their `_ns`
@@ -46,6 +50,7 @@ import tempfile  # noqa: F401  # the same
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -53,7 +58,7 @@ import uvloop
 
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.engine_clock import engine_environment
-from azimuth.cluster.live.faults.power_cut import SIDE_NAME, Lost, Recorder, lose_unsynced
+from azimuth.cluster.live.faults.power_cut import SIDE_NAME, Lost, Recorder, lose_unsynced, renamed
 from azimuth.cluster.live.faults.shim_control import BOOTTIME, CONTROL_NAME, FULL_THIN, ShimControl
 from azimuth.cluster.runtime.system.directory import write_and_sync
 
@@ -221,15 +226,22 @@ class Shim:
         if fresh:
             self._refuse_if_full()
             self._recorder.before_name_change(where[0], "create", where[1])
-        descriptor = real(path, flags & ~os.O_TRUNC, mode, dir_fd=dir_fd)
+        elif flags & os.O_TRUNC:
+            self._before_truncating_open(self._path(where))
+        descriptor = real(path, flags, mode, dir_fd=dir_fd)
         try:
             self._watch(descriptor, where, flags, fresh=fresh)
-            if flags & os.O_TRUNC and not fresh:
-                self._ftruncate(descriptor, 0)
         except BaseException:
             self._close(descriptor)
             raise
         return descriptor
+
+    def _before_truncating_open(self, path: str) -> None:
+        """Save the contents of the file `path`, which O_TRUNC is about to remove."""
+        old = Path(path).read_bytes()
+        self._recorder.before_change(
+            self._recorder.file_number(os.stat(path).st_ino), 0, len(old), old, len(old)
+        )
 
     def _watch(self, descriptor: int, where: tuple[str, str], flags: int, *, fresh: bool) -> None:
         status = os.fstat(descriptor)
@@ -257,69 +269,37 @@ class Shim:
     # -- functions of os: bytes ----------------------------------------------------------------------------
 
     def _write(self, fd: int, data: Any) -> int:
-        real = self._real["write"]
-        entry = self._open_files.get(fd)
-        if entry is None:
-            return int(real(fd, data))
-        return self._write_here(entry, fd, memoryview(data).nbytes, lambda: real(fd, data))
+        return self.observe_write(fd, None, _bytes_of([data]), 0, partial(self._real["write"], fd, data))
 
     def _writev(self, fd: int, buffers: Sequence[Any]) -> int:
-        real = self._real["writev"]
-        entry = self._open_files.get(fd)
-        if entry is None:
-            return int(real(fd, buffers))
-        return self._write_here(entry, fd, _bytes_of(buffers), lambda: real(fd, buffers))
-
-    def _write_here(self, entry: _Open, fd: int, size: int, call: Callable[[], int]) -> int:
-        """Write `size` bytes at the current position of `fd`, applying the active disk faults. `call`
-        performs the real write; it must run only once, because it advances the position."""
-        position = os.fstat(fd).st_size if entry.append else os.lseek(fd, 0, os.SEEK_CUR)
-        return self._write_at(entry, fd, position, size, call)
+        return self.observe_write(fd, None, _bytes_of(buffers), 0, partial(self._real["writev"], fd, buffers))
 
     def _pwrite(self, fd: int, data: Any, offset: int) -> int:
-        real = self._real["pwrite"]
-        entry = self._open_files.get(fd)
-        if entry is None:
-            return int(real(fd, data, offset))
-        assert not entry.append, "a position in a file that only grows"
-        return self._write_at(entry, fd, offset, memoryview(data).nbytes, lambda: real(fd, data, offset))
+        call = partial(self._real["pwrite"], fd, data, offset)
+        return self.observe_write(fd, offset, _bytes_of([data]), 0, call)
 
     def _pwritev(self, fd: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
-        real = self._real["pwritev"]
+        call = partial(self._real["pwritev"], fd, buffers, offset, flags)
+        return self.observe_write(fd, offset, _bytes_of(buffers), flags, call)
+
+    def observe_write(
+        self, fd: int, position: int | None, size: int, flags: int, call: Callable[[], int]
+    ) -> int:
+        """Run `call`, a system call that writes `size` bytes to `fd`, under the active disk faults, and
+        return the number of bytes written. Raises OSError.
+
+        `position` is None for a write at the descriptor's own position, and `flags` are those of pwritev2.
+        The old bytes are saved first, so that a simulated power cut can restore them. It may do so until a
+        synchronous write returns, so also during a stall.
+        """
         entry = self._open_files.get(fd)
         if entry is None:
-            return int(real(fd, buffers, offset, flags))
-        assert not entry.append, "a position in a file that only grows"
-        synced = None
-        if flags & _SYNC_FLAGS:
-            synced = lambda: real(fd, buffers, offset, flags)  # noqa: E731
-        return self._write_at(
-            entry,
-            fd,
-            offset,
-            _bytes_of(buffers),
-            lambda: real(fd, buffers, offset, flags & ~_SYNC_FLAGS),
-            synced,
-        )
-
-    def _write_at(
-        self,
-        entry: _Open,
-        fd: int,
-        position: int,
-        size: int,
-        call: Callable[[], int],
-        call_synced: Callable[[], int] | None = None,
-    ) -> int:
-        """Write `size` bytes at `position`, applying the active disk faults, and return the number of bytes
-        written.
-
-        The old bytes are saved first, so that a simulated power cut can restore them. The callback `call`
-        performs the real write without syncing. For a synchronous write, also pass `call_synced`, which
-        performs the same write and syncs it.
-        """
-        self._refuse_if_full(fd, position + size)
+            return call()
         file_size = os.fstat(fd).st_size
+        assert position is None or not entry.append, "a position in a file that only grows"
+        if position is None:
+            position = file_size if entry.append else os.lseek(fd, 0, os.SEEK_CUR)
+        self._refuse_if_full(fd, position + size)
         self._recorder.before_change(
             entry.number,
             position,
@@ -328,16 +308,12 @@ class Shim:
             file_size if position + size > file_size else None,
         )
         serial = self._recorder.serial
-        control = self.control
-        if call_synced is None or control.lying or control.stall_left_ns > 0:
-            count = call()
-            self._wait_stall()
-        if call_synced is not None or entry.durable:
+        count = call()
+        self._wait_stall()
+        if flags & _SYNC_FLAGS or entry.durable:
             self._delay_sync()
-        if call_synced is not None and not control.lying:
-            count = call_synced()
-        if (call_synced is not None or entry.durable) and not control.lying:
-            self._recorder.synced(entry.number, serial, position, position + count)
+            if not self.control.lying:
+                self._recorder.synced(entry.number, serial, position, position + count)
         return count
 
     def _posix_fallocate(self, fd: int, offset: int, length: int) -> None:
@@ -366,22 +342,24 @@ class Shim:
     # -- functions of os: syncs ----------------------------------------------------------------------------
 
     def _fsync(self, fd: Any) -> None:
-        self._sync(fd, self._real["fsync"])
+        self.observe_sync(_descriptor_of(fd), partial(self._real["fsync"], fd))
 
     def _fdatasync(self, fd: Any) -> None:
-        self._sync(fd, self._real["fdatasync"])
+        self.observe_sync(_descriptor_of(fd), partial(self._real["fdatasync"], fd))
 
-    def _sync(self, fd: Any, real: Callable[[Any], None]) -> None:
-        entry = self._open_files.get(fd) if isinstance(fd, int) else None
+    def observe_sync(self, fd: int, call: Callable[[], object]) -> None:
+        """Run `call`, a system call that syncs the file or directory `fd`, under the active disk faults.
+        Earlier changes count as durable once it has succeeded. Raises OSError."""
+        entry = self._open_files.get(fd)
         if entry is None:
-            real(fd)
-            return
-        self._wait_stall()
-        self._delay_sync()
-        if self.control.lying:
+            call()
             return
         serial = self._recorder.serial  # later changes may not be covered by this sync
-        real(fd)
+        self._wait_stall()
+        self._delay_sync()
+        call()
+        if self.control.lying:
+            return
         if entry.directory is None:
             self._recorder.synced(entry.number, serial)
         else:
@@ -402,25 +380,36 @@ class Shim:
     def _rename_as(self, name: str, src: Any, dst: Any, src_fd: int | None, dst_fd: int | None) -> None:
         here, there = self._watched(src, src_fd), self._watched(dst, dst_fd)
         if here is None and there is not None and os.fsdecode(src).startswith(self._data + os.sep):
-            # An engine's dump moves into a watched directory. Treat it as a new, still unsynced entry.
+            # An engine's dump moves into a watched directory. Neither its name nor its bytes are synced.
             self._refuse_if_full()
+            dump = os.stat(src)
             if os.path.lexists(self._path(there)):
                 self._unlink(self._path(there))
             self._recorder.before_name_change(there[0], "create", there[1])
+            number = self._recorder.file_number(dump.st_ino, fresh=True)
+            self._recorder.before_change(number, 0, dump.st_size, b"", 0)
         elif here is not None or there is not None:
             assert here is not None and there is not None and here[0] == there[0], (
                 "renamed across directories"
             )
-            source, target = self._path(here), self._path(there)
-            if os.path.isdir(source):
-                # The undo log names directories by their paths, so the rename counts as durable at once.
-                for directory in (here[0], os.path.join(*here)):
-                    self._recorder.names_synced(directory, self._recorder.serial)
-            elif os.path.lexists(source):
-                keep = Path(target) if os.path.lexists(target) else None
-                inode = os.lstat(source).st_ino
-                self._recorder.before_name_change(here[0], "rename", here[1], there[1], inode, keep)
+            self._before_rename(here, there)
         self._real[name](src, dst, src_dir_fd=src_fd, dst_dir_fd=dst_fd)
+        if here is not None and there is not None:
+            for entry in list(self._open_files.values()):
+                if entry.directory is not None:
+                    entry.directory = renamed(entry.directory, os.path.join(*here), os.path.join(*there))
+
+    def _before_rename(self, here: tuple[str, str], there: tuple[str, str]) -> None:
+        """Log the rename of a file or directory within its directory, unless the source is missing."""
+        source, target = self._path(here), self._path(there)
+        if not os.path.lexists(source):
+            return
+        kind, keep = "rename", None
+        if os.path.isdir(target):
+            kind = "rename_over_directory"
+        elif os.path.lexists(target):
+            keep = Path(target)
+        self._recorder.before_name_change(here[0], kind, here[1], there[1], os.lstat(source).st_ino, keep)
 
     def _unlink(self, path: Any, *, dir_fd: int | None = None) -> None:
         where = self._watched(path, dir_fd)
@@ -513,6 +502,11 @@ class Shim:
 
 def _bytes_of(buffers: Sequence[Any]) -> int:
     return sum(memoryview(buffer).nbytes for buffer in buffers)
+
+
+def _descriptor_of(file: Any) -> int:
+    """Return `file` if it is a descriptor, or else the descriptor of that file object."""
+    return file if isinstance(file, int) else int(file.fileno())
 
 
 def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:

@@ -6,6 +6,7 @@ The tests run under the shim in this process, so the functions of `os` that they
 import errno
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -145,6 +146,14 @@ def test_undone_truncation_restores_all_removed_bytes() -> None:
     assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {content, content[:10]}
 
 
+def test_truncation_by_open_may_be_undone() -> None:
+    def work(data: Path) -> None:
+        made(data / "log", b"old")
+        os.close(os.open(data / "log", os.O_WRONLY | os.O_TRUNC))
+
+    assert power_cuts(work, lambda data, _: (data / "log").read_bytes()) == {b"old", b""}
+
+
 def test_appends_and_writes_at_the_file_position_are_tracked() -> None:
     def work(data: Path) -> None:
         made(data / "log", b"ab")
@@ -232,14 +241,71 @@ def test_unsynced_directory_may_vanish_with_its_contents() -> None:
     assert power_cuts(work, lambda data, _: (data / "wal" / "1").exists()) == {False, True}
 
 
-def test_directory_can_be_set_aside_as_a_node_does_with_a_corrupt_log() -> None:
+def tree(data: Path, _: object) -> str:
+    paths = (str(path.relative_to(data)) for path in data.rglob("*"))
+    return " ".join(sorted(path for path in paths if not path.startswith("shim")))
+
+
+def test_unsynced_rename_of_a_directory_may_be_undone() -> None:
     def work(data: Path) -> None:
         os.mkdir(data / "wal")
+        sync(data)
         made(data / "wal" / "1", b"x")
         os.rename(data / "wal", data / "aside")
         os.mkdir(data / "wal")
 
-    assert power_cuts(work, lambda data, _: (data / "aside" / "1").read_bytes()) == {b"x"}
+    assert power_cuts(work, tree) == {"wal wal/1", "aside aside/1", "aside aside/1 wal"}
+
+
+def test_undone_rename_restores_the_replaced_directory() -> None:
+    def work(data: Path) -> None:
+        os.mkdir(data / "wal")
+        os.mkdir(data / "aside")
+        sync(data)
+        write(data / "aside" / "1", 0, b"x")
+        os.rename(data / "aside", data / "wal")
+
+    assert power_cuts(work, tree) == {"aside wal", "aside aside/1 wal", "wal", "wal wal/1"}
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_entries_of_a_renamed_directory_need_their_own_sync(is_synced: bool) -> None:
+    def work(data: Path) -> None:
+        os.mkdir(data / "new")
+        directory = os.open(data / "new", os.O_RDONLY)
+        write(data / "new" / "1", 0, b"x")
+        os.rename(data / "new", data / "wal")
+        sync(data)
+        if is_synced:
+            os.fsync(directory)
+        os.close(directory)
+
+    assert power_cuts(work, tree) == ({"wal wal/1"} if is_synced else {"wal", "wal wal/1"})
+
+
+def test_files_of_a_removed_directory_do_not_appear_in_a_new_one_of_that_name() -> None:
+    def work(data: Path) -> None:
+        os.mkdir(data / "wal")
+        made(data / "wal" / "1", b"x")
+        shutil.rmtree(data / "wal")
+        os.mkdir(data / "wal")
+        sync(data)
+
+    assert power_cuts(work, tree) == {"wal"}
+
+
+@pytest.mark.parametrize("is_synced", [False, True])
+def test_bytes_of_a_dump_from_the_engine_need_a_sync(is_synced: bool) -> None:
+    def work(data: Path) -> None:
+        os.mkdir(data / "engine")
+        (data / "engine" / "dump").write_bytes(b"keys")
+        os.replace(data / "engine" / "dump", data / "snapshot")
+        sync(data)
+        if is_synced:
+            sync(data / "snapshot")
+
+    found = power_cuts(work, lambda data, _: (data / "snapshot").read_bytes())
+    assert found == ({b"keys"} if is_synced else {b"keys", bytes(4), b""})
 
 
 def test_directory_sync_makes_names_durable() -> None:

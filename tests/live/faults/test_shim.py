@@ -121,6 +121,22 @@ def test_stall_blocks_writes_and_syncs_until_it_ends(shim: Shim, tmp_path: Path,
     os.close(directory)
 
 
+@pytest.mark.parametrize("fault", ["none", "stall", "lie"])
+def test_writes_and_syncs_reach_the_kernel_once_and_unchanged(tmp_path, monkeypatch, fault) -> None:
+    calls = []
+    monkeypatch.setattr(os, "pwritev", lambda *arguments: calls.append(arguments) or 3)
+    monkeypatch.setattr(os, "fdatasync", calls.append)
+    with Shim(tmp_path) as shim:
+        log = create(tmp_path / "log")
+        shim.control.syncs_lie(fault == "lie")
+        if fault == "stall":
+            shim.control.disk_stall(50)
+        os.pwritev(log, [b"new"], 5, os.RWF_DSYNC)
+        os.fdatasync(log)
+        os.close(log)
+    assert calls == [(log, [b"new"], 5, os.RWF_DSYNC), log]
+
+
 def test_a_stall_ends_by_itself(shim: Shim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The clock advances by 10 ms at each reading, so the stall cannot end before the sync starts."""
     monkeypatch.setattr(shim_control, "_real_monotonic_ns", itertools.count(step=10_000_000).__next__)
