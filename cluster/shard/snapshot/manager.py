@@ -731,6 +731,7 @@ class ShardSnapshots:
         if up_to >= first_index:
             self._freeing_until_us = self._host.now_us() + FREEING_US
             self._host.compact(up_to)
+            self._log.info("log_compacted", up_to=up_to)
 
     def _is_in_use(self, snapshot: Snapshot) -> bool:
         """Return whether `snapshot` is in use and must not be deleted.
