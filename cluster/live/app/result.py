@@ -3,15 +3,17 @@
 An exit code of 0 counts only if the program met a fault and worked through it. A fault must have reached a
 node that the program used, the program must have tried to use that shard meanwhile, and the shard must have
 answered it again. If any fault hit a primary, only such faults count, and the answer must follow the failover
-or the fault's end.
+or the fault's end. A silent fault must also have dropped the reply to the program's riskiest kind of write.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from azimuth.cluster.live.app.commands import Risk
 from azimuth.cluster.live.app.program import ProgramExit
 from azimuth.cluster.live.app.traffic import BUCKET_US, Event, Traffic
+from azimuth.cluster.live.faults.silence import RECENT_S
 from azimuth.cluster.sim.checkers import check_history
 from azimuth.cluster.sim.result.observations import AppFigures, Observations
 from azimuth.cluster.sim.result.verdict import Check, Verdict
@@ -97,12 +99,15 @@ def exposure_check(app: ProgramRun, run: Observations, done_us: int | None = Non
     reason = _why_unused(app, [period_of(fault) for fault in run.faults])
     met = _faults_met(app.traffic, run)
     reason = reason or _why_not_exposed(app.traffic, run, met)
-    if reason := reason or _why_hanging(app.traffic, run, met, done_us):
+    reason = reason or _why_hanging(app.traffic, met)
+    if reason := reason or _why_retry_untested(app.traffic, run, done_us):
         return Check("app_traffic", what, Verdict.NOT_VERIFIED, reason)
     answered = sum(
         app.traffic.shards("answered", period_of(fault).from_us)[shard] for shard, fault in met.items()
     )
     found = f"{answered:,} commands answered by {_shards_text(met)} after the fault began"
+    if any(fault.step.options.silent for fault in run.faults):
+        found += f"; {_dropped_replies_text(app.traffic)}"
     if untested := app.traffic.shards("answered").keys() - met.keys():
         found += f"; it met no fault in {_shards_text(untested)}"
     return Check("app_traffic", what, Verdict.HELD, found)
@@ -159,22 +164,47 @@ def _why_not_exposed(traffic: Traffic, run: Observations, met: Mapping[ShardId, 
     return ""
 
 
-def _why_hanging(
-    traffic: Traffic, run: Observations, met: Mapping[ShardId, StepDone], done_us: int | None
-) -> str:
-    """Return a reason if the program's work hung until it exited, or "" if it did not.
+def _why_hanging(traffic: Traffic, met: Mapping[ShardId, StepDone]) -> str:
+    """Return a reason if a part of the program hung until its work ended, or "" if none did.
 
-    Such a program may still read its data back through a new connection. A program with a long timeout also
-    gets its next answer late, but it has closed the silent connection by then.
+    Other threads may go on working, or read the data back through a new connection. A program with a long
+    timeout also waits long, but it closes the silent connection before the shard's last answer.
     """
-    hanging = [
-        shard
-        for shard in traffic.hanging & met.keys()
-        if not traffic.shards("answered", _recovered_us(run, met[shard], shard), done_us)[shard]
-    ]
-    if not hanging:
+    if not (hanging := traffic.hanging & met.keys()):
         return ""
-    return f"a command for {_shards_text(hanging)} waited for its reply until the end; it needs a timeout"
+    return (
+        f"a command for {_shards_text(hanging)} waited for its reply until the end; it needs a timeout on "
+        "every connection, and must close a connection that has timed out"
+    )
+
+
+def _why_retry_untested(traffic: Traffic, run: Observations, done_us: int | None) -> str:
+    """Return a reason if the silent faults missed a write that may not be idempotent, or "" if they did not.
+
+    Writes that only prepare the work or follow the scenario do not count, and neither do those through a
+    router, which no fault makes silent.
+    """
+    silent = [fault for fault in run.faults if fault.step.options.silent]
+    missed = [
+        write
+        for write in traffic.writes
+        if write.risk >= Risk.SCRIPT
+        and write.place.node is not None
+        and (done_us is None or write.at_us < done_us)
+        and any(write.place.shard in fault.hit and write.at_us >= fault.began_us for fault in silent)
+    ]
+    tested = max((write.risk for write in traffic.writes if write.is_reply_dropped), default=Risk.NONE)
+    if not (names := sorted({write.name for write in missed if write.risk > tested})):
+        return ""
+    return (
+        f"no reply to {' or '.join(names)} was dropped, so its retry is untested; a silent fault waits only "
+        f"for a write that the program sends at least every {RECENT_S:g} s, so send it more often"
+    )
+
+
+def _dropped_replies_text(traffic: Traffic) -> str:
+    names = sorted({write.name for write in traffic.writes if write.is_reply_dropped})
+    return f"the reply to {' and '.join(names)} was dropped" if names else "no reply to a write was dropped"
 
 
 def _recovered_us(run: Observations, fault: StepDone, shard: ShardId) -> int:

@@ -43,6 +43,16 @@ class Place(NamedTuple):
     node: NodeId | None  # None for a router
 
 
+class Write(NamedTuple):
+    """A write that a node has acknowledged."""
+
+    risk: Risk
+    name: str  # of the command, in upper case
+    place: Place
+    at_us: int  # the start of its time bucket
+    is_reply_dropped: bool
+
+
 @dataclass(slots=True)
 class Traffic:
     """The number of events of each kind, by their place and the start of their time bucket in
@@ -56,6 +66,7 @@ class Traffic:
     longest_pause_us: int = 0
     # The shards for which a command still waited on a silent connection when they last answered.
     hanging: set[ShardId] = field(default_factory=set)
+    writes: set[Write] = field(default_factory=set)
 
     def add(self, event: Event, at_us: int, place: Place) -> None:
         self.buckets[event][at_us - at_us % BUCKET_US, place] += 1
@@ -121,6 +132,13 @@ class TrafficMeter:
             self._answering[command.place.shard] = command.place
             self._traffic.hanging.discard(command.place.shard)
             self._extend_pause(command, ends=True)
+
+    def add_writes(self, commands: Collection[Pending], *, is_reply_dropped: bool) -> None:
+        at_us = self.now_us() // BUCKET_US * BUCKET_US
+        with self._lock:
+            for kind, place, _ in commands:
+                name = kind.name.decode("ascii", "backslashreplace").upper()
+                self._traffic.writes.add(Write(kind.risk, name, place, at_us, is_reply_dropped))
 
     def add_error(self, command: Pending, code: str) -> None:
         self.add("errors", command.place)
@@ -250,8 +268,11 @@ class ConnectionObserver:
 
     def on_reply_bytes(self, data: bytes) -> bool:
         replies = [] if self._is_silent else self._split(data)
-        if self.is_silent() or self._loses_reply(replies):
+        writes = self._writes_acknowledged_by(replies)
+        risk = max((command.kind.risk for command in writes), default=Risk.NONE)
+        if self.is_silent() or (risk and self._silence.on_write(self._place.node, risk)):
             self._become_silent()
+        self._meter.add_writes(writes, is_reply_dropped=self._is_silent)
         for reply in replies:
             is_push = reply[:1] == b">"  # in RESP3, a subscription is confirmed by a push message
             if self._waiting and (not is_push or self._waiting[0].kind.name in UNMATCHED):
@@ -268,15 +289,13 @@ class ConnectionObserver:
             self._waiting.clear()
             return []
 
-    def _loses_reply(self, replies: Sequence[bytes]) -> bool:
-        """Report the writes that `replies` acknowledge to `silence`, and return whether it drops them."""
+    def _writes_acknowledged_by(self, replies: Sequence[bytes]) -> list[Pending]:
         answers = (reply for reply in replies if reply[:1] != b">")
-        risks = [
-            command.kind.risk
+        return [
+            command
             for command, reply in zip(self._waiting, answers, strict=False)
-            if reply[:1] != b"-" and reply != QUEUED and reply not in NULLS
+            if command.kind.risk and reply[:1] != b"-" and reply != QUEUED and reply not in NULLS
         ]
-        return any(risks) and self._silence.on_write(self._place.node, max(risks))
 
     def _count_reply(self, command: Pending, reply: bytes) -> None:
         kind, is_error = command.kind, reply[:1] == b"-"

@@ -109,7 +109,7 @@ def test_reads_under_the_lease_of_an_isolated_primary_do_not_verify_a_program(fr
     [
         (20, 15, Verdict.NOT_VERIFIED),  # only the final read succeeds
         (14, 15, Verdict.HELD),  # a long timeout
-        (20, 6, Verdict.HELD),  # it went on, and left the old connection open
+        (20, 6, Verdict.NOT_VERIFIED),  # one thread hangs, and another works
     ],
 )
 def test_a_final_read_does_not_verify_a_program_whose_work_hangs(closed_s, answered_s, verdict):
@@ -137,6 +137,35 @@ def test_a_final_read_does_not_verify_a_program_whose_work_hangs(closed_s, answe
     check = exposure_check(ProgramRun(ending(), meter.take()), observed(kill(3, 5)), done_us=12 * SECOND)
     assert check.verdict is verdict
     assert ("it needs a timeout" in check.found) == (verdict is Verdict.NOT_VERIFIED)
+
+
+@pytest.mark.parametrize(
+    ("writes", "dropped", "verdict", "found"),
+    [
+        ({0: "INCR b", 6: "INCR b"}, None, Verdict.NOT_VERIFIED, "no reply to INCR was dropped"),
+        ({6: "INCR b"}, "SET b 1", Verdict.NOT_VERIFIED, "no reply to INCR was dropped"),
+        ({6: "LPOP b"}, "INCR b", Verdict.NOT_VERIFIED, "no reply to LPOP was dropped"),
+        ({6: "INCR b"}, "INCR b", Verdict.HELD, "the reply to INCR was dropped"),
+        ({0: "INCR b", 13: "INCR b"}, None, Verdict.HELD, "no reply to a write was dropped"),
+        ({6: "SET b 1"}, None, Verdict.HELD, "no reply to a write was dropped"),
+        ({6: "INCR a"}, None, Verdict.HELD, "no fault in shard 0003"),
+    ],
+)
+def test_a_silent_fault_must_drop_the_reply_to_the_riskiest_write(writes, dropped, verdict, found):
+    meter, silence = Meter(), Silence()
+    for at_s, command in sorted({1: "GET b", 3: dropped or "GET b", 9: "GET b", **writes}.items()):
+        meter.at_ms = at_s * 1000
+        connection = meter.observe(PRIMARY, silence)
+        connection.on_request_bytes(commands(command))
+        undo = silence.begin([PRIMARY.node] * (at_s == 3), "start")
+        connection.on_reply_bytes(b":1\r\n")
+        connection.on_closed()
+        undo()
+        silence = Silence()  # which knows no recent write to wait for
+    fault = kill(3, 5)
+    fault.step = replace(fault.step, options=replace(fault.step.options, silent=True))
+    check = exposure_check(ProgramRun(ending(), meter.take()), observed(fault), done_us=12 * SECOND)
+    assert check.verdict is verdict and found in check.found
 
 
 def test_a_run_without_faults_is_not_verified():

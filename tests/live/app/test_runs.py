@@ -95,6 +95,28 @@ while not done():
         pass
     time.sleep(0.1)
 """,
+    "rare_incr": """
+db = kind.from_url(url, socket_timeout=2)
+while not done():
+    try:
+        db.incr("count")
+        time.sleep(5)
+    except redis.RedisError:
+        time.sleep(0.05)
+""",
+    "hung_thread": """
+import threading
+def work(timeout_s):
+    db = kind.from_url(url, socket_timeout=timeout_s)
+    while not done():
+        try:
+            db.set("a", 1)
+        except redis.RedisError:
+            pass
+        time.sleep(0.02)
+threading.Thread(target=work, args=[None], daemon=True).start()
+work(2)
+""",
     "write_once": 'db.set("a", 1)',
     "write_once_and_wait": 'db.set("a", 1)\nwhile not done(): time.sleep(0.05)',
 }
@@ -167,6 +189,17 @@ def test_a_program_that_is_idle_during_the_faults_is_not_verified(run):
 def test_a_program_that_was_not_tested_is_not_verified(run, options):
     result = run(*options)
     assert (result["result"], unmet(result)["app_traffic"]) == ("not_verified", "not_verified")
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"), [("rare_incr", "no reply to INCRBY was dropped"), ("hung_thread", "needs a timeout")]
+)
+def test_a_mistake_that_the_exit_code_hides_is_not_verified(run, tmp_path, name, reason):
+    scenario = SCENARIO.replace("3000", "14000").replace("at_ms = 500", "at_ms = 3200\nsilent = true")
+    (tmp_path / "kill.toml").write_text(scenario.replace("after_ms = 1000", "after_ms = 3000"))
+    result = run("--plain", "--app", python(name, "plain"))
+    assert unmet(result) == {"app_traffic": "not_verified"}
+    assert any(reason in each["found"] for each in result["expectations"])
 
 
 def test_a_check_that_was_not_run_is_not_verified(run):
