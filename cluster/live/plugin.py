@@ -26,6 +26,7 @@ Fault = Callable[..., AbstractContextManager[list[str]]]
 
 SHARDS = 3
 SKIPPED = "needs a real cluster: run pytest --azimuth"
+KEEPS_DATA = pytest.StashKey[bool]()  # whether the changes of the current test must stay
 
 Target = TypeVar("Target", bound=Collection[str])
 
@@ -84,6 +85,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=[],
         metavar="PATH",
         help="load this engine module, such as JSON or search, as `azimuth up --module` does; repeatable",
+    )
+    group.addoption(
+        "--azimuth-keep-data",
+        action="store_true",
+        help="do not undo a test's changes to the data, so that later tests see them",
     )
 
 
@@ -152,13 +158,21 @@ def azimuth_cluster(request: pytest.FixtureRequest) -> "Iterator[AzimuthCluster]
         cluster.close()
 
 
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> None:
+    """Keep the data of a fixture of a wider scope that a running test requests with `getfixturevalue`. Other
+    such fixtures are set up before the data is saved."""
+    if request.scope != "function":
+        request.config.stash[KEEPS_DATA] = True
+
+
 @pytest.fixture(autouse=True)
 def _azimuth_reset(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Give each test that uses the cluster the same nodes and primaries, whatever earlier tests did."""
+    """Give each test that uses the cluster the same nodes, primaries and data, whatever earlier tests did."""
     if not is_enabled(request.config) or "azimuth_cluster" not in request.fixturenames:
         yield
         return
     from azimuth.cluster.control.local.launcher import Launcher
+    from azimuth.cluster.live.fixture_data import SavedData
 
     cluster = request.getfixturevalue("azimuth_cluster")
 
@@ -166,12 +180,17 @@ def _azimuth_reset(request: pytest.FixtureRequest) -> Iterator[None]:
         launcher = Launcher(cluster.directory)
         return launcher.running().keys() - launcher.paused() == set(launcher.node_ids())
 
-    was_whole = is_whole()  # otherwise a fixture of a wider scope keeps a fault in place
-    if was_whole:
-        cluster.reset()
+    if not is_whole():  # a fixture of a wider scope keeps a fault in place
+        yield
+        return
+    cluster.reset()
+    saved = None if request.config.getoption("azimuth_keep_data") else SavedData(cluster)
+    request.config.stash[KEEPS_DATA] = False
     yield
-    if was_whole and not is_whole():
+    if not is_whole():
         cluster.repair()
+    if saved is not None and not request.config.stash[KEEPS_DATA]:
+        saved.restore()
 
 
 @pytest.fixture

@@ -164,6 +164,23 @@ class TestWithACluster:
         ]
         assert_nothing_left(pytester.path)
 
+    @pytest.mark.parametrize("option", ["--azimuth-shards=2", "--azimuth-plain"])
+    def test_each_test_finds_only_the_data_of_its_fixtures(
+        self, pytester: pytest.Pytester, option: str
+    ) -> None:
+        pytester.makepyfile(CHANGES_DATA)
+        error = "error::azimuth.cluster.live.plugin.FaultNotVerified"
+        result = run(pytester, "--azimuth", option, "-W", error)
+        result.assert_outcomes(passed=6, errors=1)
+        result.stdout.fnmatch_lines(['E *FaultNotVerified: not verified: *; aim it with of="KEY"*'])
+
+    def test_data_stays_on_request(self, pytester: pytest.Pytester) -> None:
+        pytester.makepyfile(
+            "def test_writes(azimuth_cluster): azimuth_cluster.client().set('a', 1)\n"
+            "def test_reads(azimuth_cluster): assert azimuth_cluster.client().get('a') == '1'\n"
+        )
+        run(pytester, "--azimuth-plain", "--azimuth-keep-data").assert_outcomes(passed=2)
+
     def test_every_worker_of_xdist_has_a_cluster_of_its_own(self, pytester: pytest.Pytester) -> None:
         pytester.makeconftest(CONFTEST)
         pytester.makepyfile(
@@ -357,6 +374,42 @@ def test_idle(azimuth_cluster, az_failure):
 
 def test_last(azimuth_cluster):
     pass
+"""
+
+CHANGES_DATA = """
+import pytest
+
+LIBRARY = "#!lua name=mine\\nredis.register_function('one', function() return 1 end)"
+LATER_MS = 4_000_000_000_000
+
+@pytest.fixture(scope="module")
+def db(azimuth_cluster):
+    db = azimuth_cluster.client()
+    db.rpush("a", "loaded")
+    db.set("b", "loaded", pxat=LATER_MS)
+    return db
+
+@pytest.fixture(scope="module")
+def late(db):
+    db.set("late", "loaded")
+
+@pytest.mark.parametrize("ending", ["nothing", "flush", "unmet fault", "nothing"])
+def test_changes(azimuth_cluster, db, az_failure, ending):
+    assert db.lrange("a", 0, -1) == ["loaded"] and db.pexpiretime("b") == LATER_MS
+    assert db.rpush("a", "more") and db.persist("b") and db.incr(b"new\\xff") == 1
+    db.function_load(LIBRARY)
+    if azimuth_cluster.plain:
+        assert azimuth_cluster.client(db=3).incr("new") == 1
+    if ending == "flush":
+        azimuth_cluster.flush()
+    if ending == "unmet fault":
+        with az_failure("az-c"):
+            pass
+
+@pytest.mark.parametrize("turn", range(2))
+def test_fixture_that_is_requested_late(request, db, turn):
+    request.getfixturevalue("late")
+    assert db.get("late") == "loaded"
 """
 
 ENDLESS = """
