@@ -345,6 +345,8 @@ class LiveRun:
         self._ports = ports
         self._application = application
         self.tools: FaultTools = fault_tools_for(scenario, durability=durability, netns=netns)
+        if application is not None:  # its data may be large, and its latencies are measured
+            self.tools = replace(self.tools, frequent_snapshots=False)
         self.view = View()
         self.on_change = Subscribers[[View]]()
         self._began = time.monotonic()

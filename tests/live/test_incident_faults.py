@@ -27,6 +27,13 @@ def test_node_detects_its_corrupted_log():
     assert "log_set_aside" in {event.what for event in record.events if event.node == "0001-002"}
 
 
+def test_node_that_lost_its_disk_recovers_from_a_snapshot_after_compaction():
+    record = run_live(step(7000, "lose_disk", "az-b", for_ms=300), ms=9000)
+    assert record.result().held, record.result()
+    events = {(event.node, event.what) for event in record.events}
+    assert {("0001-001", "log_compacted"), ("0001-002", "snapshot_received")} <= events
+
+
 def test_no_write_is_acknowledged_before_a_slow_sync():
     record = run_live(step(1000, "disk_slow", "all", delay_ms=60), ms=3000)
     assert record.result().held, record.result()

@@ -55,11 +55,19 @@ from azimuth.cluster.live.harness.maintenance import Draining, Scaling, Upgradin
 from azimuth.cluster.live.harness.resharding import Emptying
 from azimuth.cluster.live.harness.setup import configured, create_users, with_announced_ports
 from azimuth.cluster.live.harness.timeouts import Timeouts, timeouts_for
-from azimuth.cluster.runtime.config import RETURN_AFTER_S, ClusterConfig, Durability, bus_port, load
+from azimuth.cluster.runtime.config import (
+    RETURN_AFTER_S,
+    SEGMENT_BYTES_MIN,
+    ClusterConfig,
+    Durability,
+    bus_port,
+    load,
+)
 from azimuth.cluster.runtime.node_status import NodeStatus
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine
 from azimuth.cluster.sim.scenario.effects import REPAIRS, Applied
 from azimuth.cluster.sim.scenario.schema import ACTIONS, Action, Scenario, Step
+from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.types import NodeId, ShardId
 
 Undo = Callable[[], None]
@@ -72,6 +80,7 @@ SHIM_ACTIONS: frozenset[Action] = frozenset(
 )
 DISK_MB = 256  # size of each node's tmpfs
 DISK_LOG_BYTES = 16 << 20  # with longer logs, such a disk would be short of space without any fault
+SNAPSHOT_AGE_S = 2  # with frequent snapshots
 NOT_ASYNC: frozenset[Action] = frozenset(
     {"disk_full", "disk_stall", "disk_slow", "corrupt", "disk_heal", "clock_jump", "clock_drift"}
 )
@@ -100,6 +109,7 @@ class FaultTools:
     small_disks: bool = False  # node directories are on small file systems that can be filled
     engine_clock: bool = False  # clock jumps also reach the engines, whose keys expire
     round_trip_ms: int = 0  # the proxy delays the links between regions by half of this
+    frequent_snapshots: bool = False  # faults find snapshots, a compacted log and small segments
 
     def words(self) -> list[str]:
         """Return a one-line description of each enabled fault injection mechanism, to show to the user."""
@@ -116,6 +126,8 @@ class FaultTools:
             found.append("a wrapper in each node intercepts its file and clock calls, to inject faults")
         if self.engine_clock:
             found.append("a preloaded library makes clock jumps reach Valkey")
+        if self.frequent_snapshots:
+            found.append(f"each node takes a snapshot about every {SNAPSHOT_AGE_S} s, and compacts its log")
         return found
 
 
@@ -144,6 +156,7 @@ def fault_tools_for(scenario: Scenario, *, durability: Durability, netns: bool) 
         small_disks=journal and full and can_mount(),
         engine_clock="clock_jump" in actions and any(work.kind == "session" for work in scenario.workloads),
         round_trip_ms=round_trip_ms,
+        frequent_snapshots=journal and needs_frequent_snapshots(scenario),
     )
 
 
@@ -299,6 +312,9 @@ class LiveCluster:
             allow_insecure_network=self._network is not None,  # the namespaces are private to this run
         )  # fmt: skip
         config = configured(config, self.scenario.setup, self._directory)
+        if self.tools.frequent_snapshots:
+            frequent = replace(config.snapshots, age_s=SNAPSHOT_AGE_S, log_bytes=SEGMENT_BYTES_MIN)
+            config = replace(config, snapshots=frequent)
         if self.tools.small_disks:
             log_bytes = min(config.snapshots.log_bytes, DISK_LOG_BYTES)
             config = replace(config, snapshots=replace(config.snapshots, log_bytes=log_bytes))
