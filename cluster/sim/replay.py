@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeVar, cast, get_args, get_origin, get
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.kernel.config import SimConfig
-from azimuth.cluster.sim.scenario.schema import Subject
+from azimuth.cluster.sim.scenario.schema import VALUE_BYTES_MAX, Subject
 from azimuth.cluster.sim.workloads.kinds import KINDS
 
 FORMAT: Final = 1
@@ -104,6 +104,8 @@ def _check(config: SimConfig, where: str) -> None:
             raise ConfigError(f"{where}: no workload {shown(work.kind)}; there are {', '.join(KINDS)}")
         if min(work.clients, work.keys, work.depth) < 1 or work.ops_per_second <= 0:
             raise ConfigError(f"{where}: {work.kind}: clients, keys, depth, ops_per_second must be positive")
+        if not all(0 <= size <= VALUE_BYTES_MAX for size in work.sizes.choices):
+            raise ConfigError(f"{where}: {work.kind}: value sizes must be from 0 to {VALUE_BYTES_MAX} bytes")
     for fault in config.faults:
         if fault.kind not in swarm.FAULTS:
             kinds = ", ".join(sorted(swarm.FAULTS))

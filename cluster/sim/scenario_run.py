@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.raft.config import FAILOVER_ROUND_TRIPS
+from azimuth.cluster.shard.snapshot.transfer import CHUNK_BYTES
 from azimuth.cluster.sim.checkers.coverage import TRANSIENT_WORKLOADS, keeps_every_write
 from azimuth.cluster.sim.faults import maintenance, resharding
 from azimuth.cluster.sim.faults.change_replicas import SPARES, scale
@@ -27,6 +28,7 @@ from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeStat
 from azimuth.cluster.sim.scenario.steps import StepRunner, is_minority
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Op
+from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import NodeId, ShardId
 
 POLL_US = 5_000
@@ -62,6 +64,8 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
     )  # fmt: skip
     if (return_after_s := scenario.cluster.primaries_return_after_s) is not None:
         config = replace(config, primaries_return_after_us=return_after_s * 1_000_000)
+    if any(work.value_bytes for work in scenario.workloads):
+        config = replace(config, chunk_bytes=CHUNK_BYTES)  # small chunks suit only snapshots of a few kB
     longer_us = FAILOVER_ROUND_TRIPS * scenario.raft.round_trip_us
     return replace(
         config,
@@ -75,7 +79,13 @@ def _workloads_of(scenario: files.Scenario) -> tuple[WorkloadConfig, ...]:
     `chain` clients whose writes reveal every loss, as a live run always has."""
     shards, kinds = scenario.cluster.shards, {work.kind for work in scenario.workloads}
     workloads = [
-        WorkloadConfig(work.kind, work.clients, work.ops_per_second, max(1, work.keys // shards))
+        WorkloadConfig(
+            work.kind,
+            work.clients,
+            work.ops_per_second,
+            max(1, work.keys // shards),
+            sizes=ValueSizes(work.value_bytes),
+        )
         for work in scenario.workloads
     ]
     if scenario.expect.check_loss and kinds & TRANSIENT_WORKLOADS and not any(map(keeps_every_write, kinds)):

@@ -28,6 +28,7 @@ from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
     install_deadline_us,
+    probes_per_second,
     serve_deadline_us,
 )
 from azimuth.cluster.sim.kernel.conditions import ForAll
@@ -46,7 +47,7 @@ from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from azimuth.cluster.sim.waiting_client import WaitingClient
 from azimuth.cluster.sim.workloads.base import Request, Workload
 from azimuth.cluster.sim.workloads.history import DIVERGED, LIVENESS, Result, Violation
-from azimuth.cluster.sim.workloads.kinds import KINDS, LISTEN
+from azimuth.cluster.sim.workloads.kinds import LISTEN, make_workload
 from azimuth.cluster.sim.workloads.users import ACCESS
 from azimuth.cluster.types import NodeId, ShardId, Term
 
@@ -79,8 +80,8 @@ class Simulation(SimCluster):
     def _make_clients(self) -> None:
         number = 0
         for work in self.config.workloads:
-            rng = random.Random(f"workload {self.config.seed} {work.kind}")
-            workload = self.workloads[work.kind] = KINDS[work.kind](self, work.keys, rng)
+            seed = f"{self.config.seed} {work.kind}"
+            workload = self.workloads[work.kind] = make_workload(work.kind, self, work.keys, work.sizes, seed)
             for _ in range(work.clients):
                 client = SimClient(self, number, random.Random(f"client {self.config.seed} {number}"))
                 self.drivers.append(Driver(client, workload, work.ops_per_second / work.clients, work.depth))
@@ -230,7 +231,7 @@ class Simulation(SimCluster):
         # A leader in an unhealed AZ may stay slow, so the probe waits for late replies.
         client.timeout_us = max(client.timeout_us, PROBE_TIMEOUT_US)
         client.restless = 0.0  # a restless probe would keep returning to that leader
-        probe = Driver(client, self._probe_workload(), 50.0, 64, probe=True)
+        probe = Driver(client, self._probe_workload(), probes_per_second(self.config), 64, probe=True)
         probe.start()
         installed = self.trace.marks["began_anew"]
         wasted_votes = self._votes_for_lossy_nodes(healed)

@@ -29,6 +29,7 @@ from azimuth.cluster.sim.workloads.base import REDIRECTS_MAX, Request
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.sim.workloads.kinds import LISTEN, LISTEN_S, MESSAGES
 from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
+from azimuth.cluster.sim.workloads.values import expand, size_of
 
 # Commands whose parsed replies redis-py needs to connect. All other replies are left unconverted.
 CALLBACKS_KEPT = ("COMMAND", "CLUSTER", "HELLO", "CLIENT", "INFO")
@@ -83,13 +84,14 @@ class StockClient:
     def call(self, request: Request) -> Answer:
         """Perform one operation and return its result. The request is resent only after a node has replied
         that it did not execute the request."""
-        commands = request.commands
+        # redis-py looks up a command's keys and options by their text, so only values are passed as bytes.
+        commands = [[expand(word) if size_of(word) else word for word in words] for words in request.commands]
         try:
             if request.command == LISTEN:
-                return Answer(Result.OK, self._listen(*commands[0]))
+                return Answer(Result.OK, self._listen(*request.commands[0]))
             if len(commands) == 1:
                 return Answer(Result.OK, self._db.execute_command(*commands[0]))
-            assert commands[0] == ("MULTI",) and commands[-1] == ("EXEC",), commands
+            assert commands[0] == ["MULTI"] and commands[-1] == ["EXEC"], request.commands
             return Answer(Result.OK, self._transact(commands[1:-1]))
         except Exception as error:  # unknown errors count as in doubt
             return understand_error(error)
@@ -110,7 +112,7 @@ class StockClient:
             subscriber.close()
         return messages
 
-    def _transact(self, commands: Sequence[tuple[str, ...]]) -> list[object]:
+    def _transact(self, commands: Sequence[Sequence[str | bytes]]) -> list[object]:
         for _ in range(REDIRECTS_MAX):
             try:
                 return self._transact_once(commands)
@@ -118,7 +120,7 @@ class StockClient:
                 pass  # not executed; redis-py has updated its slot map
         return self._transact_once(commands)
 
-    def _transact_once(self, commands: Sequence[tuple[str, ...]]) -> list[object]:
+    def _transact_once(self, commands: Sequence[Sequence[str | bytes]]) -> list[object]:
         with self._db.pipeline(transaction=True) as pipeline:
             for words in commands:
                 pipeline.execute_command(*words)

@@ -56,8 +56,9 @@ from azimuth.cluster.live.clients.raw_client import Address, Answer, Caller, Raw
 from azimuth.cluster.live.clients.stock_client import StockClient
 from azimuth.cluster.sim.workloads.base import Request, Setup, Workload
 from azimuth.cluster.sim.workloads.history import Op, Result
-from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags
+from azimuth.cluster.sim.workloads.kinds import KINDS, find_tags, make_workload
 from azimuth.cluster.sim.workloads.pipelines import PIPELINE, Pipeline
+from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import ShardId, Slot
 
 REPORT_S = 0.25
@@ -86,6 +87,7 @@ class ClientSpec:
     keys: int  # per shard
     shards: tuple[ShardId, ...] = ()  # the shards that the client uses; empty means all
     reads_only: bool = False
+    value_bytes: tuple[int, ...] = ()  # each write draws one of these sizes
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +132,7 @@ class Job:
                         int(c["keys"]),
                         tuple(ShardId(str(shard)) for shard in c.get("shards", ())),
                         bool(c.get("reads_only", False)),
+                        tuple(int(size) for size in c.get("value_bytes", ())),
                     )
                     for c in raw["clients"]
                 ],
@@ -332,13 +335,14 @@ def make_clients(shared: Shared) -> Sequence[Client]:
     scene = Scene(job.worker, job.shards, job.setup)
     if job.mode == "final":
         return _make_readers(shared, scene)
-    workloads: dict[tuple[str, int, tuple[ShardId, ...], bool], Workload] = {}
+    workloads: dict[tuple[object, ...], Workload] = {}
     clients: list[Client] = []
     for spec in job.clients:
-        about = (spec.kind, spec.keys, spec.shards, spec.reads_only)
+        about = (spec.kind, spec.keys, spec.shards, spec.reads_only, spec.value_bytes)
         if about not in workloads:
-            rng = random.Random(f"workload {job.seed} {job.worker} {spec.kind} {spec.keys} {spec.shards}")
-            workloads[about] = KINDS[spec.kind](scene.part(spec.shards), spec.keys, rng)
+            seed = f"{job.seed} {job.worker} {spec.kind} {spec.keys} {spec.shards}"
+            sizes = ValueSizes(spec.value_bytes)
+            workloads[about] = make_workload(spec.kind, scene.part(spec.shards), spec.keys, sizes, seed)
             if spec.reads_only:
                 workloads[about].write_percent = 0
         clients.append(WorkloadClient(shared, spec, workloads[about]))

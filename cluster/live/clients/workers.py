@@ -112,7 +112,8 @@ def share_out(scenario: Scenario, shards: Mapping[ShardId, object]) -> list[list
             # Histories that are checked by search must stay short, and a process counts only its own
             # operations, so all `small` clients share one process.
             place = 0 if work.kind == "small" else number % WORKERS
-            shared[place].append(client(number, work.kind, rate_of_each, keys))
+            sizes = {"value_bytes": work.value_bytes} if work.value_bytes else {}
+            shared[place].append({**client(number, work.kind, rate_of_each, keys), **sizes})
             number += 1
     for shard in sorted(shards):
         for kind, reads_only in ((PROBE_KIND, False), (READ_PROBE_KIND, True)):

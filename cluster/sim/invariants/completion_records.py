@@ -16,7 +16,7 @@ from azimuth.cluster.shard.ledger import TAG, CommandId, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.model.parser import cut_whole
 
-Effect = tuple[str, bytes]  # "push" or "pop", and the value
+Effect = tuple[str, bytes]  # "push" or "pop", and the value's token
 
 
 class CompletionRecords:
@@ -59,7 +59,7 @@ class CompletionRecords:
         effects: list[Effect] = []
         for (name, *args), _ in cut_whole(stream) or ():
             if name.upper() == b"RPUSH":
-                self._lists[args[0]] += args[1:]
+                self._lists[args[0]] += map(_value_in, args[1:])
                 effects += [("push", _value_in(word)) for word in args[1:]]
             elif name.upper() == b"LPOP" and self._lists[args[0]]:
                 effects.append(("pop", self._lists[args[0]].popleft()))
@@ -74,10 +74,10 @@ def _effects_shown(block: Sequence[Sequence[bytes]], encoded_reply: bytes) -> li
     if reply is None or isinstance(reply, hiredis.ReplyError):
         return []
     if [args[0] for args in block] == [b"BLPOP"]:
-        return [("pop", reply[1])]
+        return [("pop", _value_in(reply[1]))]
     return [("push", _value_in(args[-1])) for args in block if args[0] in (b"RPUSH", b"EVAL", b"EVALSHA")]
 
 
 def _value_in(word: bytes) -> bytes:
-    """Return the unique value with which a list element begins."""
+    """Return the unique token with which a list element begins."""
     return word.partition(b":")[0]

@@ -8,8 +8,16 @@ from azimuth.cluster.sim.kernel.config import SimConfig
 
 SERVE_TIMEOUTS = 3
 SLOW_SYNC_US = 50_000
-SNAPSHOT_BYTES_MAX = 4_000  # enough for the few keys of the workloads
+SNAPSHOT_BYTES_MAX = 4_000  # enough for the few keys of the workloads, without the filler of their values
 PROBE_TIMEOUT_US = 5_000_000
+PROBES_PER_SECOND_MAX = 50.0
+PROBES_PER_TIMEOUT_MAX = 60
+
+
+def probes_per_second(config: SimConfig) -> float:
+    """Return the rate of the client that checks whether a healed cluster accepts writes. The rate is lower
+    with long election timeouts, because the check then takes longer."""
+    return min(PROBES_PER_SECOND_MAX, PROBES_PER_TIMEOUT_MAX * 1000 / config.raft.election_timeout_max_ms)
 
 
 def _exchange_us(config: SimConfig) -> int:
@@ -33,9 +41,10 @@ def install_deadline_us(config: SimConfig) -> int:
     snapshot.
 
     This applies when the leader has no quorum without that follower. The estimate assumes a snapshot of a few
-    kB in small chunks. Each chunk is written to disk, and lost chunks are retried.
+    kB, plus all sized values, in small chunks. Each chunk is written to disk, and lost chunks are retried.
     """
-    pieces = SNAPSHOT_BYTES_MAX // config.chunk_bytes + 10
+    values_bytes = sum(work.sizes.total_bytes_max or 0 for work in config.workloads)
+    pieces = (SNAPSHOT_BYTES_MAX + values_bytes) // config.chunk_bytes + 10
     piece_us = _exchange_us(config)
     lost = math.ceil(pieces * 2 * (config.drop_percent + config.damage_percent) / 100)
     refused_us = REFUSE_MAX_US if any(fault.kind == "misread" for fault in config.faults) else 0

@@ -13,7 +13,8 @@ import re
 from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
-from typing import Final
+from string import digits
+from typing import Any, Final
 
 import hiredis
 
@@ -22,7 +23,7 @@ from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
-from azimuth.cluster.shard.ledger import CommandId
+from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
@@ -30,6 +31,8 @@ from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import CommandReader
 from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Op, Violation
+from azimuth.cluster.sim.workloads.pipelines import PIPELINE
+from azimuth.cluster.sim.workloads.values import abbreviate, size_of
 from azimuth.cluster.types import NodeId
 
 UNSETTLED: Final = "unsettled"
@@ -44,6 +47,8 @@ WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a 
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
 _FAREWELL: Final = re.compile(rb"-[0-9a-f]{64}\r\n")
 _ANY_CLIENT: Final = ""
+_ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
+_READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
 
 
 class Limit(Enum):
@@ -60,6 +65,7 @@ class Limit(Enum):
     LOST_READ = "lost_read"  # the primary's engine has died, and no write was in flight
     DIVIDED_ENTRY = "divided_entry"  # by a snapshot
     COMPACTED = "compacted"
+    LARGE_REPLY = "large_reply"  # the connection has read a key whose values may be too large to record
     # The connection of a blocked pop, or of a command under WATCH, has ended while its primary stayed
     BROKEN_LINK = "broken_link"
 
@@ -99,6 +105,17 @@ class SettlementCheck:
             if (op.command, op.argument) == ("PUBLISH", message):
                 op.resends += 1
                 return
+
+    def may_be_large(self, key: str) -> bool:
+        """Return whether the values that clients have sent for `key` exceed the size of a recorded reply."""
+        values: list[object] = []
+        for op in self.sim.history:
+            argument: Any = op.argument
+            if op.command == "TXN":  # it is read together with the other keys of its transaction
+                values += [value for _, _, value in argument if key.startswith(op.key.rstrip(digits))]
+            elif op.key == key:
+                values += [value for _, value in argument] if op.command == PIPELINE else [argument]
+        return sum(size_of(value) + _ENCODING_BYTES for value in values) > RECORDED_REPLY_BYTES_MAX
 
     def on_forked(self, process: SimProcess) -> None:
         if isinstance(process.node, AzimuthNode) and process.node.serves:
@@ -261,6 +278,7 @@ class _ObservedLink(LinkObserver):
         self._number = 0  # for the next command
         # When each command was sent, and whether it runs on a lane that is closed with this connection
         self._numbered: dict[int, tuple[int, bool]] = {}
+        self._keys_read: set[bytes] = set()
         self._ended_in_term = self._may_be_unbound = False
 
     def on_request(self, data: bytes) -> None:
@@ -282,12 +300,14 @@ class _ObservedLink(LinkObserver):
 
     def _on_command(self, name: bytes, args: list[bytes]) -> None:
         self._has_commands = True
+        if name in _READS_OF_VALUES or (name, args[-1]) == (b"SET", b"GET"):
+            self._keys_read.add(args[1])
         block = [*self._transaction, args]
         self._transaction = block if block[0][0].upper() == b"MULTI" and name != b"EXEC" else []
         if self._number:
             self._marks["settlement_resent"] += self._is_temporary
             if self._is_temporary and name in (b"PUBLISH", b"SPUBLISH"):
-                self._check.on_message_resent(args[2].decode())
+                self._check.on_message_resent(abbreviate(args[2]))
             self._check.records.on_sent(CommandId(self._key, self._number), block)
             self._numbered[self._number] = self._world.now, self._is_watching or name == b"BLPOP"
             self._number = 0
@@ -354,6 +374,8 @@ class _ObservedLink(LinkObserver):
             return Limit.BROKEN_LINK
         if node.raft.first_index > query.since + 1:
             return Limit.COMPACTED
+        if any(self._check.may_be_large(key.decode()) for key in lost._keys_read):
+            return Limit.LARGE_REPLY
         forked_us = self._check.forked_us.get((lost._leader.id, query.term), 0)
         return Limit.DIVIDED_ENTRY if forked_us >= sent_us - FORK_US_MAX else None
 

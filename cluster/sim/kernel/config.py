@@ -11,6 +11,7 @@ from typing import Literal
 from azimuth.cluster import native
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
 from azimuth.cluster.raft import RaftConfig
+from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import Az
 
 BOOT_CLOCK_START_US_MAX = 1_000_000_000
@@ -39,6 +40,13 @@ class WorkloadConfig:
     ops_per_second: float  # total over all clients
     keys: int  # per shard
     depth: int = 1  # maximum outstanding operations per client
+    sizes: ValueSizes = field(default_factory=ValueSizes)
+
+    def summary(self) -> str:
+        """Return the workload's clients, rate and value sizes, for display."""
+        sizes = " or ".join(map(str, sorted(set(self.sizes.choices))))
+        load = f"{self.clients} clients, {self.ops_per_second:g}/s"
+        return f"{load}, values of {sizes} bytes" if sizes else load
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,10 +154,9 @@ class SimConfig:
             "users": self.users,
             "plain": self.plain,
             **({"router": True} if self.router else {}),
+            "election_timeout_ms": f"{self.raft.election_timeout_min_ms}-{self.raft.election_timeout_max_ms}",
             "tick_ms": self.raft.tick_ms,
-            "workloads": {
-                work.kind: f"{work.clients} clients, {work.ops_per_second:g}/s" for work in self.workloads
-            },
+            "workloads": {work.kind: work.summary() for work in self.workloads},
             "network": f"{self.delay_min_us}-{self.delay_max_us} us, drops {self.drop_percent:g} %, "
             f"doubles {self.duplicate_percent:g} %, reorders {self.reorder_percent:g} %",
             "sync_us": f"{self.sync_min_us}-{self.sync_max_us}",

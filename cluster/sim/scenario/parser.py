@@ -30,6 +30,7 @@ from azimuth.cluster.sim.scenario.schema import (
     CONDITIONS,
     DURATION_MS_MAX,
     ENDS,
+    KEY_BYTES_MAX,
     KEY_PREFIX,
     KEYS_MAX,
     NO_OVERRIDE,
@@ -39,8 +40,11 @@ from azimuth.cluster.sim.scenario.schema import (
     SMALL_CLIENTS_MAX,
     SMALL_OPS_PER_KEY_MAX,
     TARGETS,
+    TRANSACTION_VALUE_BYTES_MAX,
+    VALUE_BYTES_MAX,
     WHILE_RUNNING,
     WORKLOADS,
+    WRITTEN_BYTES_MAX,
     Action,
     ActionSpec,
     ClusterPart,
@@ -60,6 +64,7 @@ from azimuth.cluster.sim.scenario.schema import (
     WorkloadPart,
     times_of,
 )
+from azimuth.cluster.sim.workloads.kinds import APPENDING_KINDS, UNSIZED_KINDS
 from azimuth.cluster.strict_toml import Table, read_toml
 from azimuth.cluster.types import Az
 
@@ -182,7 +187,7 @@ def _read_raft(table: Table, round_trip_ms: int) -> RaftConfig:
 def _read_workloads(tables: Sequence[Table], duration_ms: int) -> tuple[WorkloadPart, ...]:
     found: dict[WorkloadKind, WorkloadPart] = {}
     for table in tables:
-        table.only("kind", "clients", "ops_per_second", "keys")
+        table.only("kind", "clients", "ops_per_second", "keys", "value_bytes")
         kind = table.word("kind", tuple(WORKLOADS))
         if kind in found:
             table.fail(f"{kind} appears twice; give one of them more clients", "kind")
@@ -191,11 +196,47 @@ def _read_workloads(tables: Sequence[Table], duration_ms: int) -> tuple[Workload
             clients=table.number("clients", 1, CLIENTS_MAX),
             ops_per_second=table.number("ops_per_second", 1, OPS_PER_SECOND_MAX),
             keys=table.number("keys", 2 if kind == "transaction" else 1, KEYS_MAX),
+            value_bytes=_read_value_bytes(table, kind),
         )
+        if part.value_bytes:
+            _check_volume(table, part, duration_ms)
         if kind == "small":
             _check_small(table, part, duration_ms)
         found[kind] = part
     return tuple(found.values())
+
+
+def _read_value_bytes(table: Table, kind: WorkloadKind) -> tuple[int, ...]:
+    """Return the sizes of a workload's values, which the file gives as one number or as a list."""
+    key = "value_bytes"
+    if key not in table:
+        return ()
+    if kind in UNSIZED_KINDS:
+        table.fail(f"{kind} writes no values; use another kind, such as register or list", key)
+    most = TRANSACTION_VALUE_BYTES_MAX if kind in ("transaction", "pipeline") else VALUE_BYTES_MAX
+    if not isinstance(table.values[key], list):
+        return (table.number(key, 0, most),)
+    sizes = table.numbers(key, 0, most, [])
+    if not sizes:
+        table.fail("must be a size in bytes, or a list with at least one size", key)
+    return tuple(sizes)
+
+
+def _check_volume(table: Table, part: WorkloadPart, duration_ms: int) -> None:
+    """Raise ConfigError if the workload's values could exhaust the memory of a run."""
+    operations = part.ops_per_second * duration_ms // 1_000
+    total = operations * sum(part.value_bytes) // len(part.value_bytes)
+    most = (
+        min(WRITTEN_BYTES_MAX, KEY_BYTES_MAX * part.keys)
+        if part.kind in APPENDING_KINDS
+        else WRITTEN_BYTES_MAX
+    )
+    if total > most:
+        table.fail(
+            f"{operations} operations could write {total >> 20} MB, and this workload may write {most >> 20}"
+            " MB; lower ops_per_second, or add small sizes to the list",
+            "value_bytes",
+        )
 
 
 def _check_small(table: Table, part: WorkloadPart, duration_ms: int) -> None:

@@ -120,6 +120,10 @@ DURATION_MS_MAX: Final = 600_000
 CLIENTS_MAX: Final = 64  # per workload
 OPS_PER_SECOND_MAX: Final = 10_000
 KEYS_MAX: Final = 10_000
+VALUE_BYTES_MAX: Final = 4 << 20
+TRANSACTION_VALUE_BYTES_MAX: Final = 1_500_000  # four such values fit into the size limit of a transaction
+WRITTEN_BYTES_MAX: Final = 1 << 30  # per workload, if every operation wrote a value
+KEY_BYTES_MAX: Final = 64 << 20  # likewise, per key of a workload that appends values and reads them all
 REPEAT_MAX: Final = 1_000
 SMALL_CLIENTS_MAX: Final = 8  # these two bound the search time of the `small` checker
 SMALL_OPS_PER_KEY_MAX: Final = 100
@@ -176,13 +180,14 @@ NO_OVERRIDE: Final = SizeOverride()
 
 @dataclass(frozen=True, slots=True)
 class WorkloadPart:
-    """One `[[workloads]]` table of a scenario file: a kind of client load, with its number of clients, rate
-    and keys."""
+    """One `[[workloads]]` table of a scenario file: a kind of client load, with its number of clients, rate,
+    keys and value sizes."""
 
     kind: WorkloadKind
     clients: int
     ops_per_second: int  # total over all clients
     keys: int
+    value_bytes: tuple[int, ...] = ()  # each write draws one of these sizes; empty: short values
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from typing import Protocol
 
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.workloads.history import Op
+from azimuth.cluster.sim.workloads.values import SizeChooser, ValueSizes, abbreviate, expand, token_of
 from azimuth.cluster.types import ShardId
 
 # Retry policy shared by simulated and real clients.
@@ -62,8 +63,8 @@ class Request:
 
     @property
     def data(self) -> bytes:
-        """All commands, encoded as RESP."""
-        return b"".join([pack([word.encode() for word in words]) for words in self.commands])
+        """All commands, encoded as RESP, with whole values in place of their labels (values.py)."""
+        return b"".join([pack(list(map(expand, words))) for words in self.commands])
 
     @property
     def replies(self) -> int:
@@ -72,13 +73,20 @@ class Request:
 
 
 def as_text(reply: object) -> str | None:
-    return reply.decode() if isinstance(reply, bytes) else None
+    return abbreviate(reply) if isinstance(reply, bytes) else None
 
 
 def as_texts(reply: object) -> list[str]:
-    return (
-        [item.decode() for item in reply if isinstance(item, bytes)] if isinstance(reply, (list, set)) else []
-    )
+    items = [item for item in reply if isinstance(item, bytes)] if isinstance(reply, (list, set)) else []
+    # Most replies have only tokens. One check of the whole reply saves a call of `abbreviate` for each.
+    if max(map(len, items), default=0) < 32 and (joined := b"".join(items)).isascii() and b"[" not in joined:
+        return list(map(bytes.decode, items))
+    return list(map(abbreviate, items))
+
+
+def last_tokens(reply: object, count: int) -> list[str]:
+    """Return the tokens of the last `count` values of the array `reply`."""
+    return [token_of(item) for item in reply[-count:]] if isinstance(reply, list) else []
 
 
 def as_whole(reply: object) -> object:
@@ -97,6 +105,11 @@ class Workload:
         self.rng = rng
         self.keys = keys
         self.shards = stage.shards
+        self.sizes = SizeChooser(ValueSizes(), rng)
+
+    def new_value(self) -> str:
+        """Return the label of a value that no other operation writes."""
+        return self.sizes.label(self.stage.unique())
 
     def pick(self) -> tuple[ShardId, str]:
         shard = self.shards[int(self.rng.random() * len(self.shards))]
@@ -117,7 +130,7 @@ class Workload:
         return reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        """Return the written values whose existence `reply` confirms to the client.
+        """Return the tokens of the written values whose existence `reply` confirms to the client.
 
         These are the values that a read returned or that an acknowledged write stored. The simulator checks
         that they are committed.

@@ -59,8 +59,9 @@ class Op:
     | message, broadcast | PUBLISH, LISTEN | value; None | number of receivers: int; list of messages |
     | pipeline | PIPELINE | list of (command, argument) | list of the replies received, even if not OK |
 
-    Values are unique in a history, except those of `small`. All values and keys are str, and longitudes and
-    latitudes are float. A tuple may replace any list.
+    Values are unique in a history, except those of `small`. A value with filler appears as its label
+    (values.py). All values and keys are str, and longitudes and latitudes are float. A tuple may replace any
+    list.
     """
 
     number: int  # position in the history, from 0

@@ -1,9 +1,9 @@
 """The workloads. Each has a checker that reads its replies from the history (history.py).
 
 A workload draws an operation, builds its request, and converts the reply for the history. Keys carry the hash
-tag of their intended shard, so every shard gets load. Values are `v1`, `v2` …, unique within a run. The
-replies of `effects` are not checked: it exercises the replicas' digests with commands whose effects differ
-from the request (expiry, SPOP, XADD *).
+tag of their intended shard, so every shard gets load. Values begin with the tokens `v1`, `v2` …, which are
+unique within a run, and may have filler (values.py). The replies of `effects` are not checked: it exercises
+the replicas' digests with commands whose effects differ from the request (expiry, SPOP, XADD *).
 
 Workloads depend only on a `Stage`, not on the simulator, so real clients use them too.
 """
@@ -23,9 +23,11 @@ from azimuth.cluster.sim.workloads.base import (
     as_texts,
     as_whole,
     command,
+    last_tokens,
 )
 from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.sim.workloads.pipelines import Pipeline
+from azimuth.cluster.sim.workloads.values import SizeChooser, ValueSizes, token_of
 from azimuth.cluster.types import ShardId, Slot
 
 SMALL_OPS_PER_KEY = 60
@@ -44,7 +46,7 @@ class Register(WriteOrRead):
     write_percent = 45
 
     def write(self, shard: ShardId, key: str) -> Request:
-        value = self.stage.unique()
+        value = self.new_value()
         return command(shard, "SET", key, value, "SET", key, value)
 
     def understand(self, op: Op, reply: object) -> object:
@@ -52,15 +54,15 @@ class Register(WriteOrRead):
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
         if op.command == "SET":
-            return (str(op.argument),)
-        return (reply.decode(),) if isinstance(reply, bytes) else ()
+            return (token_of(op.argument),)
+        return (token_of(reply),) if isinstance(reply, bytes) else ()
 
 
 class List(WriteOrRead):
     kind = "list"
 
     def write(self, shard: ShardId, key: str) -> Request:
-        value = self.stage.unique()
+        value = self.new_value()
         return command(shard, "RPUSH", key, value, "RPUSH", key, value)
 
     def read(self, shard: ShardId, key: str) -> Request:
@@ -70,7 +72,7 @@ class List(WriteOrRead):
         return as_texts(reply) if op.command == "LRANGE" else reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        return (str(op.argument),) if op.command == "RPUSH" else as_texts(reply)[-3:]
+        return (token_of(op.argument),) if op.command == "RPUSH" else last_tokens(reply, 3)
 
 
 class Counter(WriteOrRead):
@@ -90,22 +92,22 @@ class Chain(WriteOrRead):
 
     def draw(self) -> Request:
         shard, key = self.pick()
-        value = self.stage.unique()
+        value = self.new_value()
         return command(shard, "SETGET", key, value, "SET", key, value, "GET")
 
     def understand(self, op: Op, reply: object) -> object:
         return as_text(reply)
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        shown = [str(op.argument)] if op.command == "SETGET" else []
-        return [*shown, reply.decode()] if isinstance(reply, bytes) else shown
+        shown = [token_of(op.argument)] if op.command == "SETGET" else []
+        return [*shown, token_of(reply)] if isinstance(reply, bytes) else shown
 
 
 class Set(WriteOrRead):
     kind = "set"
 
     def write(self, shard: ShardId, key: str) -> Request:
-        value = self.stage.unique()
+        value = self.new_value()
         return command(shard, "SADD", key, value, "SADD", key, value)
 
     def read(self, shard: ShardId, key: str) -> Request:
@@ -115,7 +117,9 @@ class Set(WriteOrRead):
         return sorted(as_texts(reply)) if op.command == "SMEMBERS" else reply
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        return (str(op.argument),) if op.command == "SADD" else as_texts(reply)
+        if op.command == "SADD":
+            return (token_of(op.argument),)
+        return [member.partition(":")[0] for member in as_texts(reply)]
 
 
 class Transaction(Workload):
@@ -127,7 +131,7 @@ class Transaction(Workload):
         parts: list[tuple[str, str, str | None]] = []
         for _ in range(self.rng.randint(2, 4)):
             key = f"{{{tag}}}transaction{int(self.rng.random() * max(2, self.keys))}"
-            parts.append(("RPUSH", key, self.stage.unique()) if self.writes() else ("LRANGE", key, None))
+            parts.append(("RPUSH", key, self.new_value()) if self.writes() else ("LRANGE", key, None))
         return self._request(shard, parts)
 
     def _request(self, shard: ShardId, parts: list[tuple[str, str, str | None]]) -> Request:
@@ -150,9 +154,9 @@ class Transaction(Workload):
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
         argument: Any = op.argument
-        shown = [value for _, _, value in argument if value is not None]
+        shown = [token_of(value) for _, _, value in argument if value is not None]
         for part in self._parts(reply):
-            shown += as_texts(part)[-2:]
+            shown += last_tokens(part, 2)
         return shown
 
     def _parts(self, reply: object) -> Sequence[object]:
@@ -179,7 +183,7 @@ class Small(Workload):
 
     def draw(self) -> Request:
         shard, key = self.pick()
-        value = self.rng.choice(SMALL_VALUES)
+        value = self.sizes.label(self.rng.choice(SMALL_VALUES), may_be_empty=True)
         name = self.rng.choice(("SET", "GET", "GET", "SETNX", "DEL"))
         if name in ("SET", "SETNX"):
             return command(shard, name, key, value, name, key, value)
@@ -200,7 +204,7 @@ class Effects(Workload):
 
     def draw(self) -> Request:
         shard, key = self.pick()
-        rng, value = self.rng, self.stage.unique()
+        rng, value = self.rng, self.sizes.label(self.stage.unique(), may_be_empty=True)
         number = str(rng.randint(1, 9))
         words = rng.choice(
             (
@@ -226,6 +230,9 @@ class Effects(Workload):
         )
         return command(shard, words[0], key, words[1:], *words)
 
+    def understand(self, op: Op, reply: object) -> object:
+        return as_text(reply) if isinstance(reply, bytes) else reply
+
 
 # -- application workloads --
 
@@ -238,13 +245,13 @@ class Session(Register):
     write_percent = 35
 
     def write(self, shard: ShardId, key: str) -> Request:
-        value, ttl_ms = self.stage.unique(), self.rng.choice(SESSION_TTLS_MS)
+        value, ttl_ms = self.new_value(), self.rng.choice(SESSION_TTLS_MS)
         return command(shard, "SET", key, [value, ttl_ms], "SET", key, value, "PX", str(ttl_ms))
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
         if op.command == "SET":
             argument: Any = op.argument
-            return (argument[0],)
+            return (token_of(argument[0]),)
         return super().values_shown(op, reply)
 
 
@@ -278,7 +285,7 @@ class Stream(WriteOrRead):
     def draw(self) -> Request:
         shard, key = self.pick()
         if self.writes():
-            value = self.stage.unique()
+            value = self.new_value()
             return command(shard, "XADD", key, value, "XADD", key, "*", "f", value)
         if self.rng.random() < 0.5:
             count = self.rng.randint(1, 20)
@@ -297,10 +304,10 @@ class Stream(WriteOrRead):
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
         if op.command == "XADD":
-            return (str(op.argument),)
+            return (token_of(op.argument),)
         entries = reply if isinstance(reply, list) else []
         newest = entries[:3] if op.command == "XREVRANGE" else entries[-3:]
-        return [fields[1].decode() for _, fields in newest]
+        return [token_of(fields[1]) for _, fields in newest]
 
 
 class Geo(WriteOrRead):
@@ -396,10 +403,8 @@ class Bank(Workload):
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
         if op.command == "TRANSFER":
-            entries = [str(op.argument)]
-        else:
-            entries = as_texts(reply[-1])[-3:] if isinstance(reply, list) and reply else []
-        return [entry.partition(":")[0] for entry in entries]
+            return (token_of(op.argument),)
+        return last_tokens(reply[-1], 3) if isinstance(reply, list) and reply else []
 
 
 # -- workloads that use scripts or dedicated connections --
@@ -414,7 +419,7 @@ class Queue(WriteOrRead):
     def draw(self) -> Request:
         shard, key = self.pick()
         if self.writes():
-            value = self.stage.unique()
+            value = self.new_value()
             return command(shard, "PUSH", key, value, "RPUSH", key, value)
         return command(shard, "TAKE", key, None, "BLPOP", key, BLOCKS_S)
 
@@ -428,8 +433,8 @@ class Queue(WriteOrRead):
 
     def values_shown(self, op: Op, reply: object) -> Sequence[str]:
         if op.command == "PUSH":
-            return (str(op.argument),)
-        return as_texts(reply)[1:] if op.command == "TAKE" else as_texts(reply)[-3:]
+            return (token_of(op.argument),)
+        return last_tokens(reply, 1 if op.command == "TAKE" else 3)
 
 
 class Script(List):
@@ -452,7 +457,7 @@ class Script(List):
         self._acknowledged: set[str] = set()  # the keys for which the script has run
 
     def write(self, shard: ShardId, key: str) -> Request:
-        value = self.stage.unique()
+        value = self.new_value()
         self._calls += 1
         by_digest = key in self._acknowledged and self._calls % 4 > 0
         call = ("EVALSHA", NUMBERED_DIGEST) if by_digest else ("EVAL", NUMBERED)
@@ -464,11 +469,6 @@ class Script(List):
             return reply
         numbered = enumerate(as_texts(reply), 1)
         return [entry.removesuffix(f":{number}") for number, entry in numbered]
-
-    def values_shown(self, op: Op, reply: object) -> Sequence[str]:
-        if op.command == "RPUSH":
-            return (str(op.argument),)
-        return [entry.partition(":")[0] for entry in as_texts(reply)[-3:]]
 
 
 class Message(Workload):
@@ -484,7 +484,7 @@ class Message(Workload):
     def draw(self) -> Request:
         shard, key = self.pick()
         if self.writes():
-            value = self.stage.unique()
+            value = self.new_value()
             return command(shard, "PUBLISH", key, value, self.publish, key, value)
         return command(self.subscriber_shard(shard), LISTEN, key, None, self.subscribe, key)
 
@@ -525,6 +525,15 @@ KINDS: dict[str, Callable[[Stage, int, random.Random], Workload]] = {
     "broadcast": Broadcast,
     "pipeline": Pipeline,
 }
+UNSIZED_KINDS = ("counter", "leaderboard", "geo", "bank")  # they write numbers and names, not values
+APPENDING_KINDS = ("list", "set", "transaction", "stream", "script", "pipeline")  # a read returns all values
+
+
+def make_workload(kind: str, stage: Stage, keys: int, sizes: ValueSizes, seed: str) -> Workload:
+    """Create a workload of `kind`. Its sizes have their own random numbers, so they change no other draw."""
+    workload = KINDS[kind](stage, keys, random.Random(f"workload {seed}"))
+    workload.sizes = SizeChooser(sizes, random.Random(f"value sizes {seed}"))
+    return workload
 
 
 def find_tags(shards: Sequence[ShardId], shard_of: Callable[[Slot], ShardId]) -> dict[ShardId, str]:

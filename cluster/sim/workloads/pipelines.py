@@ -18,6 +18,7 @@ from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.workloads.base import Request, Stage, Workload
 from azimuth.cluster.sim.workloads.history import Op, Result
 from azimuth.cluster.sim.workloads.users import PASSWORD, READER, WRITER
+from azimuth.cluster.sim.workloads.values import abbreviate
 from azimuth.cluster.types import ShardId
 
 PIPELINE: Final = "PIPELINE"
@@ -68,7 +69,7 @@ class Pipeline(Workload):
 
     def _write(self) -> list[Step]:
         is_oversized = self._setup.command_bytes_max and self.rng.random() < self._setup.oversized_share
-        return [(OVERSIZED if is_oversized else "RPUSH", self.stage.unique())]
+        return [(OVERSIZED, self.stage.unique()) if is_oversized else ("RPUSH", self.new_value())]
 
     def _reads_and_writes(self) -> list[Step]:
         return [("LRANGE", ""), *self._write(), ("LRANGE", ""), *self._write()]
@@ -128,7 +129,7 @@ def _recorded(reply: object) -> object:
         return "-" + str(reply).partition(" ")[0]
     if isinstance(reply, list):
         return [_recorded(each) for each in reply]
-    return reply.decode() if isinstance(reply, bytes) else reply
+    return abbreviate(reply) if isinstance(reply, bytes) else reply
 
 
 def is_error(reply: object) -> bool:
@@ -142,10 +143,10 @@ def result_of(commands: int, replies: Sequence[object]) -> Result:
     Returns DOUBT if a reply is missing or is an INDOUBT error. Otherwise returns OK if any reply is an
     integer or an array, and FAIL if none is.
     """
-    recorded = [_recorded(reply) for reply in replies]
-    if len(replies) < commands or IN_DOUBT in recorded:
+    errors = [_recorded(reply) for reply in replies if isinstance(reply, hiredis.ReplyError)]
+    if len(replies) < commands or IN_DOUBT in errors:
         return Result.DOUBT
-    return Result.OK if any(isinstance(reply, int | list) for reply in recorded) else Result.FAIL
+    return Result.OK if any(isinstance(reply, int | list) for reply in replies) else Result.FAIL
 
 
 def needs_reconnect(steps: Any, replies: Sequence[object]) -> bool:

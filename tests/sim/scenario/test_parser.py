@@ -97,6 +97,13 @@ def test_a_file_becomes_a_scenario() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("line", "sizes"), [("", ()), ("value_bytes = 0", (0,)), ("value_bytes = [9, 70000]", (9, 70_000))]
+)
+def test_value_sizes_are_optional_and_one_number_or_a_list(line: str, sizes: tuple[int, ...]) -> None:
+    assert parse(BASE.replace("keys = 3", f"keys = 3\n{line}")).workloads[0].value_bytes == sizes
+
+
 def test_power_cut_is_a_kill_that_loses_unsynced_data() -> None:
     cut, kill, harder = with_steps(
         'at_ms = 1\naction = "power_cut"\ntarget = "all"',
@@ -224,6 +231,10 @@ def test_undo_action_accepts_the_same_targets() -> None:
             "11: keys: 103 operations a key; small takes at most 100",
         ),
         ('"register"\nclients = 2', '"small"\nclients = 9', "9: clients: small takes at most 8"),
+        ("keys = 3", "keys = 3\nvalue_bytes = -1", "12: value_bytes: must be from 0 to 4194304"),
+        ("keys = 3", "keys = 3\nvalue_bytes = []", "12: value_bytes: must be a size in bytes, or a list"),
+        ('"register"', '"counter"\nvalue_bytes = 9', "9: value_bytes: counter writes no values"),
+        ('"register"', '"list"\nvalue_bytes = 2000000', "9: value_bytes: 200 operations could write 381 MB"),
         ("keys = 3", 'keys = 3\n[[workloads]]\nkind = "register"', "13: kind: register appears twice"),
         (
             '"register"\nclients = 2\nops_per_second = 20\nkeys = 3',
