@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+from azimuth.cluster.sim.faults.timeouts import scaled_timing, with_timing
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
 from azimuth.cluster.types import Az
 
@@ -18,6 +19,7 @@ SHARE = 0.5
 LOADING_SHARE = 0.06  # share of all runs; separate from `SHARE`, so other profiles keep their seeds
 PIPELINES_SHARE = 0.16  # likewise
 SETTLEMENT_SHARE = 0.08  # likewise
+HUNG_FOLLOWERS_SHARE = 0.04  # share of all runs; drawn first, so every other profile gives up equally many
 BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of `isolate` that leave clients connected
 FaultProfile = Callable[[random.Random, SimConfig], SimConfig]
 
@@ -27,6 +29,9 @@ def apply_profile(config: SimConfig) -> SimConfig:
 
     The seed selects the profile. For some seeds `config` is returned unchanged.
     """
+    rng = random.Random(f"hung followers {config.seed}")
+    if rng.random() < HUNG_FOLLOWERS_SHARE:
+        return replace(_hung_followers(rng, config), plot="hung followers")
     rng = random.Random(f"plot {config.seed}")
     chance = rng.random()
     if chance >= 1 - LOADING_SHARE:
@@ -88,6 +93,25 @@ def _frozen_leaders(rng: random.Random, config: SimConfig) -> SimConfig:
         faults.append(PlannedFault(at_us, "isolate", leader, rng.randint(600_000, 1_200_000), BOTH_WAYS))
     clients = WorkloadConfig("register", rng.choice((1, 1, 2)), 50.0, keys=2)
     return replace(_with(config, faults), workloads=(clients,), op_timeout_us=1_500_000)
+
+
+def _hung_followers(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with long election timeouts, and with a fault that pauses all followers of a leader.
+
+    The leader steps down meanwhile. Its gossip is more frequent than its heartbeats were, and the followers
+    must not take it for contact with a leader. In a third of the runs the former leader fails when the
+    followers resume. No other fault follows, because a restart could hide a shard that elects no leader.
+    """
+    config = with_timing(
+        replace(config, shards=1, faults=()), scaled_timing(rng.choice((1_200, 1_500, 1_500)))
+    )
+    timeout_us = config.raft.election_timeout_max_ms * 1000
+    began_us, pause_us = rng.randint(500_000, 1_500_000), int(timeout_us * rng.uniform(1.2, 2.4))
+    faults = [PlannedFault(began_us, "pause_followers", rng.random(), pause_us)]
+    if rng.random() < 1 / 3:
+        faults.append(PlannedFault(began_us, "lose_leader", 0, pause_us, rng.random()))
+    duration_us = began_us + pause_us + timeout_us // 2
+    return replace(config, duration_us=duration_us, faults=tuple(faults), plain=rng.random() < 0.3)
 
 
 def _deaf_leaders(rng: random.Random, config: SimConfig) -> SimConfig:

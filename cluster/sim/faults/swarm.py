@@ -16,6 +16,8 @@ from azimuth.cluster.sim.faults import profiles, resharding, restore, triggered
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
 from azimuth.cluster.sim.faults.replace_node import replace_one
+from azimuth.cluster.sim.faults.timeouts import draw_timeouts
+from azimuth.cluster.sim.faults.value_sizes import draw_value_sizes
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig, is_native
 from azimuth.cluster.sim.machine.front_links import links_to
 from azimuth.cluster.sim.machine.process import Machine
@@ -31,7 +33,8 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
-    return draw_archive(draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed)))))
+    config = draw_archive(draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed)))))
+    return draw_value_sizes(draw_timeouts(config))
 
 
 def _draw_mix(seed: int) -> SimConfig:
@@ -298,6 +301,16 @@ def _pair(sim: SimCluster, pick: float) -> Sequence[Machine]:
     return (leader[0], others[int(pick * 1_000_003) % len(others)]) if others else ()
 
 
+def _followers(sim: SimCluster, pick: float) -> Sequence[Machine]:
+    """Select all members of a shard except its leader."""
+    return [
+        machine
+        for leader in _leader(sim, pick)
+        for machine in sim.machines_in_order
+        if machine.shard == leader.shard and machine is not leader
+    ]
+
+
 def _cut_pair(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """Inject a network partition between two machines, and return a function that repairs it.
 
@@ -340,6 +353,18 @@ def _reset_links(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFau
     for link in [] if process is None else links_to(process):
         link.reset(int(fault.amount**2 * fault.duration_us))
     return nothing
+
+
+def _lose_leader(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+    """Kill or isolate the current leader when the fault's duration has passed, even if it no longer leads."""
+
+    def fail() -> None:
+        if fault.amount < 0.5:
+            sim.faults.kill(machines, lose_unsynced=fault.amount < 0.25)
+        else:
+            sim.faults.isolate(machines, "in" if fault.amount < 0.75 else "both")
+
+    return fail
 
 
 def _upgrade(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
@@ -412,6 +437,8 @@ FAULTS |= {
         _one,
         lambda sim, machines, fault: sim.faults.slow_engine(machines[0], int(fault.amount * 200_000)),
     ),
+    "pause_followers": (_followers, lambda sim, machines, fault: sim.faults.pause(machines)),
+    "lose_leader": (_leader, _lose_leader),
     "reset_links": (_leader, _reset_links),
     "load": (_leader, restore.load),
     "move_slots": (_leader, resharding.move_some),
