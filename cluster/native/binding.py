@@ -12,7 +12,6 @@ import select
 import struct
 import sys
 from collections import deque
-from socket import MSG_DONTWAIT, MSG_PEEK
 
 from azimuth.cluster.front.engine.native_core import (
     ClientEvent,
@@ -120,7 +119,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             self._front.strays.keys, self._front.flushes.callers, self._front.grown, self._front.settings_lost
         )
         for descriptor in self._descriptors:
-            lib.close(descriptor)
+            os.close(descriptor)
 
     # -- the node's state ----------------------------------------------------------------------------------
 
@@ -553,10 +552,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
 
     @locked
     def has_unread(self, number: int) -> bool:
-        client, first = self._clients[number], ffi.new("char *")
-        return bool(
-            size_of(client.input) or lib.recv(client.wire.socket, first, 1, MSG_PEEK | MSG_DONTWAIT) > 0
-        )
+        return bool(lib.thread_has_unread(self._clients[number]))
 
     @locked
     def read_on(self, number: int, may_block: bool = False) -> None:
@@ -576,8 +572,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
             events.append(ClientEvent(client.id, unread, client.backpressured, client.ended, client.lost))
         if not size_of(self._thread.noted):  # otherwise leave the eventfd signalled
             self._hangups = self._thread.hangups
-            if lib.read(self._thread.wakes_python, ffi.new("uint64_t *"), 8) > 0:
-                self._thread.python_is_woken = False
+            lib.thread_end_wakeup(self._thread)
         return events
 
     def end_events(self) -> None:

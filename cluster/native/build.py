@@ -8,14 +8,7 @@ from cffi import FFI
 # Each header comes after those that it includes.
 HEADERS = ("bytes", "multiplex", "commands", "scripts", "uncommitted", "openssl", "tls", "encrypt",
            "ledger", "messages", "client", "lane", "upstream", "reply_cache", "front", "forward", "proxy",
-           "log", "disk", "thread", "faults")  # fmt: skip
-# Called under the data thread's lock. Python's own wrappers would release the GIL and then wait for it again.
-SYSTEM = """
-int close(int);
-ssize_t read(int, void *, size_t);
-ssize_t recv(int, void *, size_t, int);
-int64_t now_us(void);
-"""
+           "log", "disk", "faults", "system", "thread")  # fmt: skip
 PREAMBLE = """
 #include "faults.h"
 #include "openssl.h"
@@ -31,16 +24,17 @@ PREAMBLE = """
 
 
 def declarations(header: Path) -> str:
-    """Return the header's declarations for cffi, without preprocessor directives, function bodies and pthread
-    fields."""
-    text = re.sub(r"(?m)^#.*", "", header.read_text(encoding="utf-8"))
+    """Return the header's declarations for cffi, without preprocessor directives, conditional sections,
+    function bodies and fields of the system's types."""
+    text = re.sub(r"(?ms)^#if.*?^#endif", "", header.read_text(encoding="utf-8"))
+    text = re.sub(r"(?m)^#.*", "", text)
     text = re.sub(r"(?m)^static inline (.*?) \{(?:.+|(?:\n .*)+\n\})", r"\1;", text)
-    return re.sub(r"(?m)^ +pthread_.*", "...;", text)
+    return re.sub(r"(?m)^ +(pthread_|struct pollfd ).*", "...;", text)
 
 
 def builder(sources: Path = Path("cluster/native")) -> FFI:
     ffi = FFI()
-    ffi.cdef(SYSTEM + "".join(declarations(sources / "include" / f"{name}.h") for name in HEADERS))
+    ffi.cdef("".join(declarations(sources / "include" / f"{name}.h") for name in HEADERS))
     ffi.set_source(
         "azimuth.cluster.native._native",
         PREAMBLE,

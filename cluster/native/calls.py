@@ -168,7 +168,7 @@ def close_wire(wire: Pointer) -> None:
     lib.wire_end(ffi.addressof(wire))
     wire.tls = ffi.NULL
     if wire.socket >= 0:
-        lib.close(wire.socket)  # also removes it from epoll
+        lib.thread_close_socket(wire.socket)  # also removes it from epoll
 
 
 def begin_encryption(encryptor: Pointer, key: bytes) -> bool:

@@ -45,7 +45,7 @@ class LaneCalls(Guarded):
         lane = lib.lane_find(self._front, number)
         if not lane:
             if socket >= 0:
-                lib.close(socket)
+                lib.thread_close_socket(socket)
             return
         lane.wire.socket = socket
         lib.lane_connected(self._front, lane)

@@ -55,14 +55,19 @@ static void work(Disk *disk) {
         zero_ahead(disk, position);
 }
 
+void disk_turn(Disk *disk) {
+    uint64_t times;
+    if (sys()->read(disk->wakes, &times, sizeof times) > 0) {
+        pthread_mutex_lock(&disk->working);
+        work(disk);
+        pthread_mutex_unlock(&disk->working);
+    }
+}
+
 void *disk_run(void *argument) {
     Disk *disk = argument;
-    for (uint64_t times; !__atomic_load_n(&disk->stops, __ATOMIC_ACQUIRE);)
-        if (read(disk->wakes, &times, sizeof times) > 0) {
-            pthread_mutex_lock(&disk->working);
-            work(disk);
-            pthread_mutex_unlock(&disk->working);
-        }
+    while (!__atomic_load_n(&disk->stops, __ATOMIC_ACQUIRE))
+        disk_turn(disk);
     return NULL;
 }
 

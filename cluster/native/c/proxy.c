@@ -13,7 +13,7 @@ static const uint64_t IS_UPSTREAM = (uint64_t)1 << 63, IS_CONNECTION = (uint64_t
 
 static bool watch(Proxy *proxy, int operation, int socket, uint64_t id, bool awaits_writable) {
     struct epoll_event event = {.events = EPOLLIN | (awaits_writable ? EPOLLOUT : 0), .data.u64 = id};
-    return epoll_ctl(proxy->epoll, operation, socket, &event) == 0;
+    return sys()->epoll_ctl(proxy->epoll, operation, socket, &event) == 0;
 }
 
 /* Send what the socket accepts, and wait for it to become writable if bytes remain. Returns false on error. */
@@ -40,7 +40,7 @@ bool proxy_watch_connection(Proxy *proxy, int index) {
 
 void proxy_end_connection(Proxy *proxy, int index) {
     MultiplexedConnection *connection = &proxy->connections[index];
-    epoll_ctl(proxy->epoll, EPOLL_CTL_DEL, connection->wire.socket, NULL);
+    sys()->epoll_ctl(proxy->epoll, EPOLL_CTL_DEL, connection->wire.socket, NULL);
     multiplexer_end(&connection->multiplexer);
     connection->is_lost = true;
 }
@@ -91,9 +91,9 @@ void proxy_detach(Proxy *proxy, Upstream *upstream) {
     if (wire->stream != NULL)
         stream_free(wire->stream);
     if (wire->socket >= 0) {
-        epoll_ctl(proxy->epoll, EPOLL_CTL_DEL, wire->socket, NULL);
-        shutdown(wire->socket, SHUT_RDWR); /* also if a child process that is starting has a copy of the descriptor */
-        close(wire->socket);
+        sys()->epoll_ctl(proxy->epoll, EPOLL_CTL_DEL, wire->socket, NULL);
+        sys()->shutdown(wire->socket, SHUT_RDWR); /* also if a child process that is starting has a copy of the descriptor */
+        sys()->close(wire->socket);
     }
     *wire = (Wire){.socket = -1};
 }

@@ -15,19 +15,45 @@ static int64_t faulty_ns(int64_t real_ns) {
     return last_ns;
 }
 
-int64_t now_us(void) {
-    struct timespec now;
-    clock_gettime(CLOCK_BOOTTIME, &now);
-    int64_t real_ns = (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
-    return (faults.clock_changes == NULL ? real_ns : faulty_ns(real_ns)) / 1000;
-}
-
 /* Return whether `error` is the refusal of a call or flag, like _UNSUPPORTED in runtime/system/directory.py. */
 static inline bool is_unsupported(int error) {
     return error == EOPNOTSUPP || error == ENOTSUP || error == ENOSYS || error == EINVAL || error == EPERM;
 }
 
-static int sync_file(int file) {
+/* -- the operating system's calls ---------------------------------------------------------------------------- */
+
+static inline int unavailable(void) {
+    errno = ENOSYS;
+    return -1;
+}
+
+static int64_t os_boot_time_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_BOOTTIME, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+static int os_poll(struct pollfd *watched, int count, int timeout_ms) { return poll(watched, (nfds_t)count, timeout_ms); }
+
+#ifndef __linux__
+static int epoll_ctl(int epoll, int operation, int socket, struct epoll_event *event) { return unavailable(); }
+static int epoll_wait(int epoll, struct epoll_event *events, int count, int timeout_ms) { return unavailable(); }
+#endif
+
+static ssize_t os_pwrite(int file, const char *data, size_t size, uint64_t position) {
+    return pwrite(file, data, size, (off_t)position);
+}
+
+static ssize_t os_pwritev2(int file, const char *data, size_t size, uint64_t position, int flags) {
+#ifdef RWF_DSYNC
+    _Static_assert(WRITE_DSYNC == RWF_DSYNC, "the flag has the kernel's value");
+    return pwritev2(file, &(struct iovec){(void *)data, size}, 1, (off_t)position, flags);
+#else
+    return unavailable();
+#endif
+}
+
+static int os_fdatasync(int file) {
 #ifdef F_FULLFSYNC /* macOS: fsync alone does not flush the drive's cache */
     int result = fcntl(file, F_FULLFSYNC);
     return result == -1 && is_unsupported(errno) ? fsync(file) : result;
@@ -36,28 +62,53 @@ static int sync_file(int file) {
 #endif
 }
 
+static int os_sync_file_range(int file, uint64_t position, size_t size) {
+#ifdef SYNC_FILE_RANGE_WRITE
+    return sync_file_range(file, (off_t)position, (off_t)size, SYNC_FILE_RANGE_WRITE);
+#else
+    return unavailable();
+#endif
+}
+
+SystemCalls system_calls = {
+    .boot_time_ns = os_boot_time_ns, .recv = recv, .send = send, .shutdown = shutdown, .close = close, .read = read,
+    .write = write, .poll = os_poll, .epoll_ctl = epoll_ctl, .epoll_wait = epoll_wait, .pwrite = os_pwrite,
+    .pwritev2 = os_pwritev2, .fdatasync = os_fdatasync, .sync_file_range = os_sync_file_range,
+};
+
+/* -- calls through the table --------------------------------------------------------------------------------- */
+
+static _Thread_local SystemCalls *in_use = &system_calls;
+
+SystemCalls *sys(void) { return in_use; }
+
+SystemCalls *system_use(SystemCalls *table) {
+    SystemCalls *previous = in_use;
+    in_use = table;
+    return previous;
+}
+
+int64_t now_us(void) {
+    int64_t real_ns = sys()->boot_time_ns();
+    return (faults.clock_changes == NULL ? real_ns : faulty_ns(real_ns)) / 1000;
+}
+
 ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs) {
     if (faults.write_at != NULL)
         return faults.write_at(file, data, size, position, syncs);
-#ifdef RWF_DSYNC
-    static _Thread_local bool lacks_dsync; /* gVisor and qemu-user refuse the flag */
-    if (syncs && !lacks_dsync) {
-        ssize_t written = pwritev2(file, &(struct iovec){(void *)data, size}, 1, (off_t)position, RWF_DSYNC);
+    if (syncs && !sys()->lacks_dsync) {
+        ssize_t written = sys()->pwritev2(file, data, size, position, WRITE_DSYNC);
         if (written >= 0 || !is_unsupported(errno))
             return written;
-        lacks_dsync = true;
+        sys()->lacks_dsync = true;
     }
-#endif
-    ssize_t written = pwrite(file, data, size, (off_t)position);
-#ifdef SYNC_FILE_RANGE_WRITE
+    ssize_t written = sys()->pwrite(file, data, size, position);
     if (written > 0 && !syncs) /* start writeback now, so that the next sync is shorter */
-        sync_file_range(file, (off_t)position, written, SYNC_FILE_RANGE_WRITE);
-#endif
-    return written > 0 && syncs && sync_file(file) == -1 ? -1 : written;
+        sys()->sync_file_range(file, position, (size_t)written);
+    return written > 0 && syncs && sys()->fdatasync(file) == -1 ? -1 : written;
 }
 
 void signal_event(int descriptor) {
     uint64_t one = 1;
-    ssize_t written = write(descriptor, &one, sizeof one);
-    (void)written; /* fails only if the counter is full, so already signalled */
+    sys()->write(descriptor, &one, sizeof one); /* fails only if the counter is full, so already signalled */
 }

@@ -1,10 +1,6 @@
 #define _GNU_SOURCE
 #include "thread.h"
 
-#include <poll.h>
-
-#include "system.h"
-
 enum {
     EVENTS_MAX = 64, /* per turn, to limit how long the lock is held */
     READ_BYTES_MAX = 16 << 10, /* per client and turn */
@@ -25,18 +21,24 @@ void thread_init(DataThread *thread) {
     pthread_mutex_init(&thread->turnstile, NULL);
     pthread_mutex_init(&thread->disk.working, NULL);
     pthread_mutexattr_destroy(&recursive);
+    thread->system = &system_calls;
 }
 
 void thread_lock(DataThread *thread) {
     pthread_mutex_lock(&thread->turnstile);
     pthread_mutex_lock(&thread->lock);
     pthread_mutex_unlock(&thread->turnstile);
+    INVARIANT(thread->calls < CALLS_NESTED_MAX, "Python's calls are not nested deeply");
+    thread->callers_systems[thread->calls++] = system_use(thread->system);
 }
 
-void thread_unlock(DataThread *thread) {
+bool thread_unlock(DataThread *thread) {
     if (proxy_has_work(&thread->proxy, &thread->front)) /* only this thread writes to multiplexed connections */
         thread_wake(thread);
+    system_use(thread->callers_systems[--thread->calls]);
+    bool has_news = thread->calls == 0 && thread->system->has_news;
     pthread_mutex_unlock(&thread->lock);
+    return has_news;
 }
 
 void thread_wake(DataThread *thread) {
@@ -67,7 +69,7 @@ static void note(DataThread *thread, Client *client) {
 static void lose_client(DataThread *thread, Client *client) {
     if (!client->lost) {
         client->lost = true;
-        epoll_ctl(thread->epoll, EPOLL_CTL_DEL, client->wire.socket, NULL);
+        sys()->epoll_ctl(thread->epoll, EPOLL_CTL_DEL, client->wire.socket, NULL);
         blocking_on_hangup(&thread->front, client);
         note(thread, client);
     }
@@ -92,7 +94,7 @@ static void update_interest(DataThread *thread, Client *client) {
         proxy_watch_stream(client->wire.stream, wanted);
     } else if (!client->lost && client->interest != wanted) {
         struct epoll_event event = {.events = wanted, .data.u64 = client->id};
-        epoll_ctl(thread->epoll, EPOLL_CTL_MOD, client->wire.socket, &event);
+        sys()->epoll_ctl(thread->epoll, EPOLL_CTL_MOD, client->wire.socket, &event);
         client->interest = wanted;
     }
 }
@@ -154,13 +156,13 @@ static void serve_client(DataThread *thread, Client *client) {
 int thread_detach_lane(DataThread *thread, Lane *lane) {
     int socket = lane->wire.socket;
     if (socket >= 0)
-        epoll_ctl(thread->lanes_epoll, EPOLL_CTL_DEL, socket, NULL);
+        sys()->epoll_ctl(thread->lanes_epoll, EPOLL_CTL_DEL, socket, NULL);
     lane->wire.socket = -1;
     return socket;
 }
 
 static void fail_lane(DataThread *thread, Lane *lane) {
-    epoll_ctl(thread->lanes_epoll, EPOLL_CTL_DEL, lane->wire.socket, NULL);
+    sys()->epoll_ctl(thread->lanes_epoll, EPOLL_CTL_DEL, lane->wire.socket, NULL);
     lane_fail(&thread->front, lane);
 }
 
@@ -170,7 +172,7 @@ static void write_lane(DataThread *thread, Lane *lane) {
     } else if (lane->awaits_writable != (buffer_size(&lane->out) > 0)) {
         lane->awaits_writable = !lane->awaits_writable;
         struct epoll_event event = {.events = EPOLLIN | (lane->awaits_writable ? EPOLLOUT : 0), .data.u64 = lane->id};
-        epoll_ctl(thread->lanes_epoll, EPOLL_CTL_MOD, lane->wire.socket, &event);
+        sys()->epoll_ctl(thread->lanes_epoll, EPOLL_CTL_MOD, lane->wire.socket, &event);
     }
 }
 
@@ -185,7 +187,7 @@ static void read_lane(DataThread *thread, Lane *lane) {
 static int take_lane_events(DataThread *thread) {
     struct epoll_event events[EVENTS_MAX];
     Front *front = &thread->front;
-    int count = epoll_wait(thread->lanes_epoll, events, EVENTS_MAX, 0);
+    int count = sys()->epoll_wait(thread->lanes_epoll, events, EVENTS_MAX, 0);
     for (int i = 0; i < count; i++) {
         Lane *lane = lane_find(front, events[i].data.u64);
         if (lane != NULL && lane->has_failed)
@@ -208,8 +210,8 @@ void thread_free_lanes(DataThread *thread) {
     for (Lane *lane; (lane = front_next_closed(&thread->front)) != NULL; lane_free(lane)) {
         int socket = thread_detach_lane(thread, lane);
         if (socket >= 0) {
-            shutdown(socket, SHUT_RDWR); /* also if a child process that is starting has a copy of the descriptor */
-            close(socket);
+            sys()->shutdown(socket, SHUT_RDWR); /* also if a child process that is starting has a copy of the descriptor */
+            sys()->close(socket);
         }
     }
 }
@@ -295,19 +297,23 @@ static void turn_log(DataThread *thread) {
 
 /* -- turns --------------------------------------------------------------------------------------------------- */
 
-/* Indexes into the poll set. While the engine executes a batch, `wait_for_work` ignores clients, for at most a
+/* Indexes into the poll set. While the engine executes a batch, `thread_wait` ignores clients, for at most a
    millisecond: their commands go into the next batch anyway, and then cost one wakeup instead of one each. */
-enum { WAKES, LANES, TAP, PEERS, CLIENTS = PEERS + PEERS_MAX, WATCHED };
-static void wait_for_work(struct pollfd *watched, bool engine_works, int64_t log_due_us) {
-    int64_t until_us = log_due_us - now_us();
-    int timeout = log_due_us == 0 ? -1 : until_us < 0 ? 1 : (int)(until_us / 1000) + 1;
-    poll(watched, engine_works ? CLIENTS : WATCHED, engine_works ? 1 : timeout);
+enum { WAKES, LANES, TAP, PEERS, CLIENTS = PEERS + PEERS_MAX };
+_Static_assert(CLIENTS + 1 == WATCHED, "the poll set has room for all");
+
+int thread_wait(DataThread *thread) {
+    int64_t until_us = thread->due_us - now_us();
+    int timeout = thread->due_us == 0 ? -1 : until_us < 0 ? 1 : (int)(until_us / 1000) + 1;
+    return sys()->poll(thread->watched, thread->engine_works ? CLIENTS : WATCHED, thread->engine_works ? 1 : timeout);
 }
 
-/* Fill in the sockets to poll. */
-static void watch(DataThread *thread, struct pollfd *watched) {
+void thread_prepare_wait(DataThread *thread) {
     const Log *log = &thread->log;
+    struct pollfd *watched = thread->watched;
     bool has_log = log->runs && !log->stops;
+    watched[WAKES] = (struct pollfd){thread->wakes_us, POLLIN, 0};
+    watched[CLIENTS] = (struct pollfd){thread->epoll, POLLIN, 0};
     watched[LANES] = (struct pollfd){thread->front.broken ? -1 : thread->lanes_epoll, POLLIN, 0};
     watched[TAP] = (struct pollfd){has_log ? thread->tap : -1, POLLIN, 0};
     for (int i = 0; i < PEERS_MAX; i++) {
@@ -315,13 +321,15 @@ static void watch(DataThread *thread, struct pollfd *watched) {
         bool has_more = has_log && wire_has_unsent(&log->peers[i].wire, &log->peers[i].out);
         watched[PEERS + i].events = (short)(POLLIN | (has_more ? POLLOUT : 0));
     }
+    thread->engine_works = watched[LANES].fd >= 0 && thread->front.working_count > 0;
+    thread->due_us = has_log ? log_due_us(log) : 0;
 }
 
 static void take_events(DataThread *thread, const struct pollfd *watched) {
     struct epoll_event events[EVENTS_MAX];
     Log *log = &thread->log;
     uint64_t times;
-    if (watched[WAKES].revents != 0 && read(thread->wakes_us, &times, sizeof times) > 0)
+    if (watched[WAKES].revents != 0 && sys()->read(thread->wakes_us, &times, sizeof times) > 0)
         thread->are_woken = false;
     if (watched[LANES].revents != 0)
         take_lane_events(thread);
@@ -330,7 +338,7 @@ static void take_events(DataThread *thread, const struct pollfd *watched) {
     for (int i = 0; log->runs && i < log->peers_count; i++)
         if (log->peers[i].wire.socket == watched[PEERS + i].fd && watched[PEERS + i].revents & ~POLLOUT)
             read_peer(log, &log->peers[i]);
-    int count = epoll_wait(thread->epoll, events, EVENTS_MAX, 0);
+    int count = sys()->epoll_wait(thread->epoll, events, EVENTS_MAX, 0);
     for (int i = 0; i < count; i++) {
         Client *client = client_find(&thread->front, events[i].data.u64);
         if (client != NULL)
@@ -370,25 +378,21 @@ static void end_turn(DataThread *thread) {
         thread_wake(thread);
 }
 
+void thread_turn(DataThread *thread) {
+    pthread_mutex_lock(&thread->turnstile);
+    pthread_mutex_unlock(&thread->turnstile);
+    pthread_mutex_lock(&thread->lock);
+    take_events(thread, thread->watched);
+    end_turn(thread);
+    thread_prepare_wait(thread);
+    pthread_mutex_unlock(&thread->lock);
+}
+
 static void *run(void *argument) {
     DataThread *thread = argument;
-    struct pollfd watched[WATCHED] = {[WAKES] = {thread->wakes_us, POLLIN, 0}, [CLIENTS] = {thread->epoll, POLLIN, 0}};
-    bool engine_works = false;
-    int64_t due_us = 0; /* 0 if no timer is pending */
-    thread_lock(thread);
-    watch(thread, watched);
-    thread_unlock(thread);
     while (!__atomic_load_n(&thread->stops, __ATOMIC_ACQUIRE)) {
-        wait_for_work(watched, engine_works, due_us);
-        pthread_mutex_lock(&thread->turnstile);
-        pthread_mutex_unlock(&thread->turnstile);
-        pthread_mutex_lock(&thread->lock);
-        take_events(thread, watched);
-        end_turn(thread);
-        watch(thread, watched);
-        engine_works = watched[LANES].fd >= 0 && thread->front.working_count > 0;
-        due_us = thread->log.runs && thread->log.stops == NULL ? log_due_us(&thread->log) : 0;
-        pthread_mutex_unlock(&thread->lock);
+        thread_wait(thread);
+        thread_turn(thread);
     }
     return NULL;
 }
@@ -396,6 +400,7 @@ static void *run(void *argument) {
 /* -- from Python ---------------------------------------------------------------------------------------------- */
 
 int thread_start(DataThread *thread) {
+    thread_prepare_wait(thread);
     int error = pthread_create(&thread->disk.thread, NULL, disk_run, &thread->disk);
     if (error == 0 && (error = pthread_create(&thread->thread, NULL, run, thread)) != 0)
         disk_stop(&thread->disk);
@@ -403,20 +408,42 @@ int thread_start(DataThread *thread) {
 }
 
 void thread_stop(DataThread *thread) {
+    SystemCalls *callers = system_use(thread->system);
     __atomic_store_n(&thread->stops, true, __ATOMIC_RELEASE);
     signal_event(thread->wakes_us);
     pthread_join(thread->thread, NULL);
     disk_stop(&thread->disk);
+    system_use(callers);
+}
+
+int thread_release_disk(DataThread *thread) {
+    SystemCalls *callers = system_use(thread->system);
+    int error = disk_release(&thread->disk);
+    system_use(callers);
+    return error;
+}
+
+bool thread_has_unread(const Client *client) {
+    char first;
+    return buffer_size(&client->input) > 0 || sys()->recv(client->wire.socket, &first, 1, MSG_PEEK | MSG_DONTWAIT) > 0;
+}
+
+void thread_close_socket(int socket) { sys()->close(socket); }
+
+void thread_end_wakeup(DataThread *thread) {
+    uint64_t times;
+    if (sys()->read(thread->wakes_python, &times, sizeof times) > 0)
+        thread->python_is_woken = false;
 }
 
 bool thread_watch(DataThread *thread, const Client *client) {
     struct epoll_event event = {.data.u64 = client->id};
-    return epoll_ctl(thread->epoll, EPOLL_CTL_ADD, client->wire.socket, &event) == 0;
+    return sys()->epoll_ctl(thread->epoll, EPOLL_CTL_ADD, client->wire.socket, &event) == 0;
 }
 
 bool thread_watch_lane(DataThread *thread, const Lane *lane) {
     struct epoll_event event = {.events = EPOLLIN, .data.u64 = lane->id};
-    return epoll_ctl(thread->lanes_epoll, EPOLL_CTL_ADD, lane->wire.socket, &event) == 0;
+    return sys()->epoll_ctl(thread->lanes_epoll, EPOLL_CTL_ADD, lane->wire.socket, &event) == 0;
 }
 
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size) {
@@ -434,7 +461,7 @@ void thread_finish(DataThread *thread, Client *client, bool at_once) {
         send_replies(thread, client);
         if (client->lost) { /* shut down right after the last reply; Python closes the socket later */
             wire_end(&client->wire);
-            shutdown(client->wire.socket, SHUT_WR);
+            sys()->shutdown(client->wire.socket, SHUT_WR);
         }
     }
     update_interest(thread, client);

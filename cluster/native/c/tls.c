@@ -47,7 +47,7 @@ bool wire_has_unsent(const Wire *wire, const Buffer *out) {
 static bool flush(const Wire *wire) {
     char *data, sent[RECORD_BYTES];
     for (size_t size; (size = unsent(wire, &data)) > 0;) {
-        ssize_t count = send(wire->socket, data, size < sizeof sent ? size : sizeof sent, MSG_NOSIGNAL | MSG_DONTWAIT);
+        ssize_t count = sys()->send(wire->socket, data, size < sizeof sent ? size : sizeof sent, MSG_NOSIGNAL | MSG_DONTWAIT);
         if (count < 0 && errno != EINTR)
             return false;
         if (count > 0)
@@ -58,7 +58,7 @@ static bool flush(const Wire *wire) {
 
 static ssize_t send_some(const Wire *wire, const char *data, size_t size) {
     if (wire->tls == NULL)
-        return send(wire->socket, data, size, MSG_NOSIGNAL | MSG_DONTWAIT);
+        return sys()->send(wire->socket, data, size, MSG_NOSIGNAL | MSG_DONTWAIT);
     if (!flush(wire))
         return -1;
     openssl.ERR_clear_error();
@@ -87,7 +87,7 @@ bool wire_send(const Wire *wire, Buffer *out) {
 }
 
 static ssize_t receive_unencrypted(const Wire *wire, Buffer *buffer, size_t size) {
-    ssize_t count = recv(wire->socket, buffer_reserve(buffer, size), size, MSG_DONTWAIT);
+    ssize_t count = sys()->recv(wire->socket, buffer_reserve(buffer, size), size, MSG_DONTWAIT);
     if (count > 0)
         buffer_added(buffer, (size_t)count);
     return count;
@@ -97,7 +97,7 @@ static ssize_t receive_encrypted(const Wire *wire, Buffer *buffer, size_t size) 
     char encrypted[4 * RECORD_BYTES], *rest;
     void *incoming = openssl.SSL_get_rbio(wire->tls);
     size_t before = buffer_size(buffer);
-    ssize_t count = recv(wire->socket, encrypted, size < sizeof encrypted ? size : sizeof encrypted, MSG_DONTWAIT);
+    ssize_t count = sys()->recv(wire->socket, encrypted, size < sizeof encrypted ? size : sizeof encrypted, MSG_DONTWAIT);
     int error = errno, result = 0;
     if (count > 0 && openssl.BIO_write(incoming, encrypted, (int)count) != count)
         fail_allocation((size_t)count); /* a memory BIO refuses bytes for no other reason */

@@ -25,6 +25,7 @@ typedef struct {
     uint64_t batches, write_us; /* totals since start */
 } Disk;
 
+void disk_turn(Disk *disk); /* waits for a signal, and writes the batch that is due */
 void *disk_run(void *disk); /* the thread's main loop; runs until `disk_stop` */
 void disk_stop(Disk *disk);
 void disk_write(Disk *disk, Slice batch, uint64_t position); /* the previous batch must have been written */

@@ -3,7 +3,9 @@
 
    The thread never takes the GIL. `lock` protects all state here: the thread holds it while handling events but
    never while waiting, and Python holds it during a call. So once a call has revoked something, such as the lease,
-   no reply is released under the old state. Each side wakes the other through an eventfd. */
+   no reply is released under the old state. Each side wakes the other through an eventfd.
+
+   The thread alternates `thread_wait` and `thread_turn`. Where there is no thread, memory_system.h calls the same two. */
 
 #pragma once
 
@@ -12,8 +14,18 @@
 #include "disk.h"
 #include "log.h"
 #include "proxy.h"
+#include "system.h"
+
+enum { WATCHED = 10, CALLS_NESTED_MAX = 16 };
 
 typedef struct {
+    SystemCalls *system;
+    SystemCalls *callers_systems[CALLS_NESTED_MAX]; /* what the caller used before each of its `calls` */
+    int calls;                                      /* of `thread_lock`, that `thread_unlock` has not ended */
+    /* What the next `thread_wait` waits for. Only the data thread uses these. */
+    struct pollfd watched[WATCHED];
+    bool engine_works;
+    int64_t due_us; /* 0 if no timer is pending */
     Front front;
     Proxy proxy;
     pthread_mutex_t lock;
@@ -36,11 +48,16 @@ typedef struct {
 } DataThread;
 
 void thread_init(DataThread *thread); /* `thread` must be zeroed */
-void thread_lock(DataThread *thread);
-void thread_unlock(DataThread *thread);
+void thread_lock(DataThread *thread);   /* also selects the thread's table of system calls */
+bool thread_unlock(DataThread *thread); /* returns whether that was the outermost call, and the table has news */
 
-/* While the thread runs, call these with the lock held. The exceptions are `thread_stop`, which must be called
-   without it, and `thread_log_needs_fetch`, if a stale result is acceptable. */
+/* The steps of the thread. Call them without the lock. */
+void thread_prepare_wait(DataThread *thread); /* before the first wait; each turn does it for the next */
+int thread_wait(DataThread *thread);          /* returns the result of `poll` */
+void thread_turn(DataThread *thread);
+
+/* While the thread runs, call these with the lock held. The exceptions are `thread_stop` and `thread_release_disk`,
+   which must be called without it, and `thread_log_needs_fetch`, if a stale result is acceptable. */
 int thread_start(DataThread *thread); /* also starts the disk thread; returns an errno, or 0 */
 void thread_wake(DataThread *thread);
 /* Adds a new client to epoll; returns false on failure */
@@ -52,7 +69,11 @@ void thread_read_lanes(DataThread *thread);                   /* reads what has 
 void thread_write(DataThread *thread, Client *client, const char *data, size_t size);
 /* Close the client's connection, immediately or after its replies are sent. */
 void thread_finish(DataThread *thread, Client *client, bool at_once);
+bool thread_has_unread(const Client *client); /* whether the client has sent input that is not processed yet */
+void thread_close_socket(int socket);
+void thread_end_wakeup(DataThread *thread); /* resets the eventfd that wakes Python */
 void thread_stop(DataThread *thread);
+int thread_release_disk(DataThread *thread); /* see `disk_release` */
 /* Runs `log_turn` and passes the commit offset and lease to the front */
 void thread_turn_log(DataThread *thread, int64_t now_us);
 bool thread_log_needs_fetch(const DataThread *thread, int64_t now_us); /* whether Python should fetch the log's progress */
