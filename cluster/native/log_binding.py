@@ -159,6 +159,12 @@ class HandoffLog(Guarded):
         """
         return bool(lib.thread_log_needs_fetch(self._thread, LAST_US))
 
+    def log_has_progress(self) -> bool:
+        """Return whether `fetch_log` would report anything new. The check takes no lock, but it misses no
+        progress that a client or a peer has already been told about."""
+        log = self._log
+        return bool(log.durable or log.bytes_received or self.log_needs_fetch())
+
     def log_lease(self) -> int:
         return int(self._log.lease_until_us)
 

@@ -144,13 +144,11 @@ class AppliedIndexes(Part):
             self._send(request.primary, msgpack.packb([True, request.index]))
 
     def _poll(self, request: _ReceivedRequest, pause_us: int) -> None:
-        """Feed the newest commits to the engine and check its offset, until `request` is answered, replaced
-        or due to be repeated."""
+        """Check the engine's offset until `request` is answered, replaced or due to be repeated."""
         context = self._context
         if request is not self._received or context.replica.serving is not Serving.REPLICA:
             return
-        context.refresh()
-        context.host.call_soon(self._check_engine)  # after the fetched commits have been fed
+        context.host.call_soon(self._check_engine)  # after this turn's commits have been fed
         if pause_us < RESEND_US:
             context.call_later(pause_us, partial(self._poll, request, 2 * pause_us))
 

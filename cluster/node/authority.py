@@ -97,7 +97,6 @@ class ChangeAuthority:
         context = self._context
         if self._confirming_shard(all_shards) != context.shard.id or not context.is_primary:
             return False
-        context.refresh()
         return context.settings.use_lease and context.raft.lease_valid(context.host.now_us())
 
     def confirm(self, on_done: Callable[[bool], None], *, all_shards: bool) -> None:
@@ -139,7 +138,6 @@ class ChangeAuthority:
     def _on_request(self, sender: NodeId, number: int) -> None:
         context = self._context
         if context.is_primary and not context.installing:
-            context.refresh()
             context.replica.gate.submit(context.replica.gate.committed, partial(self._answer, sender, number))
             context.touch()  # without a lease, the gate has started a ReadIndex round
 
@@ -207,7 +205,6 @@ class ChangeAuthority:
 
     def _resend(self) -> None:
         self._is_resend_scheduled = False
-        self._context.refresh()
         self._end_waits()
         for wait in list(self._waits):
             wait.resend()

@@ -30,7 +30,8 @@ class HandoffManager(Protocol):
 
     def on_quiescent(self) -> bool: ...
     def on_boundary(self, offset: Offset) -> None: ...
-    def refresh(self) -> None: ...
+    def refresh(self, *, is_tick: bool = False) -> None: ...
+    def fetch_progress(self) -> None: ...
     def announce_commit(self) -> None: ...
 
 
@@ -72,11 +73,20 @@ class NodeContext(ABC):
         self.handoff_manager: HandoffManager | None = None
         self._use(topology)
 
-    def refresh(self) -> None:
-        """Update the node's Raft state with the log replication that the C extension has done. Does nothing
-        while Python replicates the log itself."""
+    def refresh(self, *, is_tick: bool = False) -> None:
+        """Bring the node up to date with the log replication that the C extension has done.
+
+        This applies entries and handles messages, so it is called only where work enters the node: a tick, a
+        timer, a peer's message, a first client and an administrative call. A part does not call it.
+        """
         if self.handoff_manager is not None:
-            self.handoff_manager.refresh()
+            self.handoff_manager.refresh(is_tick=is_tick)
+
+    def fetch_progress(self) -> None:
+        """Bring only the Raft state up to date, before a client's commands run in Python. The entries are
+        applied later in this turn of the event loop, because that would run other clients' commands."""
+        if self.handoff_manager is not None:
+            self.handoff_manager.fetch_progress()
 
     def announce_commit(self) -> None:
         """Make a leader send its commit index now to the followers that do not have it. They would otherwise
@@ -126,6 +136,10 @@ class NodeContext(ABC):
     def touch(self) -> None:
         """Schedule the processing of Raft's pending messages, writes and commits. It runs at the end of the
         current event loop iteration."""
+
+    @abstractmethod
+    def drive_now(self) -> None:
+        """Run the processing that `touch` has scheduled, unless it has already run."""
 
     @abstractmethod
     def wall_ms(self) -> int:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
@@ -54,6 +55,38 @@ class Host(Protocol):
     def on_topology(self, topology: Topology) -> None:
         """Switch to a new topology: from now on, exchange messages only with its nodes."""
         ...
+
+
+class SynchronizingHost:
+    """The `Host` of a node with a native path. It keeps Python and C in step for all parts of the node: a
+    timer sees C's progress, and C has the node's state before a message leaves."""
+
+    def __init__(self, host: Host, refresh: Callable[[], None], publish: Callable[[], None]) -> None:
+        self._host, self._refresh, self._publish = host, refresh, publish
+        self.now_us, self.call_soon = host.now_us, host.call_soon
+
+    def send(self, to: NodeId, message: PeerMessage) -> None:
+        self._publish()  # the message may give up the lease or a slot
+        self._host.send(to, message)
+
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
+        self._host.call_later(delay_us, partial(self._run_timer, callback))
+
+    def _run_timer(self, callback: Callable[[], None]) -> None:
+        self._refresh()
+        callback()
+        self._publish()
+
+    def persist(
+        self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
+    ) -> None:
+        self._host.persist(hard_state, entries, on_durable)
+
+    def end_quiescence(self) -> None:
+        self._host.end_quiescence()
+
+    def on_topology(self, topology: Topology) -> None:
+        self._host.on_topology(topology)
 
 
 class SnapshotShell(Protocol):

@@ -4,7 +4,8 @@ During a handoff, C turns the engine's effects into entries and writes, sends, a
 without the interpreter. Four things are handed off together: the Raft state (cluster/raft/native_handoff.py),
 the batcher's end of the effect stream, the WAL position, and the links to the shard's other members. The
 owner of each gets the `reclaim` callback and calls it before touching its part, so there is always only one
-writer.
+writer. A reclaim only moves that state, so it is safe in the middle of other work: the messages that C has
+received for Python wait for the next `refresh`.
 
 The log is handed off whenever nothing unusual is in progress, whether the node is busy or idle. C also sends
 and answers heartbeats, so an idle node hardly uses the interpreter. C wakes Python (`on_called`) for work
@@ -14,6 +15,7 @@ elects a primary that can accept connections.
 The shell supplies the I/O: a thread with sockets (cluster/runtime), or a simulation.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -127,6 +129,8 @@ class LogHandoff:
         self._now_us = node.host.now_us
         self._handoff: _Handoff | None = None
         self._next_us, self._pause_us = 0, PAUSE_MIN_US
+        self._messages: deque[tuple[NodeId, bytes]] = deque()  # fetched from C, and not delivered yet
+        self._is_refreshing = False
 
     # -- triggers --------------------------------------------------------------------------------------------
 
@@ -160,10 +164,27 @@ class LogHandoff:
         if self._handoff is not None and peer in self._handoff.links:
             self.reclaim()
 
-    def refresh(self) -> None:
-        """Update the node's Raft state with the log replication that the C extension has done. Does nothing
-        while Python replicates the log itself."""
-        if self._handoff is not None:
+    def refresh(self, *, is_tick: bool = False) -> None:
+        """Fetch the C extension's progress, apply the committed entries, and deliver the messages that the
+        extension has received for Python. Does nothing if it is called during one of these steps.
+
+        A tick fetches even if there is no progress, because that shows the extension that Python still runs.
+        """
+        if self._is_refreshing:
+            return
+        self._is_refreshing = True
+        try:
+            if self._handoff is not None and (is_tick or self._core.log_has_progress()):
+                self._fetch(self._handoff)
+                self._node.drive_now()
+            while self._messages:
+                self._links.deliver(*self._messages.popleft())
+        finally:
+            self._is_refreshing = False
+
+    def fetch_progress(self) -> None:
+        """Update the node's Raft state with the C extension's progress, if there is any."""
+        if self._handoff is not None and self._core.log_has_progress():
             self._fetch(self._handoff)
 
     def on_boundary(self, offset: Offset) -> None:
@@ -251,7 +272,6 @@ class LogHandoff:
             end = StreamEnd(proposed, stream.crc, stream.major_minor, stream.effects, boundary)
             self._node.replica.resume_stream(end)
         self._node.host.end_quiescence()
-        self._deliver_messages(handed_off, report)
         self._node.touch()
 
     def _fetch(self, handed_off: _Handoff) -> None:
@@ -259,7 +279,6 @@ class LogHandoff:
         if report.stop_reason:
             self._node.log.debug("log_recalled", reason=report.stop_reason)
             self.reclaim()
-        self._deliver_messages(handed_off, report)
         self._node.touch()
 
     def _merge_progress(self, handed_off: _Handoff, *, is_over: bool) -> LogReport:
@@ -286,12 +305,15 @@ class LogHandoff:
             quiet_us=report.quiet_us,
         )
         native_handoff.merge_progress(self._node.raft, progress, self._now_us())
+        if report.messages:
+            senders = list(handed_off.links)
+            self._messages.extend((senders[number], message) for number, message in report.messages)
+            self._node.host.call_soon(self._deliver_waiting)
         return report
 
-    def _deliver_messages(self, handed_off: _Handoff, report: LogReport) -> None:
-        peers = list(handed_off.links)
-        for number, message in report.messages:
-            self._links.deliver(peers[number], message)
+    def _deliver_waiting(self) -> None:
+        if self._messages:
+            self.refresh()
 
 
 def _raft_state(terms: native_handoff.Handoff, election_timeout_max_us: int) -> RaftState:

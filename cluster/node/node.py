@@ -50,7 +50,7 @@ from azimuth.cluster.node.gossip import Gossiping
 from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.health.handover import SlowPrimaryHandover
 from azimuth.cluster.node.health.monitor import HealthMonitor
-from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell
+from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell, SynchronizingHost
 from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration.manager import Migration
 from azimuth.cluster.node.modules import ClusterModules
@@ -141,6 +141,8 @@ class Node(NodeContext):
         login with a temporary token, and `process_facts` returns the INFO fields about the process. Without
         `disk_totals`, a slow disk is not detected.
         """
+        if make_native_path is not None:
+            host = SynchronizingHost(host, self.refresh, lambda: self.clients.publish_state())
         super().__init__(node_id, topology, settings, host, log, cluster_enabled=connect is None)
         self._rng = rng
         self._storage = storage
@@ -291,7 +293,6 @@ class Node(NodeContext):
 
     def _on_disk_refusal_changed(self, reason: str) -> None:
         self.clients.disk_refusal = self.disk_guard.refusal
-        self.touch()  # updates the native path's policy
 
     def _wake_native_path(self) -> None:
         if self.clients.native_path is not None:
@@ -422,10 +423,10 @@ class Node(NodeContext):
     def on_tick(self, quiesced_us: int = 0) -> None:
         """Run all periodic work. Call this about every `RaftConfig.tick_ms`, or after the idle time that
         `quiesce_us` allowed."""
+        self.refresh(is_tick=True)
         if self.installing:
             return
         now_us = self.host.now_us()
-        self.refresh()
         self._is_idle, self._ticked_index = (
             self.raft.commit_index == self._ticked_index,
             self.raft.commit_index,
@@ -574,7 +575,6 @@ class Node(NodeContext):
         """Apply a LOAD entry, which replaces the shard's data. Assemble the data file from the chunks in
         earlier log entries, and install it as a snapshot."""
         self.log.info("loading_file", index=entry.index)
-        self.raft.reclaim_log()
         for to, message in self.raft.final_heartbeats():
             self.host.send(to, message)
         self.file_due_us = self.host.now_us() + load_timeout_us(decode_load(entry.payload)[1].size)
@@ -615,6 +615,7 @@ class Node(NodeContext):
     # -- Raft ------------------------------------------------------------------------------------------
 
     def on_peer_messages(self, sender: NodeId, messages: Sequence[PeerMessage]) -> None:
+        self.refresh()
         if self.installing:
             return
         now_us = self.host.now_us()
@@ -657,7 +658,11 @@ class Node(NodeContext):
         current event loop iteration."""
         if not self._drive_scheduled:
             self._drive_scheduled = True
-            self.host.call_soon(self._drive)
+            self.host.call_soon(self.drive_now)
+
+    def drive_now(self) -> None:
+        if self._drive_scheduled:
+            self._drive()
 
     def _touch_if_needed(self) -> None:
         """Schedule the processing of Raft's output, but only if there is any. Most ticks and heartbeat
@@ -683,8 +688,6 @@ class Node(NodeContext):
 
     def _process_ready(self, ready: Ready) -> None:
         """Carry out a Ready: send its messages, start its write and apply its committed entries."""
-        if ready.messages:
-            self.clients.update_native_path()  # a message may give up the lease
         send = self.host.send
         for to, message in ready.messages:
             send(to, message)
@@ -829,6 +832,7 @@ class Node(NodeContext):
         self._use(self.roster.topology)
         journals = frozenset(node.id for node in self.shard.nodes if node.journal_only)
         self.replica.leader_transfer.journals = journals
+        self.moves.update_held()  # before a part sends a message, which publishes the slots
         for part in self.parts:
             part.on_topology()
         self.host.on_topology(self.topology)
@@ -939,7 +943,7 @@ class Node(NodeContext):
         """Apply a committed list of ACL users, and disconnect the clients whose user may no longer log in."""
         was_open, was_known = self.users.is_open, self.users.is_known
         if self.users.learn(data):
-            self.clients.update_native_path()
+            self.clients.publish_state()
             has_switched = was_known and was_open != self.users.is_open
             self.clients.disconnect_unauthorized(all_clients=has_switched)
             self._sync_engine_users()

@@ -32,7 +32,7 @@ class ShardHost:
         return self._context.roster.orphans
 
     def on_route_changed(self) -> None:
-        self._clients.update_native_path()
+        self._clients.publish_state()
         self._clients.retry_soon()
 
     def offsets(self) -> tuple[Offset, Offset]:
@@ -90,9 +90,6 @@ class SlotMovesPart(Part):
 
     def on_tick(self, now_us: int) -> None:
         self._context.moves.on_tick()
-
-    def on_topology(self) -> None:
-        self._context.moves.update_held()
 
     def on_lanes_lost(self) -> None:
         self._context.moves.forget(is_primary=self._context.is_primary)

@@ -231,9 +231,7 @@ class RaftNode(RaftState):
         time. Reads that arrive meanwhile share the next one. Raises NotLeader if this member is not the
         leader.
         """
-        leadership = self._require_leadership()
-        self.reclaim_log()
-        return leadership.read_round()
+        return self._require_leadership().read_round()
 
     def read_confirmed(self, round_: int) -> bool:
         """Return whether a ReadIndex check has confirmed that this member is still the leader.
@@ -341,12 +339,14 @@ class RaftNode(RaftState):
         leadership = self._require_leadership()
         if leadership.transfer is not None:
             raise NotLeader(f"{self.node_id} is handing over to {leadership.transfer.to}")
-        self.reclaim_log()
         return leadership.append(kind, payload)
 
     def _require_leadership(self) -> Leadership:
+        """Return the leader's state for a change, after reclaiming the log from the C extension. Raises
+        NotLeader if this member is not the leader."""
         if self._leadership is None:
             raise NotLeader(f"{self.node_id} is {self.role.value} in term {self.term}")
+        self.reclaim_log()
         return self._leadership
 
     def change_membership(self, wanted: Membership) -> Index:
@@ -361,8 +361,7 @@ class RaftNode(RaftState):
         assert not wanted.outgoing, "a change ends with one set of voters"
         if self._leadership is None or self._leadership.transfer is not None:
             raise NotLeader(f"{self.node_id} cannot change members: it does not lead, or hands over")
-        self.reclaim_log()
-        return self._leadership.change_membership(wanted)
+        return self._require_leadership().change_membership(wanted)
 
     def learn_membership(self, membership: Membership, index: Index) -> None:
         """Give disk loss recovery a newer membership, so that it queries the current voters.
@@ -396,11 +395,11 @@ class RaftNode(RaftState):
         The lease ends now. Proposals are refused until the transfer completes, or is aborted after one
         election timeout. Raises ValueError if the transfer cannot start.
         """
-        self.reclaim_log()
-        self.clock.advance_to(now_us)
         if self._leadership is None:
             raise ValueError(f"{self.node_id} is not the leader")
-        return self._leadership.hand_over(to, avoid)
+        leadership = self._require_leadership()
+        self.clock.advance_to(now_us)
+        return leadership.hand_over(to, avoid)
 
     def extend_election_timeout(self, with_node: NodeId) -> None:
         """Reset the election timer if `with_node` is the leader. Call this while a large message from that
@@ -466,6 +465,9 @@ class RaftNode(RaftState):
             self._leadership.send_appends()
         hard_state = self._take_hard_state()
         new_entries = self.log.hand_out()
+        assert self.reclaim is None or (hard_state is None and not new_entries), (
+            "the log, term or vote was changed during a handoff"
+        )
         messages, after = self.messages, self.after_persist
         self.messages, self.after_persist = [], []
         token = None
@@ -496,6 +498,7 @@ class RaftNode(RaftState):
     def final_heartbeats(self) -> list[tuple[NodeId, Message]]:
         """Return the last heartbeats of a leader that is about to stop. They give followers the commit index
         without waiting for the next leader."""
+        self.reclaim_log()
         if self._leadership is None:
             return []
         for progress in self._leadership.progress.values():
@@ -505,7 +508,7 @@ class RaftNode(RaftState):
 
     def reclaim_log(self) -> None:
         """Take log replication back from the C extension. Does nothing if Python is already replicating the
-        log."""
+        log. No message is handled meanwhile, so the role and the term stay the same."""
         if self.reclaim is not None:
             self.reclaim()
             assert self.reclaim is None, "the native path did not return the log"

@@ -251,9 +251,6 @@ class Router(HostWithoutEngine):
             native_path.lose("")
             return
         native_path.learn(table)
-        self._update_native_path()
-        if native_path.closed:
-            native_path.serve(NoConnection(), NativeRoute.LEADER)
 
     def _disconnect_all(self) -> None:
         for session in list(self.sessions.values()):
@@ -309,6 +306,8 @@ class Router(HostWithoutEngine):
         self.native_path = make(RouterNativeHost(self._host, self.memory_budget))
 
     def _update_native_path(self) -> None:
+        """Copy the router's state to the native path, and open that path. The state changes only in a tick,
+        with a node's report, and when the router stops."""
         if self.native_path is None or not self._is_plain:
             return
         shard, upstreams = self.routes.owner(None), self.native_path.upstreams
@@ -320,6 +319,8 @@ class Router(HostWithoutEngine):
                 holds_commands=self._is_stopping, is_unavailable=self._is_unavailable(), checks_slots=False
             )
         )
+        if self.native_path.closed:
+            self.native_path.serve(NoConnection(), NativeRoute.LEADER)
 
     def _set_native_deadline(self, until_us: int) -> None:
         if self.native_path is not None:

@@ -62,12 +62,14 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self._upload: Upload | None = None
 
     async def _admit(self, context: Context) -> None:
-        """Abort the gRPC call if the caller lacks a certificate of this cluster. Does nothing without TLS."""
+        """Begin a gRPC call by bringing the node's state up to date. With TLS, abort the call instead if the
+        caller lacks a certificate of this cluster."""
         if not self._process.transport.admits(context):
             self._process.log.warning("administrator_refused", **self._process.transport.caller(context))
             await context.abort(
                 grpc.StatusCode.PERMISSION_DENIED, "the certificate does not belong to this cluster"
             )
+        self._process.node.refresh()
 
     async def Status(self, request: admin_pb2.StatusRequest, context: Context) -> admin_pb2.StatusReply:
         await self._admit(context)
@@ -76,7 +78,6 @@ class AdminService(admin_pb2_grpc.AdminServicer):
     async def status(self) -> admin_pb2.StatusReply:
         process = self._process
         node = process.node
-        node.refresh()
         replica = node.replica
         if replica.engine is not None:
             replica.poll_offset()
@@ -164,7 +165,6 @@ class AdminService(admin_pb2_grpc.AdminServicer):
 
     async def Digest(self, request: admin_pb2.DigestRequest, context: Context) -> admin_pb2.DigestReply:
         await self._admit(context)
-        self._process.node.refresh()
         replica = self._process.node.replica
         if replica.engine is None or replica.serving not in (Serving.PRIMARY, Serving.REPLICA):
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"this node is {replica.serving.value}")
@@ -259,7 +259,6 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         meanwhile. The data file is read in a thread, no faster than the client receives it.
         """
         await self._admit(context)
-        self._process.node.refresh()  # the loop turn that processes the refresh runs before the task below
         latest = _Latest()
         making = asyncio.ensure_future(self._process.snapshots.take(latest.set))
         try:
@@ -300,10 +299,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             return admin_pb2.LoadReply(reason=str(error))
         node.touch()
         upload = self._upload
-        while node.replica.draining_to == node.node_id if step == "finish" else upload.should_pause:
+        is_last = step == "finish"
+        while node.replica.draining_to == node.node_id if is_last else upload.should_pause:  # noqa: ASYNC110
             await asyncio.sleep(CHANGE_POLL_S)
-            node.refresh()
-        if step == "finish" and not upload.is_proposed:
+        if is_last and not upload.is_proposed:
             return admin_pb2.LoadReply(reason="a client's command wrote, or did not end")
         return admin_pb2.LoadReply(accepted=True)
 

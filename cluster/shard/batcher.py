@@ -31,6 +31,7 @@ ENTRY_BYTES_MAX = 72 << 20
 SCAN_BYTES_MIN = 16 << 20  # scan boundaries further apart than this; a batch of ordinary commands is smaller
 INFLIGHT_BYTES_MAX = 16 << 20  # no further entry is proposed while this much is uncommitted
 HANDOFF_BYTES_MAX = 2 << 20  # limit on unproposed effects; with more, the native path would hand back at once
+_NOT_RECLAIMED = "the effect stream was changed during a handoff"
 
 
 class StreamEnd(NamedTuple):
@@ -103,6 +104,7 @@ class EffectBatcher:
 
     def reset(self, offset: Offset, crc: int) -> None:
         """Discard all state and continue at `offset`, which must be the end of the engine's stream."""
+        assert not self.is_handed_off, _NOT_RECLAIMED
         self._chunks.clear()
         self._boundaries.clear()
         self.oversized = False
@@ -137,6 +139,7 @@ class EffectBatcher:
         )
 
     def on_effects(self, data: bytes, term: Term) -> None:
+        assert not self.is_handed_off, _NOT_RECLAIMED
         self._chunks.append(data)
         self.tapped = Offset(self.tapped + len(data))
         self.maybe_propose(term)
@@ -144,6 +147,7 @@ class EffectBatcher:
     def on_boundary(self, offset: Offset, term: Term) -> None:
         """Record that a complete command ends at `offset` of the replication stream, so that a log entry may
         end there. Then propose an entry if one is due."""
+        assert not self.is_handed_off, _NOT_RECLAIMED
         if offset > (self._boundaries[-1] if self._boundaries else self.proposed):
             self._boundaries.append(offset)
             self.maybe_propose(term)
@@ -230,8 +234,8 @@ class EffectBatcher:
     def resume(self, end: StreamEnd, inflight: Iterable[tuple[Index, Term, Offset]]) -> None:
         """Resume batching in Python after the C extension has stopped managing the Raft log. `end` holds the
         replication data that is not proposed yet. `inflight` lists the uncommitted entries."""
-        self.reset(end.proposed, end.crc)
         self.is_handed_off = False
+        self.reset(end.proposed, end.crc)
         self.inflight.extend(inflight)
         self._chunks.append(end.effects)
         self.tapped = Offset(end.proposed + len(end.effects))

@@ -48,10 +48,6 @@ class LogOwner(Protocol):
     replica: ShardReplica
     installing: bool
 
-    def refresh(self) -> None:
-        """Fetch the entries that the native path has committed."""
-        ...
-
 
 class CommittedLog:
     """The open readers of one node's log. They stay valid when the node's role changes."""
@@ -162,8 +158,6 @@ class LogReader:
 
     def _next_entries(self, bytes_max: int) -> Sequence[Entry]:
         owner, position = self._owner, self.position
-        if self.has_caught_up and not owner.installing:
-            owner.refresh()
         if self.has_caught_up or owner.installing:
             return ()
         self.check()

@@ -259,6 +259,7 @@ class ShardReplica:
         Call this after a follower's response or a tick, because either may have confirmed this node's
         leadership.
         """
+        assert not self.batcher.is_handed_off or self._allows_handoff, "the log was not reclaimed"
         self.gate.advance(self.stream.offset)
         if self.draining_to is not None:
             self._maybe_finish_drain()
@@ -699,12 +700,17 @@ class ShardReplica:
         callback `is_clean(key, offset)`, which must return whether all changes to `key` before `offset` are
         committed.
         """
-        if self.serving is not Serving.PRIMARY or self.draining_to is not None or len(self.gate):
-            return None
-        if not self.batcher.can_hand_off or self._paused_boundaries is not None:
+        if not self._allows_handoff or len(self.gate) or not self.batcher.can_hand_off:
             return None
         self.gate.is_clean = is_clean
         return self.batcher.hand_off()
+
+    @property
+    def _allows_handoff(self) -> bool:
+        """Whether the C extension may have the effect stream. A change that ends this must reclaim the
+        log."""
+        is_held = self.draining_to is not None or self._paused_boundaries is not None
+        return self.serving is Serving.PRIMARY and not is_held
 
     def resume_stream(self, end: StreamEnd) -> None:
         """Resume proposing log entries in Python after the C extension has stopped managing the Raft log.

@@ -67,8 +67,8 @@ MUTANTS = (
     Mutant(
         why="the C extension takes the log back during a fork",
         file="cluster/shard/replica.py",
-        old=" or self._paused_boundaries is not None:\n            return None",
-        new=":\n            return None",
+        old=" or self._paused_boundaries is not None\n",
+        new="\n",
         test=regression(44),
         not_swept="it costs time and no promise",
     ),

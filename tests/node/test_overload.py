@@ -96,7 +96,7 @@ def test_a_drain_that_ends_late_leaves_no_client_in_doubt() -> None:
     primary = world.primary()
     world.converge()
     target = next(member for member in world.members.values() if member is not primary)
-    host = target.node.host
+    host = target.host
 
     def persist(state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]) -> None:
         target.disk.append((state, list(entries), on_durable))

@@ -306,7 +306,7 @@ def test_closing_client_that_does_not_read_its_last_replies_is_aborted(world: Wo
 
 def slow_engine(world: World, member: Member) -> None:
     """Delay the engine's replies, so that other events can happen meanwhile."""
-    member.engine._defer = lambda act: member.node.host.after(300, act)  # type: ignore[attr-defined]
+    member.engine._defer = lambda act: member.host.after(300, act)  # type: ignore[attr-defined]
 
 
 def test_client_with_redirected_tracking_is_disconnected_at_a_failover(

@@ -370,3 +370,4 @@ class SharedServerState:
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
     is_leader: Callable[[], bool]  # in Raft, whether or not the engine serves
     check_for_pause: Callable[[], None] | None = None  # see node/clients/pause_detector.py
+    fetch_progress: Callable[[], None] | None = None  # see `NodeContext.fetch_progress`

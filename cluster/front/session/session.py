@@ -281,7 +281,13 @@ class Session:
         elif self.native.is_active:
             self.native.receive(data)
         else:
-            self.pipeline.feed(data)
+            self._run_in_python(data)
+
+    def _run_in_python(self, data: bytes) -> None:
+        """Pass input to the Python pipeline. Its commands see all that was committed before they arrived."""
+        if (fetch_progress := self._host.server_state.fetch_progress) is not None:
+            fetch_progress()
+        self.pipeline.feed(data)
 
     @contained
     def end_of_input(self) -> bool:
@@ -418,7 +424,7 @@ class Session:
         Python."""
         self.native.is_active = False
         if self.pipeline.stall is not Stall.CLOSING and not self.closed:
-            self.pipeline.feed(unread)
+            self._run_in_python(unread)
 
     # -- the interfaces `Client` and `Listener` ------------------------------------------------------------
 

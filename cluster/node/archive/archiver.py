@@ -124,7 +124,6 @@ class Archiver(Part):
     def _on_timer(self, worker: ArchiveWorker) -> None:
         if self._worker is worker:
             self._set_timer(worker)
-            self._context.refresh()
             self._context.host.call_soon(partial(self._work, worker))  # after the new entries are applied
 
     def _work(self, worker: ArchiveWorker) -> None:

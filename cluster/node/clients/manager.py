@@ -50,6 +50,7 @@ from azimuth.cluster.node.clients.lanes import UNDONE, Lanes
 from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.native_host import NativeHost
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
+from azimuth.cluster.node.clients.published import Published
 from azimuth.cluster.node.clients.replica_offsets import Replicas
 from azimuth.cluster.node.clients.route_reports import RouteReports
 from azimuth.cluster.node.clients.sentinel import Sentinel
@@ -81,6 +82,10 @@ INFO_BYTES_PER_SESSION = 512
 class Clients(Part):
     """The manager of a node's client sessions, responsible for routing their commands. It also exposes node
     state to the sessions (`SessionHost`) and to the commands that the node answers itself (`NodeView`)."""
+
+    disk_refusal = Published(DiskRefusal())  # set while disks are full (node/disk_guard.py)
+    write_refusal = Published("")  # set during a migration from another server (node/migration/manager.py)
+    _dismisses = Published(False)
 
     def __init__(
         self,
@@ -118,8 +123,6 @@ class Clients(Part):
         self._settlement = settlement
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
-        self.disk_refusal = DiskRefusal()  # set while disks are full (node/disk_guard.py)
-        self.write_refusal = ""  # set during a migration from another server (node/migration/manager.py)
         host, is_plain = context.host, not context.cluster_enabled
         self.replicas = Replicas(context, applied, partial(psync.info, of_all_members=is_plain))
         # The inputs from which the native path's slots were last computed
@@ -127,7 +130,6 @@ class Clients(Part):
         self._refused_logins = RefusedLogins()
         self.monitors = Monitors(context.wall_ms)
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
-        self._dismisses = False
         self._pause = Pause()
         self._client_pause = ClientPause(users.engine)
         self.memory_budget = MemoryBudget(
@@ -181,6 +183,7 @@ class Clients(Part):
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             is_leader=lambda: context.raft.is_leader,
             check_for_pause=None if passing is None else passing.pause_detector.check,
+            fetch_progress=context.fetch_progress,
         )
 
     # -- sessions --------------------------------------------------------------------------------------
@@ -211,7 +214,7 @@ class Clients(Part):
 
     def _feed_pending_commits(self) -> None:
         """Bring a replica's engine up to date for its first client. Without clients, it is fed less often."""
-        self.update_native_path()  # first, so that C reports every commit after this refresh
+        self.publish_state()  # first, so that C reports every commit after this refresh
         self._context.refresh()
 
     def close_session(self, session: Session) -> None:
@@ -280,7 +283,6 @@ class Clients(Part):
         """Close each client's connection after its next reply, because this node is about to stop serving.
         This also applies to clients that connect later."""
         self._dismisses = True
-        self.update_native_path()
         for session in self.sessions.values():
             session.pipeline.dismiss()
 
@@ -291,7 +293,6 @@ class Clients(Part):
     def monitor(self, session: Session) -> None:
         self.monitors.add(session)
         self._follow_scripts()
-        self.update_native_path()
 
     def _follow_scripts(self) -> None:
         """Select the engine that reports commands run by Lua scripts to MONITOR clients. A primary uses its
@@ -537,7 +538,7 @@ class Clients(Part):
         self._pause.until_us = max(self._pause.until_us, self.now_us() + pause_us)
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
             self._client_pause.tell(paused=self.is_paused)
-        self.update_native_path()
+        self.publish_state()
 
     def _end_pause(self) -> None:
         self._pause.until_us = 0
@@ -546,7 +547,6 @@ class Clients(Part):
 
     def unpause_clients(self) -> None:
         self._end_pause()
-        self.update_native_path()
         self.retry_soon()
 
     # -- waiting ---------------------------------------------------------------------------------------
@@ -697,7 +697,6 @@ class Clients(Part):
         self._context.raft.reclaim_log()  # during a handoff, Python is not notified when replies are released
         lanes: list[Carries] = [*self.lanes.of_primary()]
         if self.native_path is not None and not self.native_path.closed:
-            self.update_native_path()
             self.native_path.lose_watches(slots)
             lanes.append(self.native_path)
         for session in self.sessions.values():
@@ -708,10 +707,7 @@ class Clients(Part):
         return Settling(lanes, partial(self.unblock_for_failover, slots), on_settled)
 
     def on_slots_given(self, slots: frozenset[Slot]) -> None:
-        # Stop serving the slots before a replica's engine deletes their keys. The native path is closed while
-        # the node restores its slots from a snapshot, and must stay closed then.
-        if self.native_path is not None and not self.native_path.closed:
-            self.update_native_path()
+        self.publish_state()  # before a replica's engine deletes the slots' keys
         for session_id in sorted(self.sessions):
             self.sessions[session_id].on_slots_migrated(slots)
 
@@ -740,12 +736,8 @@ class Clients(Part):
             self.native_path.core.learn_script(script)
 
     def update_native_path(self) -> None:
-        """Copy this node's current state to the native path.
-
-        The state is the served slots, the commit offset, the leader lease, and whether commands must wait.
-        The caller must call this before sending any Raft message. A message may give up the lease, and the
-        native path must not serve reads under the old lease.
-        """
+        """Open or close the native path as the node's role requires, and copy the node's state to it. Closing
+        fails the commands in flight, so the node must not be in the middle of a change of its role."""
         native_path, context = self.native_path, self._context
         if native_path is None:
             return
@@ -754,18 +746,31 @@ class Clients(Part):
             native_path.lose("")
         if route is None:
             return
+        if native_path.closed:
+            self._copy_settings(native_path)
+            if context.replica.engine is not None and not context.installing:
+                native_path.serve(context.replica.engine, route)
+        self.publish_state()
+
+    def publish_state(self) -> None:
+        """Copy the served slots, the policy, the leader, the commit offset and the lease to an open native
+        path. This is safe at any time, and docs/internals/native-path.md says when it happens."""
+        native_path, context = self.native_path, self._context
+        if native_path is not None and not native_path.closed:
+            self._copy_settings(native_path)
+            if native_path.route is NativeRoute.PRIMARY:
+                native_path.advance(context.replica.gate.committed, context.raft)
+
+    def _copy_settings(self, native_path: NativePath) -> None:
+        context = self._context
         if self.passing is not None:
             self.passing.update_native_path()
-        replica, held = context.replica, context.moves.held
+        held = context.moves.held
         rules = context.topology, self.shard_map.ownership, held
         if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
             self._native_slot_inputs = rules
             native_path.own(self.shard_map.slots_of(context.shard.id), held)
         native_path.set_policy(self._native_policy())
-        if native_path.closed and replica.engine is not None and not context.installing:
-            native_path.serve(replica.engine, route)
-        if route is NativeRoute.PRIMARY:
-            native_path.advance(replica.gate.committed, context.raft)
 
     def _native_route(self) -> NativeRoute | None:
         """Return where the native path runs commands. Returns None if this node's engine serves no
@@ -820,6 +825,7 @@ class Clients(Part):
             self.info.answered.failed[spec.full_name] += 1
             raise
         finally:
+            self.publish_state()  # before the reply leaves, because the command may have revoked something
             if not spec.name.startswith("azimuth."):
                 self.info.answered.add(spec.full_name, self.now_us() - began_us)
 

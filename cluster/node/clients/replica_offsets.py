@@ -39,7 +39,6 @@ class Replicas:
         """Return the replication state for INFO. A replica reports its primary's address, and a primary
         reports its responsive replicas. Both report their PSYNC clients."""
         context = self._context
-        context.refresh()
         raft, stream = context.raft, context.replica.stream
         if not self._context.is_primary or not raft.is_leader:
             leader = None if raft.leader == self._context.node_id else context.topology.find(raft.leader)
@@ -64,7 +63,6 @@ class Replicas:
     def reply_now(self, words: list[bytes]) -> bytes:
         """Return the reply to a WAIT or WAITAOF that may not block. Raises Err for invalid arguments."""
         how_many = wanted(words)
-        self._context.refresh()
         held, here = self._count(self._context.raft.commit_index, how_many.is_about_disks)
         return how_many.reply(held, here=here)
 
@@ -99,7 +97,6 @@ class Replicas:
         def still_asks() -> bool:
             return session.pending_request is request and not session.closed
 
-        self._context.refresh()
         self._context.host.end_quiescence()
         index = self._context.raft.commit_index
         self._awaiting.append(_AwaitsReplicas(how_many, index, until_us, still_asks, on_done))

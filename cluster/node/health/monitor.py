@@ -201,7 +201,6 @@ class HealthMonitor(Part):
         context = self._context
         self._lags_us.append(max(0, context.host.now_us() - due_us))
         self._schedule_round()
-        context.refresh()
         self._score_samples()
         self._report = Report(
             {name.value: worst for name, it in self.detectors.items() if (worst := it.worst_us) is not None},

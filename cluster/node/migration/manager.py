@@ -539,7 +539,7 @@ class Migration(Part):
         self._is_poll_scheduled = False
         context = self._context
         if context.is_primary and (self.record.is_active or self._requests):
-            context.raft.reclaim_log()  # first, because it may deliver a message that ends the term
+            context.raft.reclaim_log()  # the applier needs the engine's effects in Python
         if not context.is_primary or context.installing:
             return
         if context.raft.term_at(context.replica.stream.index) == context.raft.term:

@@ -115,9 +115,7 @@ class PsyncServer:
     # -- the timer -------------------------------------------------------------------------------------------
 
     def _poll(self) -> None:
-        if not self._context.installing:
-            self._context.refresh()
-        self._context.host.call_soon(self._step)  # after the node has applied what `refresh` fetched
+        self._context.host.call_soon(self._step)  # after the node has applied this turn's commits
 
     def _step(self) -> None:
         """Let every client do its next piece of work, and schedule the next run."""

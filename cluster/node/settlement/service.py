@@ -102,7 +102,6 @@ class SettlementService(Part):
         if reply[:1] == b"-":  # a script keeps the engine busy
             on_done(reply)
             return
-        self._context.refresh()
         self._later(0, partial(self._search, search, search.run(), on_done))
 
     def _search(self, search: RecordSearch, steps: Iterator[None], on_done: OnReply) -> None:

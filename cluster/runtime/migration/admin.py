@@ -35,7 +35,6 @@ class MigrationAdmin:
     async def change(self, request: admin_pb2.ReplicationRequest) -> admin_pb2.ReplicationReply:
         """Start, promote or cancel the migration on this primary, and wait until that is committed."""
         migration = self._node.migration
-        self._node.refresh()
         try:
             match request.action:
                 case "start":
@@ -70,7 +69,6 @@ class MigrationAdmin:
 
     async def source(self, request: admin_pb2.SourceRequest) -> admin_pb2.SourceReply:
         """Connect to the source in `request`, or to that of the running migration, and return its state."""
-        self._node.refresh()
         try:
             if request.connection:
                 return await _survey(self._links.new_discovery(decode_config(request.connection)), request)

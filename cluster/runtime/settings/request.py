@@ -21,7 +21,6 @@ COMMIT_POLL_S: Final = 0.005
 
 async def answer_settings(node: Node, live: LiveSettings, encoded: bytes) -> admin_pb2.SettingsReply:
     """Commit the changes in `encoded`, if there are any, and return the node's settings."""
-    node.refresh()
     if encoded:
         try:
             changes, expected = _decode(encoded)

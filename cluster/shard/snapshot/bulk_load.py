@@ -62,12 +62,11 @@ class Upload:
         Raises ValueError if that offset has changed, because the upload would overwrite client writes that
         the caller has not seen.
         """
-        raft.reclaim_log()
         self.is_proposed = False  # whether the LOAD entry has been proposed
         self._raft = raft
         self._replica = replica
         self._term = raft.term
-        self._first = Index(raft.last_index + 1)
+        self._first = Index(replica.stream.index + 1)
         self._last = replica.stream.index  # so `_check` requires that the whole log is committed
         self._manifest = replace(manifest, offset=seen + manifest.size, stream_crc32c=manifest.crc32c)
         self._size, self._sha256, self._crc = 0, hashlib.sha256(), 0
