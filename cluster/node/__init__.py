@@ -9,6 +9,7 @@
 | `balancing` | moving primaries back to a recovered zone |
 | `bootstrap` | evidence on whether the shard has formed before |
 | `cross_shard` | committed effects that concern other shards |
+| `data_directory` | the start with an intact, missing or corrupt log |
 | `disk_guard` | the refusal of writes while disks are full |
 | `features` | the features that each peer has announced |
 | `gossip` | periodic exchange of leaders, health and record versions, and side messages |

@@ -6,7 +6,7 @@ Rules:
    assertion must not acknowledge anything more. A bug in handling one client does not reach the loop
    (front/engine/client_errors.py).
 2. A failed write or fsync ends the process (exit code 74). A lost or corrupt WAL is never used: the node
-   recovers from its peers or refuses to start (exit code 65). See runtime/storage/data_directory.py.
+   recovers from its peers or refuses to start (exit code 65). See node/data_directory/startup.py.
 3. The clock is CLOCK_BOOTTIME, which keeps running while the process is stopped or the machine is suspended,
    so a lease expires during either. Outside Linux it is the monotonic clock.
 4. SIGTERM, SIGINT and SIGHUP stop the engine, write a sync marker to the WAL and exit with code 0. On SIGTERM
@@ -45,9 +45,9 @@ from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
+from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.native_handoff import LogHandoff
 from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.runtime.archive import ProcessArchive
 from azimuth.cluster.runtime.auto_replace import AutoReplacer
 from azimuth.cluster.runtime.config import (
@@ -86,7 +86,7 @@ from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.shutdown import leave
 from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
-from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME, OpenedData, open_data
+from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, open_data
 from azimuth.cluster.runtime.storage.layout_file import LayoutFile
 from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
@@ -112,9 +112,9 @@ from azimuth.cluster.runtime.valkey.trial import identify_modules
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
-from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
+from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
 from azimuth.cluster.ticks import Ticks
-from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import FileKeys
 
 TICK_LATE_WARNING_US = 200_000
@@ -173,7 +173,7 @@ class NodeProcess:
         self._listener: Listener | None = None
         self._client_tls: Reloaded | None = None  # the listener's TLS context
         self._config_path = config_path.absolute()
-        self._opened: OpenedData | None = None
+        self._opened: OpenedDataDirectory | None = None
         self._delayed_start: DelayedStartHandler | None = None
         self.keys: NodeKeys | None = None  # None: the data is not encrypted
         self._node_created = False  # `node` exists
@@ -250,10 +250,10 @@ class NodeProcess:
             forks=ValkeyForks(lambda: self.engine),
         )
         self.wal.start(self.loop.call_soon_threadsafe, self._on_disk_failed)
+        aligned = asyncio.Event()
+        opened.align_log(self.wal.mark_snapshot, aligned.set)
+        await aligned.wait()
         start = opened.found.start
-        if opened.found.install:
-            assert start is not None
-            await self._mark_snapshot(start)
         self.log.info(
             "data_opened",
             snapshot=0 if start is None else start.index,
@@ -272,14 +272,7 @@ class NodeProcess:
     def file_keys(self) -> FileKeys | None:
         return None if self.keys is None else self.keys.files
 
-    async def _mark_snapshot(self, snapshot: Snapshot) -> None:
-        """Record in the WAL that the log starts after `snapshot`, and wait until the record is on disk. The
-        caller must await this before the node uses the snapshot."""
-        marked = asyncio.Event()
-        self.wal.mark_snapshot(SnapshotMark(Index(snapshot.index), Term(snapshot.term)), marked.set)
-        await marked.wait()
-
-    def _make_node(self, opened: OpenedData) -> None:
+    def _make_node(self, opened: OpenedDataDirectory) -> None:
         config, node_id = self.config, self.spec.id
 
         beside = DESCRIPTORS_BESIDE + DESCRIPTORS_A_PEER * (len(self.topology.nodes) - 1)

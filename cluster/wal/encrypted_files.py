@@ -52,14 +52,14 @@ def has_other_key(head: bytes, keys: FileKeys) -> bool:
     return False
 
 
-def check_file_format(head: bytes) -> None:
+def check_file_format(head: bytes, known_block_bytes: int) -> None:
     """Raise NewerFormat if `head`, the first HEAD_BYTES of a file, is an intact encryption header of a format
     that this release does not know."""
     if len(head) != HEAD_BYTES:
         return
     mark, version, block_bytes, _, crc = _HEAD.unpack(head)
     is_intact = mark == MARK and google_crc32c.value(head[:-8]) == crc
-    if is_intact and (version, block_bytes) != (_FORMAT, BLOCK_BYTES):
+    if is_intact and (version, block_bytes) != (_FORMAT, known_block_bytes):
         raise NewerFormat(f"the file is encrypted in format {version}/{block_bytes}")
 
 

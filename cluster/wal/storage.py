@@ -1,8 +1,7 @@
 """The reading side of the WAL: a `LogStorage` over a log that another thread writes.
 
-There are two writers: a thread with real fsyncs (`cluster/runtime/storage/wal_thread.py`) and the simulator's
-disk (`cluster/sim/kernel/wal.py`). Both use this class to track what is durable and to read it back. A batch
-becomes visible only when `on_written` reports it as durable.
+This class tracks what is durable and reads it back. A batch becomes visible only when `on_written` reports it
+as durable. group_commit.py adds the queue of writes.
 """
 
 from collections.abc import Sequence

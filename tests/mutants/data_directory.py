@@ -1,13 +1,46 @@
 """Mutants of a node's start: data of a newer release, a log that was set aside, and a host that boots."""
 
-from tests.mutants import Mutant
+from tests.mutants import Mutant, regression
 
-DIRECTORY = "cluster/runtime/storage/data_directory.py"
-SET_ASIDE = "cluster/runtime/storage/set_aside_log.py"
+DIRECTORY = "cluster/node/data_directory/startup.py"
+SET_ASIDE = "cluster/node/data_directory/set_aside_log.py"
 START = "tests/runtime/storage/test_data_directory.py::"
 NEWER = START + "test_newer_data_stop_the_node_and_stay_unchanged"
 
 MUTANTS = (
+    Mutant(
+        why="a node that has set its corrupt log aside votes at once",
+        file=DIRECTORY,
+        old="            mark(files, RECOVERING_NAME)\n            if files.exists(BAD_NAME):",
+        new="            if files.exists(BAD_NAME):",
+        test=regression(47),
+    ),
+    Mutant(
+        why="a node without a log votes at once",
+        file=DIRECTORY,
+        old="        mark(files, RECOVERING_NAME)\n        if files.exists(FORMED_NAME):",
+        new="        if files.exists(FORMED_NAME):",
+        test=regression(47),
+    ),
+    Mutant(
+        why="the marker `recovering` is created only after the new log, so a power cut can come between",
+        file=DIRECTORY,
+        old="        self._note_missing_log()\n        wal = self._open_log()\n",
+        new="        had_log, wal = has_log(files), self._open_log()\n"
+        "        if not had_log:\n"
+        "            mark(files, RECOVERING_NAME)\n",
+        test=regression(47),
+    ),
+    Mutant(
+        why="appends are acknowledged before their sync",
+        file="cluster/wal/group_commit.py",
+        old="        written = self.writer.write(",
+        new="        for append in group:\n"
+        "            self._call_on_loop(append.on_durable)\n"
+        "            append.on_durable = lambda: None\n"
+        "        written = self.writer.write(",
+        test=regression(47),
+    ),
     Mutant(
         why="a record of an unknown kind is skipped",
         file="cluster/wal/format.py",
@@ -18,14 +51,14 @@ MUTANTS = (
     Mutant(
         why="a newer log that breaks a rule of this release is set aside",
         file=DIRECTORY,
-        old="        check_log(data / WAL_NAME, self._identity, self._keys)\n",
+        old="        check_log(files, WAL_NAME, self._identity, self._keys)\n",
         new="",
         test=NEWER,
     ),
     Mutant(
         why="a newer snapshot is quarantined",
-        file="cluster/runtime/storage/newer_data.py",
-        old='raise NewerFormat(f"{path.name}/{name}: {error.finding}") from None',
+        file="cluster/node/data_directory/newer_data.py",
+        old='raise NewerFormat(f"{SNAPSHOTS_NAME}/{name}: {error.finding}") from None',
         new="continue",
         test=NEWER,
     ),
@@ -46,7 +79,7 @@ MUTANTS = (
     Mutant(
         why="the marker of a later disk loss is taken for that of the log that was set aside",
         file=SET_ASIDE,
-        old="return recovering.stat().st_mtime <=",
+        old="return files.modified_us(RECOVERING_NAME) <=",
         new="return 0 <=",
         test=START + "test_log_is_not_taken_back_after_a_later_log_was_lost",
     ),
@@ -67,7 +100,7 @@ MUTANTS = (
     Mutant(
         why="an empty log overwrites the only copy in wal.bad",
         file=DIRECTORY,
-        old="        if set_aside_log.may_be_current(data):\n            # The earlier",
+        old="        if set_aside_log.may_be_current(files):\n            # The earlier",
         new="        if False:\n            # The earlier",
         test=START + "test_damaged_replacement_does_not_overwrite_the_only_copy",
     ),

@@ -32,6 +32,7 @@ from azimuth.cluster.control.local.processes import ProcessRef
 from azimuth.cluster.control.progress import Progress
 from azimuth.cluster.control.waiting import Waiter
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.node.data_directory.files import NEW_NAME
 from azimuth.cluster.runtime.config import SNAPSHOTS_NAME, TLS_NAME, ClusterConfig, load, save
 from azimuth.cluster.runtime.logs.events import AUDIT_NAME, BYTES_MAX, read_events
 from azimuth.cluster.runtime.logs.events import NAME as EVENTS_NAME
@@ -41,7 +42,6 @@ from azimuth.cluster.runtime.system.directory import GENTLY_BYTES, give_back, is
 from azimuth.cluster.runtime.system.markers import (
     FORMED,
     FOUNDERS,
-    NEW_NAME,
     SUPERVISED,
     mark_shared,
     shared_marker,

@@ -11,10 +11,11 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.runtime.security import iam_keys
 from azimuth.cluster.runtime.security.node_keys import open_keys, read_wrapped
 from azimuth.cluster.runtime.settings import schema
-from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME, has_log
+from azimuth.cluster.runtime.storage.data_directory import has_log
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.runtime.valkey.parameters import AUTO
 from azimuth.cluster.shard.settings import Changes, LocalSettings, SettingsRecord, Values, decode_local

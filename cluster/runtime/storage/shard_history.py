@@ -20,9 +20,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 
+from azimuth.cluster.node.data_directory.files import BAD_NAME
+from azimuth.cluster.node.data_directory.set_aside_log import has_set_aside_log
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.runtime.config import ClusterConfig
-from azimuth.cluster.runtime.storage.set_aside_log import BAD_NAME, has_set_aside_log
+from azimuth.cluster.runtime.storage.data_directory import RealDataFiles
 from azimuth.cluster.runtime.system.directory import save_atomically
 from azimuth.cluster.runtime.system.markers import FORMED, mark_shared, shared_marker
 from azimuth.cluster.types import Log, NodeId, ShardId
@@ -51,7 +53,7 @@ class HistoryFiles:
         """Read the marker files that show whether the shard has been bootstrapped before.
         `run_blocking(function)` runs a function on another thread. `has_log` is False if the node has no
         usable Raft log."""
-        self._data = data
+        self._files = RealDataFiles(data)
         self._own = data / FORMED
         self._shared = shared_marker(config_directory, config.topology.cluster_id, shard, FORMED)
         self._log = log
@@ -60,7 +62,7 @@ class HistoryFiles:
         has_slots = bool(config.topology.shard(shard).slots)  # a shard that is added later has no seed
         self.history = ShardHistory(formed_before=formed_before, needs_seed=config.restored and has_slots)
         self._founder_id = _read_number(self._own)
-        self._has_set_aside_log = has_set_aside_log(data)
+        self._has_set_aside_log = has_set_aside_log(self._files)
         self._founders_path = data / FOUNDERS_NAME
         if not has_log:  # the shard may form again, with new ids
             self._founders_path.unlink(missing_ok=True)
@@ -121,7 +123,7 @@ class HistoryFiles:
         """
         founder = {} if self._founder_id is None else {"founder_id": self._founder_id}
         # The operator may move the log away while the node runs, but only a start can create one.
-        self._has_set_aside_log = self._has_set_aside_log and has_set_aside_log(self._data)
+        self._has_set_aside_log = self._has_set_aside_log and has_set_aside_log(self._files)
         return {**founder, "has_set_aside_log": int(self._has_set_aside_log)}
 
     def _write(self, founder_id: int) -> None:

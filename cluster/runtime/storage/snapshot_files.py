@@ -7,7 +7,7 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.runtime.system.directory import RealDirectory
+from azimuth.cluster.node.data_directory.files import LockedDirectory
 from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
@@ -27,7 +27,7 @@ class SnapshotWorker:
     """
 
     def __init__(
-        self, directory: RealDirectory, call_soon_threadsafe: Callable[..., object], keys: FileKeys | None
+        self, directory: LockedDirectory, call_soon_threadsafe: Callable[..., object], keys: FileKeys | None
     ) -> None:
         self._directory = directory
         self._view: Directory = directory if keys is None else EncryptedDirectory(directory, keys)

@@ -10,11 +10,12 @@ from azimuth.cluster.engine.forks import EngineForks
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node import Node
+from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
+from azimuth.cluster.node.data_directory.startup import finish_recovery
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME, SNAPSHOTS_NAME
+from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME, RealDataFiles
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.wal_thread import Wal
-from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
 from azimuth.cluster.runtime.system.process_setup import JsonLog
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.modules import InstalledModule
@@ -129,7 +130,7 @@ class ProcessSnapshots:
                 asked.set_exception(SnapshotInvalid("the node has just installed another snapshot"))
 
     def on_recovery_finished(self) -> None:
-        unmark(self._data, RECOVERING_NAME)
+        finish_recovery(RealDataFiles(self._data))
         self._recovering = False
         self._log.info("recovered")
 

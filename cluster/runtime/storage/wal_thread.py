@@ -1,80 +1,34 @@
-"""The node's durable log: a `LogStorage` over `cluster/wal/writer.py` with one writer thread.
+"""The node's durable log with its writer thread. cluster/wal/group_commit.py decides what the thread writes
+and when it is acknowledged.
 
-The loop queues appends and continues. The thread writes everything that is queued as **one** batch with one
-sync (group commit), and notifies the loop once for the whole group. Only then do `hard_state`, `last_index`,
-`term` and `entries` show the new entries, and each append's `on_durable` runs, in order. So all reads happen
-on the loop's thread without a lock, and nothing can be read, applied or acknowledged before it is on disk.
-
-A failed write or fsync is **final**: nothing after it is acknowledged, `on_failed` is called once, and the
-process must exit. A retry would be unsafe, because the kernel may have dropped the dirty pages and would
-report success. The next `open` recovers whatever such a process leaves behind (cluster/wal/).
+After a failed write, `on_failed` is called once. The next `open` recovers whatever the process leaves behind.
 
 While the queue is empty, the thread zeroes blocks ahead of the log and prepares the next segment, so that the
-hot path is a single system call. The queue is unbounded, so the caller must limit what is in flight.
-
-Compaction: `mark_snapshot` is queued in order with the appends. `compact` raises `first_index` at once, so no
-reader needs the segments that the thread then removes one at a time, between other work. Segments that remain
-when the process exits are removed by a later `compact`.
+hot path is a single system call.
 """
 
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
 from azimuth.cluster.errors import WalFailed
-from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
-from azimuth.cluster.types import Index, Log, Term
+from azimuth.cluster.types import Index, Log
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
+from azimuth.cluster.wal.group_commit import Callback, Item, QueuedLog
 from azimuth.cluster.wal.recovery import EntryCheck, Recovered
-from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import DiskTotals, Place, Written
 
-GROUP_BYTES_MAX = 16 << 20  # bounds how long one sync takes, and so the latency of what queues behind it
 CACHE_BYTES_MAX = 8 << 20
 
 
-@dataclass(slots=True)
-class _Append:
-    hard_state: HardState | None
-    entries: Sequence[Entry]
-    on_durable: Callable[[], None]
-
-
-@dataclass(slots=True)
-class _Mark:
-    mark: SnapshotMark
-    on_durable: Callable[[], None]
-
-
-@dataclass(slots=True)
-class _Compact:
-    up_to: Index
-
-
-@dataclass(slots=True)
-class _Resume:
-    let_go: Callable[[], int]
-    unfinished: int
-
-
-class _SyncMarker: ...
-
-
-class _Stop: ...
-
-
-Item = _Append | _Mark | _Compact | _Resume | _SyncMarker | _Stop
-_SYNC_MARKER, _STOP = _SyncMarker(), _Stop()
-
-
-class Wal:
+class Wal(QueuedLog):
     """A write-ahead log with a writer thread. Call all public methods from the event loop's thread."""
 
     def __init__(
@@ -91,20 +45,15 @@ class Wal:
         `Wal.open`."""
         self._directory = directory
         self._log = log
-        self._durable = DurableLog(directory, identity, segment_bytes, cache_bytes, keys, check_entry)
-        self._writer = self._durable.writer
-        self.reader = self._durable.reader
-        self._queue: SimpleQueue[Item] = SimpleQueue()
+        super().__init__(directory, identity, segment_bytes, cache_bytes, keys, check_entry)
+        self._inbox: SimpleQueue[Item] = SimpleQueue()  # from the loop's thread to the writer thread
         self._thread: threading.Thread | None = None
-        self._closed = False
-        self._failed = False  # written by the writer's thread, read by the loop's
-        self._enqueued = 0  # items queued for the writer thread; written by the loop's thread
-        # Items dequeued: in total, and when the thread last began to wait
-        self._dequeued = self._idle_after = 0
+        self._submitted = 0  # items put into the inbox; written by the loop's thread
+        # Items taken from the inbox: in total, and when the thread last began to wait
+        self._received = self._idle_after = 0
+        self._is_stopped = False
+        self._began_ns = 0  # when the thread began its current work
         self._seen_idle = Index(0)  # the last index when a sync marker was last requested
-        self.reclaim: Callable[[], None] | None = None  # ends the handoff; set while the C extension writes
-        # Runs before an append is queued, and may raise WalFailed.
-        self.before_append: Callable[[HardState | None, Sequence[Entry]], None] | None = None
         self.counters = {
             "appends": 0,
             "batches": 0,  # groups made durable, one sync each
@@ -113,7 +62,7 @@ class Wal:
             "write_us": 0,  # time spent on batches, including their syncs
             "segments_removed": 0,
         }
-        self._report(self._writer.recovered)
+        self._report(self.writer.recovered)
 
     @classmethod
     def open(
@@ -160,46 +109,12 @@ class Wal:
         )
 
     @property
-    def hard_state(self) -> HardState:
-        return self._durable.hard_state
-
-    @property
-    def first_index(self) -> Index:
-        return self._durable.first_index
-
-    @property
-    def last_index(self) -> Index:
-        return self._durable.last_index
-
-    @property
-    def snapshot(self) -> SnapshotMark | None:
-        """The last Raft index and term of the newest snapshot recorded in the WAL, or None if there is
-        none."""
-        return self._durable.snapshot
-
-    @property
     def bytes_on_disk(self) -> int:
         """The size of all segments, including reserved space."""
-        return self._writer.sizes
-
-    @property
-    def memberships(self) -> Sequence[Index]:
-        return self._durable.memberships
-
-    @property
-    def had_user_record(self) -> bool:
-        return self._durable.had_user_record
+        return self.writer.sizes
 
     def totals(self) -> DiskTotals:
         return DiskTotals(self.counters["batches"], self.counters["write_us"], self.counters["bytes"])
-
-    def term(self, index: Index) -> Term:
-        return self._durable.term(index)
-
-    def entries(self, low: Index, high: Index, bytes_max: int) -> Sequence[Entry]:
-        """Return entries `low` to `high` inclusive, limited to `bytes_max` payload bytes. Entry `low` is
-        always included if it exists. Raises WalCorrupt if the data on disk differs from what was written."""
-        return self._durable.entries(low, high, bytes_max)
 
     def start(
         self,
@@ -213,53 +128,18 @@ class Wal:
         self._thread = threading.Thread(target=self._run, name="wal", daemon=True)
         self._thread.start()
 
-    def append(
-        self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
-    ) -> None:
-        """Queue `hard_state` and then `entries` for writing, and call `on_durable` once they are on disk.
-
-        An entry at an existing index replaces that entry and all later entries. After a failure or `close`,
-        nothing is written and no callback runs.
-        """
-        self._end_handoff()
-        if not (self._closed or self._failed):
-            if self.before_append is not None:
-                self.before_append(hard_state, entries)
-            self._enqueue(_Append(hard_state, entries, on_durable))
-
-    def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Record in the WAL that a verified snapshot is on disk, which may discard all log entries.
-
-        `mark` holds the index and term of the snapshot's last entry. If the log contains that entry or starts
-        right after it, the log is kept. Otherwise it is emptied and continues after the snapshot.
-
-        Calls `on_durable` once the record is synced. A snapshot older than the last recorded one is ignored,
-        but `on_durable` is still called.
-        """
-        self._end_handoff()
-        if not (self._closed or self._failed):
-            self._enqueue(_Mark(mark, on_durable))
-
-    def compact(self, up_to: Index) -> None:
-        """Discard the log entries up to index `up_to`. The caller must already have recorded a snapshot that
-        covers them. Obsolete segment files are deleted in the background."""
-        self._end_handoff()
-        if not (self._closed or self._failed):
-            self._durable.compact(up_to)
-            self._enqueue(_Compact(up_to))
-
     def write_sync_marker(self) -> None:
         """Queue a sync marker, a WAL record that proves that all earlier records reached the disk.
 
         The marker lets recovery tell corruption from a torn write. Call this periodically; it is cheap if
         nothing has been written since the last marker.
         """
-        if self._closed or self._writer.ends_with_sync_marker:
+        if self._closed or self.writer.ends_with_sync_marker:
             return
         was_idle, self._seen_idle = self._seen_idle == self.last_index, self.last_index
         if was_idle or self.reclaim is None:
             self._end_handoff()
-            self._enqueue(_SYNC_MARKER)
+            self._submit(self._write_sync_marker_if_idle)
 
     def close(self) -> None:
         """Write the queued appends and a sync marker, and unlock the directory. Blocks for a sync or two.
@@ -269,9 +149,9 @@ class Wal:
         self._end_handoff()
         self._closed = True
         if self._thread is not None:
-            self._enqueue(_STOP)
+            self._submit(self._stop)
             self._thread.join()
-        self._durable.close()
+        super().close()
         close: Any = getattr(self._directory, "close", None)
         if close is not None:
             close()
@@ -288,14 +168,14 @@ class Wal:
         * Pass every record that the extension writes to `adopt`.
         * Call `resume` when the extension stops writing. The WAL requests such a stop by calling `reclaim()`.
         """
-        if self._closed or self._failed or self.reclaim or self._idle_after != self._enqueued:
+        if self._closed or self._failed or self.reclaim or self._idle_after != self._submitted:
             return None
-        place = self._writer.hand_off()
+        place = self.writer.hand_off()
         if place is None:
             return None
         self.reclaim = reclaim
-        assert isinstance(self._writer.file, RealFile)
-        return place._replace(descriptor=self._writer.file.fileno())
+        assert isinstance(self.writer.file, RealFile)
+        return place._replace(descriptor=self.writer.file.fileno())
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
         """Add `records` that the C extension has written and synced to the WAL's in-memory state. Returns the
@@ -303,8 +183,8 @@ class Wal:
 
         `batches` (the number of syncs) and `write_us` (their duration) are added to the statistics.
         """
-        written = self._writer.adopt(records)
-        self._durable.on_written(written)
+        written = self.writer.adopt(records)
+        self.on_written(written)
         counted = {"appends": batches, "batches": batches, "syncs": batches, "write_us": write_us}
         for name, count in {**counted, "bytes": len(records)}.items():
             self.counters[name] += count
@@ -321,97 +201,65 @@ class Wal:
         writer thread erases those bytes.
         """
         self.reclaim = None
-        self._enqueue(_Resume(let_go, unfinished))
+        self._submit(lambda: self.writer.resume(let_go(), unfinished))
 
-    def _enqueue(self, item: Item) -> None:
-        self._enqueued += 1
-        self._queue.put(item)
-
-    def _end_handoff(self) -> None:
-        if self.reclaim is not None:
-            self.reclaim()
+    def _submit(self, item: Item) -> None:
+        self._submitted += 1
+        self._inbox.put(item)
 
     # The writer's thread
 
     def _run(self) -> None:
         try:
-            while self._write_group():
-                pass
-            self._writer.write_sync_marker()
+            while not self._is_stopped:
+                self._receive()
+                self._began_ns = time.monotonic_ns()
+                self._write_next()
+                self.counters["segments_removed"] = self.segments_removed
+            self.writer.write_sync_marker()
         except BaseException as error:
             self._fail(error)
 
-    def _dequeue(self) -> Item:
-        item = self._queue.get()
-        self._dequeued += 1
-        return item
+    def _receive(self) -> None:
+        """Move the items of the inbox to the queue. While there is no work, prepare the segments for later
+        writes, and then wait."""
+        inbox = self._inbox
+        while not self._has_work and inbox.empty() and self.writer.idle():
+            pass
+        if not self._has_work:
+            self._idle_after = self._received
+        while not self._has_work or not inbox.empty():
+            self._queue.append(inbox.get())
+            self._received += 1
 
-    def _write_group(self) -> bool:
-        """Write the next batch of queued appends with a single sync (group commit). Returns False when the
-        log is closed and the writer thread should exit."""
-        if self._queue.empty() and self._writer.idle():
-            return True
-        self._idle_after = self._dequeued
-        item = self._dequeue()
-        group: list[_Append] = []
-        size = 0
-        while isinstance(item, _Append):
-            group.append(item)
-            for entry in item.entries:
-                size += len(entry.payload)
-            if size >= GROUP_BYTES_MAX or self._queue.empty():
-                break
-            item = self._dequeue()
-        if group:
-            self._write(group)
-        if isinstance(item, _Resume):
-            self._writer.resume(item.let_go(), item.unfinished)
-        elif isinstance(item, _Mark):
-            self._mark(item)
-        elif isinstance(item, _Compact) and self._writer.compact_step(item.up_to):
-            self.counters["segments_removed"] += 1
-            self._dequeued -= 1
-            self._queue.put(item)  # let other queued work run first
-        if isinstance(item, _SyncMarker) and self._queue.empty() and self._writer.write_sync_marker():
+    def _stop(self) -> None:
+        self._is_stopped = True
+
+    def _write_sync_marker_if_idle(self) -> None:
+        if not self._has_work and self._inbox.empty() and self.writer.write_sync_marker():
             self.counters["syncs"] += 1
-        return not isinstance(item, _Stop)
 
-    def _write(self, group: list[_Append]) -> None:
-        begin = time.monotonic_ns()
-        written = self._writer.write([(append.hard_state, append.entries) for append in group])
-        self.counters["write_us"] += (time.monotonic_ns() - begin) // 1000
-        self.counters["appends"] += len(group)
-        self._notify_loop(written, [append.on_durable for append in group])
-
-    def _mark(self, item: _Mark) -> None:
-        self._notify_loop(self._writer.mark_snapshot(item.mark.index, item.mark.term), [item.on_durable])
-
-    def _notify_loop(self, written: Written, callbacks: Sequence[Callable[[], None]]) -> None:
+    def _on_synced(self, written: Written, appends: int) -> None:
         counters = self.counters
+        if appends:
+            counters["write_us"] += (time.monotonic_ns() - self._began_ns) // 1000
+            counters["appends"] += appends
         if written.bytes_written:
             counters["batches"] += 1
             counters["syncs"] += 1
             counters["bytes"] += written.bytes_written
-        self._call_soon(self._on_written, written, callbacks)
+
+    def _call_on_loop(self, callback: Callback) -> None:
+        self._call_soon(callback)
 
     def _fail(self, error: BaseException) -> None:
-        self._failed = True
-        if not isinstance(error, OSError):  # a bug, which is as final as a disk error
-            failure: BaseException = error
-        else:
-            failure = WalFailed(f"writing the log failed: {error}")
-            failure.__cause__ = error
+        failure = self._record_failure(error)
         try:
-            self._call_soon(self._deliver_failure, failure)
+            self._call_on_loop(partial(self._deliver_failure, failure))
         except RuntimeError:  # the loop is closed: no callback can run
             self._log.error("wal_failed", error=str(failure))
 
     # Back on the loop's thread
-
-    def _on_written(self, written: Written, callbacks: Sequence[Callable[[], None]]) -> None:
-        self._durable.on_written(written)
-        for on_durable in callbacks:
-            on_durable()
 
     def _deliver_failure(self, failure: BaseException) -> None:
         self._log.error("wal_failed", error=str(failure))

@@ -1,6 +1,6 @@
 """Small files that record a fact about a node or a shard.
 
-Those in a node's data directory are explained in runtime/storage/data_directory.py. Shared markers are in
+Those in a node's data directory are explained in node/data_directory/files.py. Shared markers are in
 `markers/` beside cluster.toml, and are named `CLUSTER_ID.SUBJECT.KIND`:
 
     SHARD.formed       the shard has had a leader (runtime/storage/shard_history.py)
@@ -12,28 +12,20 @@ import os
 from pathlib import Path
 from urllib.parse import quote
 
+from azimuth.cluster.node.data_directory.files import FORMED_NAME
 from azimuth.cluster.runtime.system.directory import make_directories, sync_directory
 
-NEW_NAME, RECOVERING_NAME = "new", "recovering"
 MARKERS_NAME = "markers"
-FORMED, FOUNDERS, SUPERVISED = "formed", "founders", "supervised"
+FORMED, FOUNDERS, SUPERVISED = FORMED_NAME, "founders", "supervised"
 
 
 def is_marked(data: Path, name: str) -> bool:
     return (data / name).exists()
 
 
-def mark(data: Path, name: str) -> None:
-    """Create the empty marker file `name` in the directory `data`, and sync the directory."""
-    os.close(os.open(data / name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
-    sync_directory(data)
-
-
-def unmark(data: Path, name: str) -> None:
-    """Remove the marker file `name` from the directory `data`, if it exists, and sync the directory."""
-    if is_marked(data, name):
-        os.unlink(data / name)
-        sync_directory(data)
+def create_empty(path: Path) -> None:
+    """Create the empty, private file `path` unless it exists, without syncing its directory."""
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600))
 
 
 def shared_marker(config_directory: Path, cluster_id: str, subject: str, kind: str) -> Path:
@@ -47,4 +39,5 @@ def mark_shared(path: Path) -> None:
     OSError."""
     if not path.exists():
         make_directories(path.parent)
-        mark(path.parent, path.name)
+        create_empty(path)
+        sync_directory(path.parent)

@@ -59,7 +59,8 @@ def schedule_first_start(sim: SimCluster) -> int:
     rng = random.Random(f"first start faults {sim.config.seed}")
     for machine in sim.machines.values():
         if machine.keeps_snapshots:
-            machine.recovering, machine.history_store = True, NoHistoryFiles()
+            machine.history_store = NoHistoryFiles()
+            machine.wipe()
     for machine in sim.machines_in_order:
         sim.world.after(rng.randrange(LATE_US_MAX), partial(sim.faults.start, [machine]))
     forming_us = LATE_US_MAX + 8_000 * sim.config.raft.heartbeat_ms

@@ -6,6 +6,7 @@ faults. Only fault profiles use them (profiles.py).
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX
 from azimuth.cluster.shard.snapshot.store import KEPT
@@ -20,6 +21,7 @@ from azimuth.cluster.sim.workloads.history import Violation
 
 POLL_US = 300
 OFF_US = 10_000  # how long a machine stays off after a power cut
+STARTUP_SYNCS = 8  # about as many as a start needs to replace a corrupt log
 
 
 def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]) -> None:
@@ -63,11 +65,12 @@ def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> U
 def rot_log(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
     """Flip a bit in an active WAL segment that holds several batches, then kill the process.
 
-    Recovery must detect the corruption.
+    Recovery must detect the corruption. If `fault.amount` is below 0.5, the power fails during the restart,
+    at a time that the amount selects.
     """
 
     def segment(machine: Machine) -> str:
-        names = [name for name, file in machine.disk.names.items() if name.endswith(".wal") and _holds(file)]
+        names = [name for name in machine.log_paths() if _holds(machine.disk.names[name])]
         return max(names, default="")
 
     def ready() -> list[Machine]:
@@ -78,6 +81,16 @@ def rot_log(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -
         where = machine.disk.rot_file(segment(machine))
         sim.trace.fault(f"{machine.id}: a bit flips in {where}")
         sim.world.after(OFF_US, sim.faults.kill([machine], lose_unsynced=False))
+        if fault.amount < 0.5:
+            sync_us = (2 * sim.config.sync_min_us + sim.config.sync_max_us) // 3
+            sim.world.after(
+                OFF_US + int(2 * fault.amount * STARTUP_SYNCS * sync_us), partial(cut_power, machine)
+            )
+
+    def cut_power(machine: Machine) -> None:
+        if machine.alive and machine.node is None and not sim.faults_are_permanent:
+            sim.trace.fault(f"power {machine.id} while it opens its data directory")
+            sim.world.after(OFF_US, sim.faults.kill([machine], lose_unsynced=True))
 
     when(sim, fault, lambda: bool(ready()), strike)
     return nothing

@@ -31,6 +31,9 @@ They are checked after every event of a node. The first four are from figure 3.2
     end, and also finds a write that was overwritten before any client read it.
 19. Invariant 19 concerns snapshots from a fork and is in forked_snapshots.py.
 20. Invariants 20 and 21 concern forwarded commands and are in settlement.py and completion_records.py.
+22. **A lost log is never forgotten**: a node that has lost or replaced its log starts as recovering, until it
+    has recovered. It replaces a log only after a fault has damaged its disk, and returns to an earlier log
+    only if it has not used the later one.
 
 The Raft core's own invariants are checked whenever an index, the term or the role changes, and periodically
 otherwise. Its window of entries is only checked periodically.
@@ -41,8 +44,8 @@ import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.front.session.host import Route
+from azimuth.cluster.node.data_directory.files import WAL_NAME
 from azimuth.cluster.raft import Quorum, RaftNode, Role, invariants
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membership, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.storage import SnapshotMark
@@ -54,8 +57,9 @@ from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.invariants.forked_snapshots import ForkedSnapshots
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.invariants.slot_owners import SlotOwners
+from azimuth.cluster.sim.kernel.disk import SimFile
 from azimuth.cluster.sim.kernel.environment import Environment
-from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess, Watcher
+from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess, UndetectableDamage, Watcher
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Term
@@ -92,6 +96,10 @@ class _Disk:
     hard_state: HardState = NO_STATE
     before_last: int = 0  # number of entries certainly present without the last batch
     writing_from: int = 1 << 62  # a batch in progress may replace entries from this index on
+    directory: SimFile | None = None  # identifies the log; None until the node has opened it
+    is_opened: bool = False  # a start with this log has become durable
+    is_recovering: bool = False  # the node has lost an earlier log, and has not finished its recovery
+    earlier_faults: tuple[int, int] = (0, 0)  # the disk's `damages` and `flips` from before this log
 
 
 @dataclass(slots=True)
@@ -132,6 +140,7 @@ class Safety(Watcher):
         self._views: dict[NodeId, _View] = {}
         nodes = sim.all_specs
         self._disks: dict[NodeId, _Disk] = {node.id: _Disk() for node in nodes}
+        self._replaced_logs: dict[SimFile, _Disk] = {}
         self.shards: dict[ShardId, _Shard] = {}
         for shard in sim.topology.shards:
             voters = frozenset(node.id for node in shard.nodes)
@@ -145,7 +154,7 @@ class Safety(Watcher):
         self._views[process.id] = _View()
         wal = process.wal
         assert wal is not None
-        disk = self._disks[process.id]
+        disk = self._identify_log(process)
         expected = disk.hard_state
         now = wal.hard_state
         kept = min(len(disk.terms), disk.writing_from - 1)
@@ -154,14 +163,14 @@ class Safety(Watcher):
         )
         if process.machine.disk.damaged and (wal.last_index < kept or forgotten):
             # Corruption in the last batch is indistinguishable from a torn tail. That is within the fault
-            # budget, and the log is treated as corrupt. But the WAL itself must detect a single flipped bit
+            # budget, so the fault is made detectable. But the WAL itself must detect a single flipped bit
             # anywhere before the last batch.
             one_bit = process.machine.disk.flips == process.machine.disk.damages == 1
             is_reset = wal.last_index == wal.first_index - 1
             assert not one_bit or is_reset or wal.last_index >= disk.before_last, (
                 f"{process.id}: a bit had flipped in its log, and all behind that was cut off"
             )
-            raise WalCorrupt("the last batch was destroyed after it had been synced")
+            raise UndetectableDamage
         covered = 0 if wal.snapshot is None else wal.snapshot.index
         assert not forgotten, f"durable term and vote were {expected}, after recovery they are {now}"
         shard = self.shards[process.spec.shard]
@@ -180,6 +189,43 @@ class Safety(Watcher):
             f"{process.id}: a part of a torn batch is still behind the end of its log (5)"
         )
 
+    def _identify_log(self, process: SimProcess) -> _Disk:
+        """Return the record of the log that a node has just opened, and check invariant 22."""
+        node, machine, opened = process.id, process.machine, process.opened
+        assert opened is not None
+        before, directory = self._disks[node], machine.data.inode(WAL_NAME)
+        if before.directory not in (None, directory):
+            assert before.directory is not None
+            self._replaced_logs[before.directory] = before
+            if (earlier := self._replaced_logs.pop(directory, None)) is not None:
+                self._return_to_log(process, earlier)
+            else:
+                assert machine.disk.damaged or not before.is_opened, f"{node} discarded an intact log (22)"
+                self.on_lost(node)
+                self._disks[node].earlier_faults = machine.disk.damages, machine.disk.flips
+        disk = self._disks[node]
+        assert opened.recovering or not disk.is_recovering, (
+            f"{node} has lost its log, and starts as a voter (22)"
+        )
+        disk.directory, disk.is_recovering = directory, opened.recovering
+        return disk
+
+    def _return_to_log(self, process: SimProcess, earlier: _Disk) -> None:
+        """Check that a node which has opened its `earlier` log again has not used the one that replaced it,
+        and restore the earlier record."""
+        later, wal = self._disks[process.id], process.wal
+        assert wal is not None
+        term = max(wal.hard_state.term, wal.term(wal.last_index))
+        is_used = later.hard_state.vote or later.hard_state.term > term or len(later.terms) > wal.last_index
+        assert not (later.is_opened and is_used), f"{process.id} returns to an outdated log (22)"
+        earlier.is_opened = False
+        earlier.is_recovering &= not wal.writer.recovered.has_voted  # recovery ends with a stored vote
+        self._disks[process.id] = earlier
+        process.machine.disk.damages += 1  # the fault for which the log was replaced
+
+    def on_recovery_finished(self, process: SimProcess) -> None:
+        self._disks[process.id].is_recovering = False
+
     def on_opened(self, process: SimProcess) -> None:
         """Record the whole log of a restarted node as durable, because WAL recovery has synced it.
 
@@ -193,6 +239,9 @@ class Safety(Watcher):
             before = self._covered(process, SnapshotMark(Index(base), wal.term(Index(base))))
         disk.terms = before + [wal.term(Index(index)) for index in range(base + 1, wal.last_index + 1)]
         disk.hard_state = wal.hard_state
+        (damages, flips), disk.earlier_faults, disk.is_opened = disk.earlier_faults, (0, 0), True
+        process.machine.disk.damages -= damages  # they can no longer affect the log
+        process.machine.disk.flips -= flips
         disk.before_last = 0  # not known
         disk.writing_from = 1 << 62
 
@@ -250,7 +299,7 @@ class Safety(Watcher):
         The checker still remembers the node's past votes, to detect a second vote in one term. It forgets
         those that the node gave itself in elections that it did not win: only the ended process counted them.
         """
-        self._disks[node] = _Disk()
+        self._disks[node] = _Disk(is_recovering=True)
         shard = self.shards[self._machines[node].spec.shard]
         for (voter, term), candidate in list(shard.votes.items()):
             if voter == candidate == node and shard.leaders.get(term) != node:
@@ -286,7 +335,7 @@ class Safety(Watcher):
             old, new = disk.hard_state, written.hard_state
             if old.term == new.term:
                 # A node that recovers from disk loss records a vote for the current leader.
-                assert old.vote in (None, new.vote) or process.machine.recovering, (
+                assert old.vote in (None, new.vote) or disk.is_recovering, (
                     f"{process.id}: two votes in term {new.term}"
                 )
             disk.hard_state = new
@@ -324,7 +373,7 @@ class Safety(Watcher):
             return
         shard = self.shards[process.spec.shard]
         vote = shard.votes.setdefault((process.id, state.term), state.vote)
-        as_leader = process.machine.recovering and shard.leaders.get(state.term) == state.vote
+        as_leader = self._disks[process.id].is_recovering and shard.leaders.get(state.term) == state.vote
         assert vote == state.vote or as_leader, (
             f"{process.id} voted for {vote} and {state.vote} in term {state.term}"
         )
@@ -372,7 +421,7 @@ class Safety(Watcher):
         for voter in shard.nodes:
             terms = self._disks[voter].terms
             # A lost disk still counts, because its member does not vote until it has recovered the entries.
-            lost = self._machines[voter].recovering
+            lost = self._disks[voter].is_recovering
             has[voter] = int(
                 lost or self._machines[voter].gone or (len(terms) >= index and terms[index - 1] == term)
             )
@@ -494,7 +543,7 @@ class Safety(Watcher):
             index, disk = progress.match_index, self._disks[peer]
             # A peer that follows a newer leader may have truncated its log since.
             if index >= raft.first_index and disk.hard_state.term <= raft.term:
-                assert self._machines[peer].recovering or (
+                assert disk.is_recovering or (
                     index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
                 ), f"{process.id} believes that {peer} has its entry {index} (5)"
         if raft.commit_index < leadership.noop_index or raft.term in shard.handed_over:

@@ -8,19 +8,21 @@ instant in the middle of a batch, and a power cut or SIGKILL finds exactly that 
 * **Power cut at T**: synced data survives. Any combination of unsynced sectors survives, so records can tear
   and later records can exist without earlier ones. A sector has 512 bytes, or 64 like a cache line of
   persistent memory, in which case even the smallest batch can tear. A prefix of the unsynced directory
-  changes survives, as on journaling file systems, or any subset with `names_in_any_order`.
+  changes survives, as on journaling file systems, or any subset with `names_in_any_order`. In that mode the
+  sync of a subdirectory (data_files.py) covers no change outside it.
 * **A sync that fails once** (`fail_syncs`) raises EIO. As on Linux, the pages then count as clean although
   they never reached the disk, so the next sync falsely succeeds.
 * `full`: no file can be created (the WAL reserves a segment's blocks when it creates it). `capacity_bytes`:
   only files that fit can be created. `stall_until`: syncs block until that time. `rot`: a bit flips in synced
   data. `misdirect_next`: the next write lands at a wrong position.
 
-The disk outlives a node's processes. `cluster/sim/kernel/wal.py` reopens it in each.
+The disk outlives a node's processes.
 """
 
 import errno
 import random
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from azimuth.cluster.sim.kernel.scheduler import World
@@ -54,12 +56,13 @@ class SimFile:
     """A simulated file. `current` is the content that a process reads, and `durable` is the content that is
     certain to survive a power cut."""
 
-    __slots__ = ("_disk", "current", "durable", "lost", "pending")
+    __slots__ = ("_disk", "current", "durable", "lost", "named_us", "pending")
 
     def __init__(self, disk: "SimDisk", content: bytes) -> None:
         self._disk = disk
         self.durable = bytearray(content)
         self.current = bytearray(content)
+        self.named_us = 0  # when the file was created or last renamed
         self.pending: list[_Write] = []
         self.lost: list[_Write] = []  # in the page cache, counted as clean, not on the disk
 
@@ -94,7 +97,7 @@ class SimFile:
             self.lost = [part for old in self.lost for part in old.without(position, position + len(data))]
         write = _Write(disk.cursor, position, data)
         self.pending.append(write)
-        disk.cursor += 1 + len(data) // 2048
+        disk.spend(1 + len(data) // 2048)
         return write
 
     def write_durable(self, position: int, data: bytes) -> None:
@@ -214,6 +217,7 @@ class SimDisk:
         self.sync_min_us = sync_min_us
         self.sync_max_us = sync_max_us
         self.cursor = 0
+        self._is_instant = False
         self.names: dict[str, SimFile] = {}
         self._durable_names: dict[str, SimFile] = {}
         self._changes: list[_NameChange] = []
@@ -242,6 +246,23 @@ class SimDisk:
         """
         self.cursor = max(self.cursor, self._world.now)
 
+    @contextmanager
+    def instantly(self) -> Iterator[None]:
+        """Complete the disk calls in the `with` block at the present time, ahead of any work in progress.
+
+        Use it for calls that block a real event loop. The simulated process cannot wait in the middle of a
+        callback, and must not act on a change that a crash could still undo.
+        """
+        cursor, self.cursor, self._is_instant = self.cursor, self.now(), True
+        try:
+            yield
+        finally:
+            self.cursor, self._is_instant = cursor, False
+
+    def spend(self, duration_us: int) -> None:
+        if not self._is_instant:
+            self.cursor += duration_us
+
     def failed(self) -> bool:
         if self.fail_syncs:
             self.fail_syncs -= 1
@@ -249,6 +270,8 @@ class SimDisk:
         return False
 
     def spend_sync(self) -> None:
+        if self._is_instant:
+            return
         spread = self.sync_max_us - self.sync_min_us
         self.cursor += self.slow_us + self.sync_min_us + int(spread * self.rng.random() ** 3)
         if self.cursor < self.stall_until:
@@ -298,20 +321,25 @@ class SimDisk:
     def unlink(self, name: str) -> None:
         self._change("unlink", name, "", None)
 
-    def sync_dir(self) -> None:
+    def sync_dir(self, prefix: str = "") -> None:
+        """Make the changes durable to the names that start with `prefix`, or to all on a journaling disk."""
         self._settle()
         if self.failed():
             raise OSError(errno.EIO, "Input/output error")
         self.spend_sync()
         for change in self._changes:
-            change.durable_at = min(change.durable_at, self.cursor)
+            is_covered = not self._names_in_any_order or change.name.startswith(prefix)
+            if is_covered and change.when <= self.cursor:
+                change.durable_at = min(change.durable_at, self.cursor)
 
     def _change(self, kind: str, name: str, to: str, file: SimFile | None) -> None:
         self._settle()
         change = _NameChange(self.cursor, kind, name, to, file)
         _apply(self.names, change)
+        if (named := self.names.get(to or name)) is not None:
+            named.named_us = self.cursor
         self._changes.append(change)
-        self.cursor += 20
+        self.spend(20)
 
     def _settle(self) -> None:
         now = self.now()
@@ -386,12 +414,11 @@ class SimDisk:
     def _files(self) -> Sequence[SimFile]:
         return [self.names[name] for name in sorted(self.names)]
 
-    def lose(self, suffix: str = "") -> None:
-        """Delete the files whose names end with `suffix`. They must not be open."""
-        for names in (self.names, self._durable_names):
-            for name in [name for name in names if name.endswith(suffix)]:
-                del names[name]
-        self._changes = [change for change in self._changes if not change.name.endswith(suffix)]
+    def lose(self) -> None:
+        """Delete all files. They must not be open."""
+        self.names.clear()
+        self._durable_names.clear()
+        self._changes.clear()
 
     def rot(self) -> str:
         """Flip a random bit in a random file. Returns the location, or "" if no file has data."""
@@ -423,6 +450,12 @@ def _apply(names: dict[str, SimFile], change: _NameChange) -> None:
         case "create":
             assert change.file is not None
             names[change.name] = change.file
+        case "rename" | "unlink" if change.name.endswith("/"):  # a subdirectory, with its files
+            moved = {name: names.pop(name) for name in list(names) if name.startswith(change.name)}
+            if change.kind == "rename" and moved:
+                for name in [name for name in names if name.startswith(change.to)]:
+                    del names[name]
+                names.update({change.to + name[len(change.name) :]: file for name, file in moved.items()})
         case "rename":
             if change.name in names:
                 names[change.to] = names.pop(change.name)

@@ -1,37 +1,23 @@
-"""The WAL of a simulated node: the real WAL writer on the simulated disk, with group commit.
+"""The WAL of a simulated node: the real queue and writer (cluster/wal/group_commit.py) on the simulated disk.
 
-As in the runtime's WAL thread, appends that arrive during a write form the next group. A disk error is fatal,
-as in production: no more callbacks run, and the process ends (`on_failed`).
+Simulation events take the place of the writer thread. A disk error is fatal, as in production: no more
+callbacks run, and the process ends (`on_failed`).
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 
-from azimuth.cluster.errors import WalFailed
-from azimuth.cluster.raft.messages import Entry, HardState
-from azimuth.cluster.raft.storage import SnapshotMark
+from azimuth.cluster.node.data_directory.files import WAL_NAME
+from azimuth.cluster.node.stored_formats import check_entry
+from azimuth.cluster.raft.messages import Entry
+from azimuth.cluster.sim.kernel.data_files import SimDataFiles
 from azimuth.cluster.sim.kernel.disk import SimDisk
-from azimuth.cluster.types import Index
 from azimuth.cluster.wal.encryption import FileKeys
-from azimuth.cluster.wal.storage import DurableLog
+from azimuth.cluster.wal.group_commit import Append, Callback, Item, QueuedLog
 from azimuth.cluster.wal.writer import DiskTotals, Place, Written
 
-Append = tuple[HardState | None, Sequence[Entry], Callable[[], None]]
 
-
-@dataclass(slots=True)
-class _Mark:
-    mark: SnapshotMark
-    on_durable: Callable[[], None]
-
-
-@dataclass(slots=True)
-class _Compact:
-    up_to: Index
-
-
-class SimWal(DurableLog):
+class SimWal(QueuedLog):
     """The write-ahead log of a simulated node: the real WAL writer on a simulated disk.
 
     As in production, the `on_durable` callbacks run in the order of the appends.
@@ -47,34 +33,25 @@ class SimWal(DurableLog):
         at: Callable[[int, Callable[[], None]], None],
         on_failed: Callable[[BaseException], None],
         on_written: Callable[[Written], None],
-        on_opened: Callable[[], None],
         keys: FileKeys | None = None,
     ) -> None:
-        """Open and recover the WAL. Raises WalCorrupt or WalFailed if that fails.
+        """Open and recover the WAL. Raises WalCorrupt or OSError if that fails.
 
         `at(when, callback)` must schedule a callback in the node's process at the simulation time `when`.
-        `on_opened` is called when recovery has finished, `on_written` with each batch that has become
-        durable, and `on_failed` with a disk error.
+        `on_written` is called with each batch that has become durable, and `on_failed` with a disk error.
         """
         self._disk = disk
         self._at = at
         self._on_failed = on_failed
         self._observe = on_written
-        self._queue: list[Append | _Mark | _Compact | partial[None]] = []
-        self._busy = True
-        self._failed = False
+        self._busy = False
         self._totals = DiskTotals()
         self._began_us = self._ends_us = 0  # of the disk work in progress
-        self.reclaim: Callable[[], None] | None = None  # set while the log is handed off to the C extension
-        disk.begin()
-        try:
-            super().__init__(disk, identity, segment_bytes, cache_bytes, keys)
-        except OSError as error:
-            raise WalFailed(f"the log cannot be opened: {error}") from error
         self._waits_for: Callable[[], None] | None = None  # callback for the disk work in progress
         self._turn = 0
-        self._on_opened = on_opened
-        self._when_done(self._opened)
+        self._notifications: dict[Callback, int] = {}  # from the writer to the event loop, with their times
+        directory = SimDataFiles(disk).open_directory(WAL_NAME)
+        super().__init__(directory, identity, segment_bytes, cache_bytes, keys, check_entry)
 
     def totals(self) -> DiskTotals:
         return self._totals
@@ -84,33 +61,10 @@ class SimWal(DurableLog):
         took_us = max(0, self._ends_us - self._began_us)
         self._totals = DiskTotals(writes + 1, write_us + took_us, written_bytes + size)
 
-    def _opened(self) -> None:
-        self._next()
-        self._on_opened()
-
-    def append(
-        self, hard_state: HardState | None, entries: Sequence[Entry], on_durable: Callable[[], None]
-    ) -> None:
-        self._put((hard_state, entries, on_durable))
-
-    def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
-        """Queue a WAL record that stores a snapshot's index and term, and call `on_durable` once it is on
-        disk."""
-        self._put(_Mark(mark, on_durable))
-
-    def compact(self, up_to: Index) -> None:
-        """Drop the log entries up to the index `up_to`. Their files are deleted in the background."""
-        if not self._failed:
-            super().compact(up_to)
-            self._put(_Compact(up_to))
-
-    def _put(self, item: Append | _Mark | _Compact) -> None:
-        if self.reclaim is not None:
-            self.reclaim()
-        if not self._failed:
-            self._queue.append(item)
-            if not self._busy:
-                self._next()
+    def _submit(self, item: Item) -> None:
+        self._queue.append(item)
+        if not self._busy:
+            self._next()
 
     def idle_work(self) -> None:
         """Do one step of the WAL's background work, unless the WAL is busy.
@@ -194,68 +148,39 @@ class SimWal(DurableLog):
 
     def pending_from(self) -> int | None:
         """Return the lowest entry index in the queued appends, or None if there is none."""
-        appends = [item for item in self._queue if isinstance(item, tuple)]
-        return min((append[1][0].index for append in appends if append[1]), default=None)
-
-    def _write_group(self) -> None:
-        """Write the appends at the head of the queue as one group commit. Stops at the first queued item that
-        is not an append."""
-        group: list[Append] = []
-        for item in self._queue:
-            if not isinstance(item, tuple):
-                break
-            group.append(item)
-        del self._queue[: len(group)]
-        self._work(
-            lambda: self.writer.write([(hard_state, entries) for hard_state, entries, _ in group]),
-            [on_durable for _, _, on_durable in group],
-        )
-
-    def _work(self, write: Callable[[], Written], callbacks: Sequence[Callable[[], None]]) -> None:
-        self._busy = True
-        self._disk.begin()
-        self._began_us = self._disk.cursor
-        try:
-            written = write()
-        except OSError as error:
-            self._fail(error)
-            return
-
-        def done() -> None:
-            if written.bytes_written:
-                self._count_write(written.bytes_written)
-            self.on_written(written)
-            self._observe(written)
-            for on_durable in callbacks:
-                on_durable()
-            self._next()
-
-        self._when_done(done)
-
-    def _compact_step(self, item: _Compact) -> None:
-        if self.writer.compact_step(item.up_to):
-            self._queue.append(item)  # requeue at the end, so that waiting appends go first
+        appends = [item for item in self._queue if isinstance(item, Append)]
+        return min((append.entries[0].index for append in appends if append.entries), default=None)
 
     def _next(self) -> None:
         self._busy = False
-        if not self._queue:
+        if not self._has_work:
             return
-        item = self._queue[0]
-        if isinstance(item, tuple):
-            self._write_group()
-            return
-        del self._queue[0]
-        if isinstance(item, partial):
-            self._use_disk(item, self._next)
-        elif isinstance(item, _Mark):
-            mark = item.mark
-            self._work(lambda: self.writer.mark_snapshot(mark.index, mark.term), [item.on_durable])
-        else:
-            self._use_disk(partial(self._compact_step, item), self._next)
+        self._use_disk(self._write_next, self._finish_work)
+        for callback, when in self._notifications.items():
+            if when < self._disk.cursor:  # the writer used the disk after it had notified the loop
+                self._at(when, partial(self._deliver, callback))
+
+    def _call_on_loop(self, callback: Callback) -> None:
+        self._notifications[callback] = self._disk.cursor
+
+    def _on_synced(self, written: Written, appends: int) -> None:
+        self._call_on_loop(partial(self._report_durable, written))
+
+    def _report_durable(self, written: Written) -> None:
+        if written.bytes_written:
+            self._count_write(written.bytes_written)
+        self._observe(written)
+
+    def _deliver(self, callback: Callback) -> None:
+        if self._notifications.pop(callback, None) is not None:
+            callback()
+
+    def _finish_work(self) -> None:
+        for callback in list(self._notifications):
+            self._deliver(callback)
+        self._next()
 
     def _fail(self, error: OSError) -> None:
-        self._failed = True
-        failure = WalFailed(f"writing the log failed: {error}")
-        failure.__cause__ = error
+        failure = self._record_failure(error)
         # Report the error at the time the call would have returned, as in production.
         self._when_done(lambda: self._on_failed(failure))

@@ -18,14 +18,22 @@ from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import AzimuthError, WalCorrupt, WalFailed
 from azimuth.cluster.node import SnapshotSetup
+from azimuth.cluster.node.data_directory.files import RECOVERING_NAME, WAL_NAME, segment_names
+from azimuth.cluster.node.data_directory.startup import (
+    OpenedData,
+    Startup,
+    StartupSettings,
+    finish_recovery,
+    has_log,
+)
 from azimuth.cluster.node.host import HistoryStore
 from azimuth.cluster.raft.messages import Entry, HardState, TimeoutNow, VoteResponse
 from azimuth.cluster.raft.recovery import VOTERS_MIN
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.snapshot.manager import SnapshotPolicy
-from azimuth.cluster.shard.snapshot.store import open_store
 from azimuth.cluster.shard.stream import StreamDiverged
 from azimuth.cluster.sim.kernel.clock import NodeClock, WallClock
+from azimuth.cluster.sim.kernel.data_files import SimDataFiles
 from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.sim.kernel.environment import INVARIANT, Environment
 from azimuth.cluster.sim.kernel.wal import SimWal
@@ -35,9 +43,9 @@ from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
 from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.ticks import Ticks
-from azimuth.cluster.types import Index, NodeId, Offset, Term
+from azimuth.cluster.types import Index, NodeId, Offset
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
-from azimuth.cluster.wal.writer import Written
+from azimuth.cluster.wal.writer import WalWriter, Written
 
 Callback = Callable[[], object]
 
@@ -53,12 +61,17 @@ class ProcessKilled(BaseException):
     catches it."""
 
 
+class UndetectableDamage(Exception):
+    """A checker's finding that an injected fault has destroyed the last synced batch of a log. No single log
+    can tell that from a torn write."""
+
+
 class Ending(Enum):
     STOPPED = "stopped"  # by SIGTERM
     KILLED = "killed"
     POWER = "power"
     DISK = "disk"  # exit code 74
-    CORRUPT = "corrupt"  # exit code 65: the node must not restart with this disk
+    CORRUPT = "corrupt"  # WalCorrupt, at startup or later
     BUG = "bug"  # exit code 70
     MEMORY = "memory"  # exit code 70, but caused by an injected bit flip
 
@@ -86,6 +99,7 @@ class Machine:
         self.shard = spec.shard
         self.clock = clock
         self.disk = disk
+        self.data = SimDataFiles(disk)
         self.keys: FileKeys | None = None
         if sim.config.encrypted:
             chance = random.Random(f"keys {sim.config.seed} {spec.id}").randbytes
@@ -95,9 +109,7 @@ class Machine:
         self.wanted = True  # whether the supervisor restarts a process that exits
         self.gone = False  # permanently lost, including the disk
         self.description: Topology | None = None  # topology to start with, if not the current one
-        self.corrupt = False  # refuses to start because of a corrupt disk; only without snapshots
-        self.new = True  # no log was ever opened here
-        self.recovering = False  # durable flag: log and vote were lost (cluster/raft/recovery.py)
+        self.corrupt = False  # has refused to start with a corrupt log, so the supervisor has given up
         self.history_store: HistoryStore | None = None  # see sim/faults/first_start.py
         voters = len(sim.topology.shard(spec.shard).nodes)
         self.keeps_snapshots = bool(sim.config.snapshot_bytes) and sim.is_azimuth and voters >= VOTERS_MIN
@@ -105,6 +117,32 @@ class Machine:
         self.kill_loses = False
         self.engine_version = MODEL_VERSION
         self.engine_slow_us = 0  # maximum extra delay of each engine turn
+        self.startup_settings = StartupSettings(
+            cluster_id=sim.topology.cluster_id,
+            node=spec.id,
+            shard=spec.shard,
+            voters=voters if self.keeps_snapshots else 1,  # recovery needs snapshots
+            segment_bytes=sim.config.segment_bytes,
+            block_bytes=sim.config.chunk_bytes,
+        )
+        self._create_empty_log()
+
+    def _create_empty_log(self) -> None:
+        """Give the disk the empty log of a voter whose shard has just formed. A run in which the nodes form
+        their shards themselves wipes it (sim/faults/first_start.py)."""
+        settings = self.startup_settings
+        with self.disk.instantly():
+            directory = self.data.open_directory(WAL_NAME)
+            WalWriter.open(directory, settings.identity, settings.segment_bytes, keys=self.keys).close()
+
+    @property
+    def recovering(self) -> bool:
+        """Whether the disk has the marker `recovering` or no log. Only faults and checkers may read this."""
+        return self.data.exists(RECOVERING_NAME) or not has_log(self.data)
+
+    def log_paths(self) -> list[str]:
+        """Return the names on the disk of the WAL's segments, oldest first."""
+        return [f"{WAL_NAME}/{name}" for name in segment_names(self.data, WAL_NAME)]
 
     @property
     def alive(self) -> bool:
@@ -130,17 +168,16 @@ class Machine:
     def wipe(self) -> None:
         """Replace the disk with an empty one. The process must have ended."""
         assert self.process is None
-        self.recovering = True
         self.disk.lose()
-        self._lost_log()
-
-    def _lost_log(self) -> None:
-        """Notify the invariant checker that the node's log was discarded.
-
-        Also resets the counters of faults injected into this disk, because they can no longer affect the log.
-        """
         self.disk.damages = self.disk.flips = 0
         self.watcher.on_lost(self.id)
+
+    def make_damage_detectable(self) -> None:
+        """Extend an injected fault to the header of each segment, where the next start detects it."""
+        self.sim.trace.fault(f"{self.id}: the damage to the last batch spreads to the headers of its log")
+        for path in self.log_paths():
+            self.disk.names[path].rot(0, 0)
+            self.disk.damages += 1
 
     def end(self, ending: Ending) -> None:
         process, self.process = self.process, None
@@ -153,12 +190,8 @@ class Machine:
             self.disk.on_power_cut()
         else:
             self.disk.on_kill()
-        if ending is Ending.CORRUPT and self.keeps_snapshots:
-            self.recovering = True
-            self.disk.lose(".wal")
-            self._lost_log()
-        else:
-            self.corrupt = self.corrupt or ending is Ending.CORRUPT
+        # A node that can recover fails to start only if a fault also hits its new log, so it is restarted.
+        self.corrupt = ending is Ending.CORRUPT and process.opened is None and not self.keeps_snapshots
         self.sim.trace.event(self.id, "process_ended", {"how": ending.value})
         reset_arrives = ending is not Ending.POWER and process.rng.random() < 0.8
         reset = reset_arrives or ending is Ending.STOPPED
@@ -184,6 +217,7 @@ class SimProcess:
         self.rng = random.Random(self.sim.incarnations_rng.getrandbits(64))
         self.log = self.sim.trace.of(machine.id)
         self.node: SubjectNode | None = None
+        self.opened: OpenedData[SimWal] | None = None
         self.wal: SimWal | None = None
         self.alive = True
         self.paused = False
@@ -212,40 +246,46 @@ class SimProcess:
     # -- lifecycle --
 
     def boot(self) -> None:
-        """Open the WAL, then start the node."""
-        self.guarded(self._open_log)
+        """Open the data directory, then start the node."""
+        self.guarded(self._open_data)
 
-    def _open_log(self) -> None:
-        config = self.sim.config
-        self.wal = SimWal(
+    def _open_data(self) -> None:
+        machine = self.machine
+        machine.disk.begin()
+        try:
+            opened = Startup(
+                machine.data, machine.startup_settings, machine.keys, self._open_wal, self.log
+            ).run()
+        except OSError as error:
+            raise WalFailed(f"the data directory cannot be opened: {error}") from error
+        self.opened, self.wal = opened, opened.wal
+        self.watcher.on_recovered(self)
+        self.when_disk_done(partial(self._on_data_opened, opened))
+
+    def _open_wal(self) -> SimWal:
+        settings = self.machine.startup_settings
+        return SimWal(
             self.machine.disk,
-            f"{self.sim.topology.cluster_id}/{self.id}",
-            segment_bytes=config.segment_bytes,
-            cache_bytes=config.wal_cache_bytes,
+            settings.identity,
+            segment_bytes=settings.segment_bytes,
+            cache_bytes=self.sim.config.wal_cache_bytes,
             at=self.at,
             on_failed=self._on_disk_failed,
             on_written=self._on_written,
-            on_opened=self._open_snapshots,
             keys=self.machine.keys,
         )
-        self.watcher.on_recovered(self)
 
-    def _open_snapshots(self) -> None:
+    def _on_data_opened(self, opened: OpenedData[SimWal]) -> None:
         self.watcher.on_opened(self)
-        self.machine.new = False
-        if not self.machine.keeps_snapshots:
-            self._start_node()
-            return
-        assert self.wal is not None
-        disk = self.machine.disk
-        disk.begin()
-        try:
-            cluster_id = self.sim.topology.cluster_id
-            found = open_store(self.files.directory, self.wal, cluster_id, self.spec.shard, self.log)
-        except OSError as error:
-            raise WalFailed(f"the snapshots cannot be opened: {error}") from error
+        if self.machine.keeps_snapshots:
+            self.snapshot_setup = SnapshotSetup(
+                self, self._snapshot_policy(), opened.found, opened.recovering, self.machine.history_store
+            )
+        opened.align_log(self.mark_snapshot, self._start_node)
+
+    def _snapshot_policy(self) -> SnapshotPolicy:
         config = self.sim.config
-        policy = SnapshotPolicy(
+        return SnapshotPolicy(
             log_bytes=config.snapshot_bytes,
             size_fraction=0.5,
             age_us=1_000_000,
@@ -254,15 +294,6 @@ class SimProcess:
             note_bytes=3 * config.chunk_bytes,
             reserve_bytes=2 * config.segment_bytes,
         )
-        self.snapshot_setup = SnapshotSetup(
-            self, policy, found, self.machine.recovering, self.machine.history_store
-        )
-        if found.install:
-            assert found.start is not None
-            mark = SnapshotMark(Index(found.start.index), Term(found.start.term))
-            self.when_disk_done(lambda: self.mark_snapshot(mark, self._start_node))
-        else:
-            self.when_disk_done(self._start_node)
 
     def _start_node(self) -> None:
         self.node = self.machine.subject.make_node(self)
@@ -324,6 +355,9 @@ class SimProcess:
                 observe()
         except ProcessKilled:
             self.machine.end(Ending.POWER if self.machine.kill_loses else Ending.KILLED)
+        except UndetectableDamage:
+            self.machine.end(Ending.KILLED)
+            self.machine.make_damage_detectable()
         except WalCorrupt as error:
             self.log.error("wal_corrupt", error=str(error))
             if not self.machine.disk.damaged:
@@ -465,7 +499,9 @@ class SimProcess:
         self._observe = self.watcher.observer(self)
 
     def on_recovery_finished(self) -> None:
-        self.machine.recovering = False
+        with self.machine.disk.instantly():
+            finish_recovery(self.machine.data)
+        self.watcher.on_recovery_finished(self)
 
     # -- the engine ------------------------------------------------------------------------------------
 
@@ -574,6 +610,7 @@ class Watcher:
 
     def on_recovered(self, process: SimProcess) -> None: ...
     def on_opened(self, process: SimProcess) -> None: ...
+    def on_recovery_finished(self, process: SimProcess) -> None: ...
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
     def on_forked(self, process: SimProcess) -> None: ...
     def on_fork_written(self, process: SimProcess, data: bytes) -> None: ...

@@ -1,47 +1,18 @@
 """Snapshot files on a simulated disk. They are stored beside the log, and their I/O takes time."""
 
-import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.sim.kernel.disk import SimDisk, SimFile
+from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
+from azimuth.cluster.sim.kernel.data_files import Subdirectory
+from azimuth.cluster.sim.kernel.disk import SimDisk
 from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory
 
-BESIDE = "snapshots/"
-
-
-class Subdirectory:
-    """A node's simulated snapshot directory. Its files are stored on the WAL's disk, with a prefix in their
-    names."""
-
-    def __init__(self, disk: SimDisk) -> None:
-        self._disk = disk
-
-    def list(self) -> Sequence[str]:
-        size = len(BESIDE)
-        return [name[size:] for name in self._disk.list() if name.startswith(BESIDE)]
-
-    def create(self, name: str, size: int) -> SimFile:
-        return self._disk.create(BESIDE + name, size)
-
-    def open(self, name: str) -> SimFile:
-        try:
-            return self._disk.open(BESIDE + name)
-        except KeyError:
-            raise FileNotFoundError(errno.ENOENT, f"No such file: {name}") from None
-
-    def rename(self, old: str, new: str) -> None:
-        self._disk.rename(BESIDE + old, BESIDE + new)
-
-    def unlink(self, name: str) -> None:
-        self._disk.unlink(BESIDE + name)
-
-    def sync_dir(self) -> None:
-        self._disk.sync_dir()
+BESIDE = f"{SNAPSHOTS_NAME}/"
 
 
 class ProcessFiles:
@@ -59,7 +30,7 @@ class ProcessFiles:
         self._disk = disk
         self._kill_point = kill_point
         self._when_disk_done = when_disk_done
-        self.directory: Directory = Subdirectory(disk)
+        self.directory: Directory = Subdirectory(disk, SNAPSHOTS_NAME)
         if keys is not None:
             # Transfer chunks are whole encryption blocks, as in production.
             self.directory = EncryptedDirectory(self.directory, keys, block_bytes)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
+from azimuth.cluster.node.data_directory import startup
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.runtime.security.master_keys import (
     FileProvider,
@@ -18,8 +19,7 @@ from azimuth.cluster.runtime.security.master_keys import (
 )
 from azimuth.cluster.runtime.security.node_keys import NAME, open_keys
 from azimuth.cluster.runtime.storage import data_directory
-from azimuth.cluster.runtime.storage.data_directory import OpenedData, open_data
-from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, unmark
+from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, open_data
 from azimuth.cluster.types import Index, Log, NodeId, NullLog, Term
 from tests.support.key_commands import unauthenticated_command
 
@@ -34,7 +34,7 @@ def provider(tmp_path: Path) -> str:
     return f"file:{path}"
 
 
-def opened(data: Path, provider: str = "", *, log: Log | None = None) -> OpenedData:
+def opened(data: Path, provider: str = "", *, log: Log | None = None) -> OpenedDataDirectory:
     return open_data(
         data,
         cluster_id="c",
@@ -47,7 +47,7 @@ def opened(data: Path, provider: str = "", *, log: Log | None = None) -> OpenedD
     )
 
 
-def closed(found: OpenedData) -> None:
+def closed(found: OpenedDataDirectory) -> None:
     found.wal.close()
     found.directory.close()
 
@@ -56,10 +56,10 @@ def filled(data: Path, provider: str = "") -> None:
     """Create a data directory with a vote and one log entry that contains MARK."""
     found = opened(data, provider)
     entry = Entry(Index(1), Term(3), EntryKind.EFFECTS, MARK)
-    found.wal._writer.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
-    found.wal._writer.write_sync_marker()
+    found.wal.writer.write([(HardState(Term(3), NodeId("0001-002")), [entry])])
+    found.wal.writer.write_sync_marker()
     closed(found)
-    unmark(data, RECOVERING_NAME)
+    (data / "recovering").unlink()
 
 
 def shown(data: Path) -> list[str]:
@@ -270,7 +270,7 @@ def test_unencrypted_node_is_encrypted_at_startup(tmp_path: Path, provider: str)
     assert shown(data) == []
 
 
-@pytest.mark.parametrize("call", ["os.rename", "shutil.rmtree", "opening.copy_log"])
+@pytest.mark.parametrize("call", ["os.rename", "shutil.rmtree", "startup.copy_log"])
 @pytest.mark.parametrize("number", [1, 2])
 def test_encryption_at_startup_survives_interruption(
     tmp_path: Path, provider: str, call: str, number: int
@@ -281,9 +281,7 @@ def test_encryption_at_startup_survives_interruption(
     filled(data)
     name = call.split(".")[1]
     target = (
-        data_directory
-        if call.startswith("opening")
-        else getattr(data_directory, call.split(".", maxsplit=1)[0])
+        startup if call.startswith("startup") else getattr(data_directory, call.split(".", maxsplit=1)[0])
     )
     original = getattr(target, name)
 

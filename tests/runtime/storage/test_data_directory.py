@@ -19,7 +19,6 @@ from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, Membershi
 from azimuth.cluster.runtime.security.master_keys import FileProvider
 from azimuth.cluster.runtime.storage.data_directory import open_data
 from azimuth.cluster.runtime.system.directory import RealDirectory
-from azimuth.cluster.runtime.system.markers import mark, unmark
 from azimuth.cluster.runtime.system.process_setup import exit_code_of
 from azimuth.cluster.shard.snapshot.manifest import CHECKSUM, NO_DIGEST, Snapshot, checksum
 from azimuth.cluster.wal import format as wal_format
@@ -69,9 +68,9 @@ def entries(last):
 
 def fill(data, provider="", hard_state=VOTE):
     with started(data, provider) as found:
-        found.wal._writer.write([(hard_state, entries(3))])
-        found.wal._writer.write_sync_marker()
-    unmark(data, "recovering")
+        found.wal.writer.write([(hard_state, entries(3))])
+        found.wal.writer.write_sync_marker()
+    (data / "recovering").unlink()
 
 
 def contents(data):
@@ -92,7 +91,7 @@ def provider(tmp_path):
 
 def add_record(data, kind, payload=b"", provider=""):
     with started(data, provider) as found:
-        writer, pieces = found.wal._writer, []
+        writer, pieces = found.wal.writer, []
         batch, at = writer._begin_batch(pieces, 1000)
         writer._end_batch(pieces, batch, writer._put(pieces, at, batch, kind, 4, 3, payload))
 
@@ -224,7 +223,7 @@ def writer_of(directory):
 
 def set_aside(data):
     """Do what release 0.3.0 does with a log that has a kind of record unknown to it."""
-    mark(data, "recovering")
+    (data / "recovering").touch()
     (data / "wal").rename(data / "wal.bad")
     with writer_of(data / "wal"):
         pass
@@ -315,7 +314,7 @@ def test_loss_of_a_used_replacement_does_not_bring_the_log_back(data, without_sn
 def test_term_of_the_own_snapshot_is_no_use_of_the_replacement(data, without_snapshot):
     add_snapshot(data)  # too old for the log
     with started(data) as found:
-        found.wal._durable.on_written(found.wal._writer.mark_snapshot(2, 3))
+        found.wal.on_written(found.wal.writer.mark_snapshot(2, 3))
         append(found.wal, HardState(3, None), [])
     without_snapshot()
     assert state(data) == (6, False)
@@ -324,10 +323,10 @@ def test_term_of_the_own_snapshot_is_no_use_of_the_replacement(data, without_sna
 @pytest.mark.parametrize("lost_under", ["this release", "an older release"])
 def test_log_is_not_taken_back_after_a_later_log_was_lost(data, lost_under):
     set_aside(data)
-    unmark(data, "recovering")
+    (data / "recovering").unlink()
     shutil.rmtree(data / "wal")
     if lost_under == "an older release":
-        mark(data, "recovering")
+        (data / "recovering").touch()
         an_hour_later = (data / "wal.bad").stat().st_ctime + 3600
         os.utime(data / "recovering", (an_hour_later, an_hour_later))
     assert state(data) == state(data) == (0, True)

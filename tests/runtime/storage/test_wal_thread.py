@@ -190,7 +190,7 @@ def test_close_writes_pending_appends_and_a_sync_marker(tmp_path: Path) -> None:
     assert "wal" not in {thread.name for thread in threading.enumerate()}
     again = open_wal(tmp_path)
     assert again.last_index == 49
-    assert again._writer.recovered.ends_with_sync_marker
+    assert again.writer.recovered.ends_with_sync_marker
     again.close()
 
 
@@ -200,7 +200,7 @@ def test_sync_marker_is_written_only_once() -> None:
     wal = Wal(disk, IDENTITY, 64 << 10, NullLog(), 1 << 20)
     wal.start(loop.call_soon_threadsafe, never_fails)
     append_durably(wal, loop, HardState(Term(1), None), [entry(1)])
-    assert not Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.ends_with_sync_marker
+    assert not Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0).writer.recovered.ends_with_sync_marker
     for _ in range(3):
         wal.write_sync_marker()
     deadline = time.monotonic() + 30
@@ -210,7 +210,7 @@ def test_sync_marker_is_written_only_once() -> None:
     wal.write_sync_marker()
     append_durably(wal, loop, None, [])
     assert wal.counters["syncs"] == 2
-    assert Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0)._writer.recovered.ends_with_sync_marker
+    assert Wal(disk.copy(), IDENTITY, 64 << 10, NullLog(), 0).writer.recovered.ends_with_sync_marker
     wal.close()
 
 

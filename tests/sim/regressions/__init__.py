@@ -16,6 +16,7 @@
 | pipelines | 43 | whole nodes |
 | forks | 44, 45 | whole nodes |
 | gray | 46 | whole nodes |
+| startup | 47 | whole nodes |
 
 Each has at least one *mutant* in `tests/mutants`: a broken line of the product that must make it fail.
 """
@@ -35,6 +36,7 @@ from tests.sim.regressions import (
     sealing,
     slots,
     snapshots,
+    startup,
 )
 from tests.sim.regressions.table import Regression
 
@@ -58,6 +60,7 @@ REGRESSIONS: dict[int, Regression] = {
             *pipelines.REGRESSIONS,
             *forks.REGRESSIONS,
             *gray.REGRESSIONS,
+            *startup.REGRESSIONS,
         ),
         key=lambda regression: regression.number,
     )

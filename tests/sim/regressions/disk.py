@@ -186,7 +186,7 @@ def _rot(segment_bytes: int) -> list[str]:
         stage.settle()
         rotten, _, gone = stage.others()
         stage.kill(rotten, gone)
-        file = rotten.disk.names[segment_name(1)]
+        file = rotten.disk.names[rotten.log_paths()[0]]
         file.rot(file.durable.index(b"\r\nv3\r\n") + 2, 0)
         stage.expect(_is_refused(stage, rotten), "a log with a hole in it is believed")
         rotten.disk.damages += 1
@@ -203,7 +203,9 @@ def _rot(segment_bytes: int) -> list[str]:
 
 def _is_refused(stage: Stage, machine: Machine) -> bool:
     try:
-        WalWriter.open(machine.disk, f"sim/{machine.id}", stage.sim.config.segment_bytes)
+        WalWriter.open(
+            machine.data.open_directory("wal"), f"sim/{machine.id}", stage.sim.config.segment_bytes
+        )
     except WalCorrupt:
         return True
     return False

@@ -77,7 +77,7 @@ def rotten_log(stage: Stage) -> None:
     stage.settle()
     rotten, other, gone = stage.others()
     stage.kill(rotten, gone)
-    logs = [rotten.disk.names[name] for name in sorted(rotten.disk.names) if name.endswith(".wal")]
+    logs = [rotten.disk.names[name] for name in rotten.log_paths()]
     file = [log for log in logs if b"\r\nv" in log.durable][-1]
     file.rot(file.durable.index(b"\r\nv") + 3, 0)
     rotten.disk.damages += 1

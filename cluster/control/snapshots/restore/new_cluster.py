@@ -40,11 +40,11 @@ from azimuth.cluster.control.snapshots.restore.disk_space import DiskSpace
 from azimuth.cluster.control.snapshots.restore.key_writer import RestoreFailed, shards_of_slots
 from azimuth.cluster.control.snapshots.scratch_engine import Scratch, loaded
 from azimuth.cluster.control.snapshots.store import open_new
+from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.migration.completeness import restored_record
 from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.module_data import read_module_data
 from azimuth.cluster.runtime.security.node_keys import open_keys
-from azimuth.cluster.runtime.storage.data_directory import SNAPSHOTS_NAME
 from azimuth.cluster.runtime.system.directory import RealDirectory, make_directories
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.binary import check_engine, find_engine

@@ -1,4 +1,4 @@
-"""Reads the snapshots and the log in a node's data directory (runtime/storage/data_directory.py).
+"""Reads the snapshots and the log in a node's data directory (node/data_directory/files.py).
 
 Nothing in the directory is created, changed or renamed, so it may be mounted read-only. A node's own startup
 code is not used, because it repairs the log and sets damaged files aside.
@@ -20,15 +20,11 @@ from azimuth.cluster.control.snapshots.catalog import Report
 from azimuth.cluster.control.snapshots.data_files import DataFile
 from azimuth.cluster.control.snapshots.salvage.history import History
 from azimuth.cluster.errors import AzimuthError, ConfigError, NewerFormat, SnapshotInvalid, WalCorrupt
+from azimuth.cluster.node.data_directory.files import BAD_NAME, SNAPSHOTS_NAME, UNENCRYPTED_WAL_NAME, WAL_NAME
 from azimuth.cluster.runtime.security.master_keys import provider_of
 from azimuth.cluster.runtime.security.node_keys import NAME as KEYS_NAME
 from azimuth.cluster.runtime.security.node_keys import read_wrapped
-from azimuth.cluster.runtime.storage.data_directory import (
-    SNAPSHOTS_NAME,
-    UNENCRYPTED_WAL_NAME,
-    has_encrypted_log,
-)
-from azimuth.cluster.runtime.storage.set_aside_log import BAD_NAME, WAL_NAME
+from azimuth.cluster.runtime.storage.data_directory import has_encrypted_log
 from azimuth.cluster.runtime.system.process_setup import leave_no_core
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, MANIFEST_SUFFIX, Snapshot, decode
 from azimuth.cluster.wal.encrypted_files import MARK

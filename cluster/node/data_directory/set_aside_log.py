@@ -19,52 +19,55 @@ The node may have been recovering from an earlier loss when the log was set asid
 vote, so the node stops recovering only if the log holds a vote. Otherwise it recovers with that log.
 """
 
-import os
 from collections.abc import Sequence
 from contextlib import closing
-from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError, NewerFormat, WalCorrupt
+from azimuth.cluster.node.data_directory.files import (
+    BAD_NAME,
+    RECOVERING_NAME,
+    TOP,
+    WAL_NAME,
+    DataFiles,
+    mark,
+    segment_names,
+    unmark,
+)
+from azimuth.cluster.node.data_directory.newer_data import check_log
 from azimuth.cluster.node.stored_formats import check_entry
 from azimuth.cluster.raft.messages import HardState
 from azimuth.cluster.raft.storage import SnapshotMark
-from azimuth.cluster.runtime.storage.newer_data import check_log
-from azimuth.cluster.runtime.system.directory import RealDirectory, sync_directory
-from azimuth.cluster.runtime.system.markers import RECOVERING_NAME, is_marked, mark, unmark
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, newest
 from azimuth.cluster.types import Index, Log, Term
 from azimuth.cluster.wal.encryption import FileKeys
 from azimuth.cluster.wal.format import Directory, segment_numbers
 from azimuth.cluster.wal.recovery import Recovered, Recovery
 
-WAL_NAME, BAD_NAME = "wal", "wal.bad"
-OUTDATED_NAME: Final = "outdated"
-TIMESTAMP_RESOLUTION_S: Final = 2.0  # of the coarsest file systems
+OUTDATED_PATH: Final = f"{BAD_NAME}/outdated"
+TIMESTAMP_RESOLUTION_US: Final = 2_000_000  # of the coarsest file systems
 
 
-def has_set_aside_log(data: Path) -> bool:
-    """Return whether the data directory `data` has a log that was set aside and has any segment."""
-    return any((data / BAD_NAME).glob("*.wal"))
+def has_set_aside_log(files: DataFiles) -> bool:
+    """Return whether the data directory has a log that was set aside and has any segment."""
+    return bool(segment_names(files, BAD_NAME))
 
 
-def may_be_current(data: Path) -> bool:
-    """Return whether `data` has a log that was set aside, and no marker shows that a later log was used."""
-    bad, recovering = data / BAD_NAME, data / RECOVERING_NAME
-    if not has_set_aside_log(data) or is_marked(bad, OUTDATED_NAME) or not recovering.exists():
+def may_be_current(files: DataFiles) -> bool:
+    """Return whether a log was set aside, and no marker shows that a later log was used."""
+    if not has_set_aside_log(files) or files.exists(OUTDATED_PATH) or not files.exists(RECOVERING_NAME):
         return False
-    # Renaming a directory sets its ctime.
-    return recovering.stat().st_mtime <= bad.stat().st_ctime + TIMESTAMP_RESOLUTION_S
+    return files.modified_us(RECOVERING_NAME) <= files.renamed_us(BAD_NAME) + TIMESTAMP_RESOLUTION_US
 
 
-def mark_outdated(data: Path) -> None:
-    """Record durably that the log that was set aside in `data`, if any, must never be taken back."""
-    if has_set_aside_log(data) and not is_marked(data / BAD_NAME, OUTDATED_NAME):
-        mark(data / BAD_NAME, OUTDATED_NAME)
+def mark_outdated(files: DataFiles) -> None:
+    """Record durably that the log that was set aside, if any, must never be taken back."""
+    if has_set_aside_log(files):
+        mark(files, OUTDATED_PATH)
 
 
 def maybe_take_back(
-    data: Path,
+    files: DataFiles,
     identity: str,
     keys: FileKeys | None,
     bad_keys: FileKeys | None,
@@ -76,26 +79,26 @@ def maybe_take_back(
     `keys` open the WAL and `bad_keys` the other log; each is None if that log is not encrypted. Raises
     NewerFormat, before any change, if a newer release has written either log.
     """
-    if not may_be_current(data):
+    if not may_be_current(files):
         return False
-    with closing(RealDirectory(data / WAL_NAME)) as current:
+    with closing(files.open_directory(WAL_NAME)) as current:
         try:
             replacement = _read(current, identity, keys)
         except WalCorrupt:
             return False
         if replacement is not None and _is_used(replacement):
-            mark_outdated(data)
+            mark_outdated(files)
             return False
-        found = _read_set_aside(data / BAD_NAME, identity, bad_keys)
+        found = _read_set_aside(files, identity, bad_keys)
         if found is None or not _continues(found, snapshots, replacement):
             return False
         for name in reversed(current.list()):  # after a crash, the remaining segments are still a log
             current.unlink(name)
             current.sync_dir()
-        os.rename(data / BAD_NAME, data / WAL_NAME)
-        sync_directory(data)
+        files.rename_directory(BAD_NAME, WAL_NAME)
+        files.sync(TOP)
     if found.has_voted:
-        unmark(data, RECOVERING_NAME)
+        unmark(files, RECOVERING_NAME)
     log.warning("log_taken_back", last_index=found.positions.last_index, recovering=not found.has_voted)
     return True
 
@@ -120,15 +123,15 @@ def _read(directory: Directory, identity: str, keys: FileKeys | None) -> Recover
     return Recovery(directory, identity, None, keys, check_entry).run(numbers) if numbers else None
 
 
-def _read_set_aside(path: Path, identity: str, keys: FileKeys | None) -> Recovered | None:
-    """Validate the log in `path` without changing it. Returns None if this node cannot use it."""
+def _read_set_aside(files: DataFiles, identity: str, keys: FileKeys | None) -> Recovered | None:
+    """Validate the log that was set aside without changing it. Returns None if this node cannot use it."""
     try:
-        with closing(RealDirectory(path)) as directory:
+        with closing(files.open_directory(BAD_NAME)) as directory:
             return _read(directory, identity, keys)
     except NewerFormat:
         raise
     except WalCorrupt:
-        check_log(path, identity, keys)
+        check_log(files, BAD_NAME, identity, keys)
         return None
     except (ConfigError, OSError):
         return None
