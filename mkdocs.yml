@@ -97,6 +97,7 @@ nav:
       - internals/native-path.md
       - internals/settlement.md
       - internals/simulator.md
+      - internals/coverage.md
       - internals/async.md
       - internals/testing.md
       - internals/decisions/README.md

@@ -12,19 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from azimuth.cli.sim.coverage.python_lines import PURE_PACKAGES
+
 ROOT = Path(__file__).resolve().parent.parent
-PURE = (
-    "cluster.raft",
-    "cluster.az",
-    "cluster.engine",
-    "cluster.value_types",
-    "cluster.rdb",
-    "cluster.wal",
-    "cluster.shard",
-    "cluster.front",
-    "cluster.node",
-    "cluster.router",
-)
+PURE = tuple(f"cluster.{package}" for package in PURE_PACKAGES)
 NEUTRAL = ("cluster.types", "cluster.errors", "cluster.strict_toml", "cluster.ticks", "cluster.lua_files")
 
 # What each of our packages may import, besides itself and the neutral modules. A longer name counts first.
@@ -79,6 +70,8 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.live",
         "cluster.service",
     ),
+    # It compiles the extension with counters.
+    "cli.sim.coverage": ("cli", "cluster.sim", "cluster.native"),
     "cluster": (),
 }
 

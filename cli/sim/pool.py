@@ -14,7 +14,8 @@ import selectors
 import signal
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final, Self
 
 from azimuth.cli.sim.worker import Task
@@ -22,16 +23,17 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.sim.sweep import Summary
 
 WORKER_COMMAND: Final = (sys.executable, "-P", "-m", "azimuth.cli.sim.worker")
+SAVE_TIMEOUT_S: Final = 60  # for a worker to write its counters
 
 
 class Worker:
-    def __init__(self, hash_seed: int | None) -> None:
+    def __init__(self, command: Sequence[str], hash_seed: int | None) -> None:
         environment = dict(os.environ)
         if hash_seed is not None:
             environment["PYTHONHASHSEED"] = str(hash_seed)
         self.task: Task | None = None
         self.process = subprocess.Popen(
-            WORKER_COMMAND, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0,
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment, process_group=0,
             stderr=None if os.environ.get("AZIMUTH_DEBUG") else subprocess.DEVNULL,
         )  # fmt: skip
 
@@ -66,7 +68,11 @@ class Pool:
     """A pool of simulator processes. Use it as `with Pool(jobs) as pool: for summary in pool.run(tasks):
     …`"""
 
-    def __init__(self, jobs: int, *, hash_seed: int | None = None) -> None:
+    def __init__(
+        self, jobs: int, *, hash_seed: int | None = None, coverage_command: Sequence[str] = ()
+    ) -> None:
+        """Create a pool of at most `jobs` workers. `coverage_command` replaces their usual command."""
+        self._coverage_command = coverage_command
         self._jobs = jobs
         self._hash_seed = hash_seed
         self._workers: list[Worker] = []
@@ -75,7 +81,21 @@ class Pool:
         return self
 
     def __exit__(self, *error: Any) -> None:
-        """Kill and reap all workers, busy or not."""
+        """Kill and reap all workers, busy or not. Workers that measure coverage first save their counters."""
+        try:
+            if self._coverage_command:
+                self._terminate_workers()
+        finally:
+            self._kill_workers()
+
+    def _terminate_workers(self) -> None:
+        for worker in self._workers:
+            worker.process.terminate()
+        for worker in self._workers:
+            with suppress(subprocess.TimeoutExpired):
+                worker.process.wait(SAVE_TIMEOUT_S)
+
+    def _kill_workers(self) -> None:
         for worker in self._workers:
             worker.process.kill()
         for worker in self._workers:
@@ -96,7 +116,7 @@ class Pool:
         waiting = iter(tasks)
         with selectors.DefaultSelector() as selector:
             for task in waiting:
-                worker = Worker(self._hash_seed)
+                worker = Worker(self._coverage_command or WORKER_COMMAND, self._hash_seed)
                 self._workers.append(worker)
                 assert worker.process.stdout is not None
                 selector.register(worker.process.stdout, selectors.EVENT_READ, worker)

@@ -38,6 +38,7 @@ from azimuth.cluster.sim.scenario.schema import Scenario
 from azimuth.cluster.sim.workloads.history import Violation
 
 if TYPE_CHECKING:
+    from azimuth.cli.sim.coverage.measurement import Measurement
     from azimuth.cluster.sim.sweep import Summary
 
 
@@ -54,6 +55,7 @@ class Tally:
     acked: int = 0
     lost: int = 0
     failures: "list[Summary]" = field(default_factory=list)
+    marks: set[str] = field(default_factory=set)  # those that any seed has reached
     began: float = field(default_factory=time.perf_counter)
     wall_s: float = 0.0
     cpu_s: float = 0.0  # CPU time of the workers, including start-up; known only after they exit
@@ -63,6 +65,7 @@ class Tally:
         self.virtual_us += summary.virtual_us
         self.acked += summary.acked
         self.lost += summary.lost
+        self.marks.update(summary.marks)
         if not summary.ok:
             self.failures.append(summary)
             self.failures.sort(key=lambda failure: failure.seed)
@@ -97,6 +100,12 @@ class Tally:
     type=GivenPath(dir_okay=False),
     help="Append the command that repeats each failing seed to this file.",
 )
+@click.option(
+    "--coverage",
+    type=click.Choice(["c", "all"]),
+    help="Report the line coverage of each C file, and the marks that no seed reached; needs gcc and gcov. "
+    "With `all`, also that of each pure package, which needs coverage.py and is much slower.",
+)
 @json_option
 @click.pass_context
 def sweep(
@@ -107,6 +116,7 @@ def sweep(
     subjects: tuple[str, ...],
     keep_going: bool,
     failures_to: Path | None,
+    coverage: str | None,
     as_json: bool,
 ) -> None:
     """Run many seeds and report those that violate a guarantee.
@@ -118,11 +128,13 @@ def sweep(
         azimuth sim sweep --seeds 0..10000
         azimuth sim sweep --seeds 0..300 --jobs 2 --json | jq '.failures[].repeat'
         azimuth sim sweep --seeds 0..1000 --keep-going --failures-to failing-seeds.txt
+        azimuth sim sweep --seeds 0..500 --keep-going --coverage c
         azimuth sim sweep --seeds 0..50 --scenario az_loss --subject azimuth --subject async --keep-going
     """
     check_writable(failures_to)
     loaded = None if scenario is None else load(find(scenario))
     chosen = tuple(dict.fromkeys(subjects)) or ("azimuth",)
+    measurement = None if coverage is None else start_measuring(context, coverage, chosen)
     console, results_json, tallies = make_console(), {}, []
     for subject in chosen:
         tally = Tally(asked=len(seeds))
@@ -132,7 +144,8 @@ def sweep(
 
         interrupted = 0  # the exit code, if a signal interrupts the sweep
         try:
-            with closing(sweeping(seeds, jobs or os.cpu_count() or 1, subject, loaded, tally)) as summaries:
+            summaries = sweeping(seeds, jobs or os.cpu_count() or 1, subject, loaded, tally, measurement)
+            with closing(summaries):
                 for summary in summaries:
                     if not summary.ok and failures_to is not None:
                         keep_failure(failures_to, call_again(summary), summary.violations[0])
@@ -148,6 +161,12 @@ def sweep(
             if len(chosen) > 1:
                 console.print(Text(f"\n{subject}", "bold"))
             print_tally(console, tally, call_again, interrupted > 0)
+        if measurement is not None:
+            from azimuth.cli.sim.coverage.measurement import print_report
+
+            results_json[subject]["coverage"] = measurement.report(tally.marks)
+            if not as_json:
+                print_report(console, results_json[subject]["coverage"])
         if interrupted:
             break
     if as_json:
@@ -157,8 +176,22 @@ def sweep(
         context.exit(interrupted or EXIT_FAILED)
 
 
+def start_measuring(context: click.Context, scope: str, subjects: Sequence[str]) -> "Measurement":
+    """Prepare a measurement of coverage, whose files are removed when the command ends."""
+    if list(subjects) != ["azimuth"]:
+        raise click.UsageError("--coverage measures only the subject azimuth: leave --subject out")
+    from azimuth.cli.sim.coverage.measurement import measuring
+
+    return context.with_resource(measuring(scope))
+
+
 def sweeping(
-    seeds: Sequence[int], jobs: int, subject: str, scenario: Scenario | None, tally: Tally
+    seeds: Sequence[int],
+    jobs: int,
+    subject: str,
+    scenario: Scenario | None,
+    tally: Tally,
+    measurement: "Measurement | None",
 ) -> "Generator[Summary]":
     """Simulate `seeds` in worker processes, and yield the summary of each run.
 
@@ -167,9 +200,10 @@ def sweeping(
     from azimuth.cli.sim.pool import Pool
 
     tasks = ((seed, subject, scenario) for seed in seeds)
+    command = () if measurement is None else measurement.worker_command
     before_s = ended_workers_cpu_s()
     try:
-        with Pool(min(jobs, len(seeds))) as pool, sweep_progress(tally) as show:
+        with Pool(min(jobs, len(seeds)), coverage_command=command) as pool, sweep_progress(tally) as show:
             for summary in pool.run(tasks):
                 tally.add(summary)
                 show(summary)

@@ -42,6 +42,7 @@ class Summary:
     acked: int
     lost: int
     ops: int  # operations that clients began before the final reads
+    marks: tuple[str, ...] = ()  # the names of the marks that the run has reached
 
     @property
     def ok(self) -> bool:
@@ -117,6 +118,7 @@ def summarize(outcome: Outcome) -> Summary:
         acked=outcome.acked,
         lost=outcome.lost,
         ops=outcome.acked + outcome.in_doubt + outcome.failed,
+        marks=tuple(name for name, count in outcome.marks.items() if count),
     )
 
 

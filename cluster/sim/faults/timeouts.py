@@ -4,6 +4,7 @@ Faults are planned for the default timeouts. A run with other timeouts multiplie
 factor, and divides its rates by it. So its faults still outlast elections, and it has no more operations.
 """
 
+import math
 import random
 from dataclasses import replace
 from typing import Final
@@ -90,6 +91,8 @@ def with_timing(config: SimConfig, timing: RaftConfig) -> SimConfig:
     # A run that would last too long keeps its last faults, because some profiles end with theirs.
     skipped_us = int(config.duration_us * factor) - duration_us
     faults = (_scaled(fault, factor, skipped_us) for fault in config.faults)
+    # A shortened run also has fewer operations, which pay for the CPU time of its additional heartbeats.
+    rate_factor = math.sqrt(duration_us / (duration_us + skipped_us)) * config.duration_us / duration_us
     # Timeouts below the defaults suit only fast disks and networks.
     is_fast = timing.election_timeout_min_ms < DEFAULT.election_timeout_min_ms
     return replace(
@@ -98,8 +101,7 @@ def with_timing(config: SimConfig, timing: RaftConfig) -> SimConfig:
         duration_us=duration_us,
         faults=tuple(fault for fault in faults if fault.at_us >= 0),
         workloads=tuple(
-            replace(work, ops_per_second=work.ops_per_second * config.duration_us / duration_us)
-            for work in config.workloads
+            replace(work, ops_per_second=work.ops_per_second * rate_factor) for work in config.workloads
         ),
         unavailable_wait_us=int(config.unavailable_wait_us * max(1.0, factor)),
         op_timeout_us=int(config.op_timeout_us * max(1.0, factor)),

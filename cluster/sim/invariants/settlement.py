@@ -70,6 +70,13 @@ class Limit(Enum):
     BROKEN_LINK = "broken_link"
 
 
+# The marks whose names are composed while a run counts them, so that a search of the source cannot find them
+COMPOSED_MARKS: Final = (
+    *(f"limit_{limit.value}" for limit in Limit),
+    *(f"settlement_{name.lower()}" for name in ("recorded", *NoReply.__members__)),
+)
+
+
 class SettlementCheck:
     """The limits that have applied to each client, and the judgement of the failures that clients see."""
 
