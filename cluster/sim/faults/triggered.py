@@ -97,7 +97,9 @@ def rot_log(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -
 
 
 def _holds(file: SimFile) -> bool:
-    return file.data_end() > 1_000
+    """Return whether a WAL segment has records behind its first kilobyte. This is polled, so it reads only a
+    few bytes."""
+    return any(file.read(1_000, 256))
 
 
 def lose_snapshots(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
