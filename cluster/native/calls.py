@@ -3,13 +3,14 @@ hooks."""
 
 import _ssl
 import ctypes
+import os
 import secrets
 import ssl
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial, wraps
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeAlias, TypeVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import google_crc32c
 import hiredis
@@ -81,26 +82,56 @@ HAS_TLS = HAS_OPENSSL and bool(lib.tls_watch_creation()) and _can_share_tls()
 lib.crc_of_byte = [google_crc32c.extend(ALL_BITS, bytes([byte])) ^ ALL_BITS for byte in range(256)]
 
 
-def inject_faults(
-    write_at: Callable[[int, bytes, int, bool], int], count: memoryview, ring: memoryview
-) -> None:
-    """Install fault injection hooks in the C extension for the rest of this process.
+class DiskObserver(Protocol):
+    """A layer around the extension's writes and syncs. `call` makes the real system call. Both it and these
+    methods raise OSError, which the C code receives as errno."""
 
-    `write_at(file, data, position, syncs)` replaces the extension's disk writes. Its `syncs` argument is True
-    if the write must also be synced to disk. `ring` and `count` are shared memory for clock faults: a ring
-    buffer of injected clock changes, and the number of those changes.
+    def observe_write(
+        self, fd: int, position: int, size: int, flags: int, call: Callable[[], int]
+    ) -> int: ...
+    def observe_sync(self, fd: int, call: Callable[[], object]) -> None: ...
+
+
+def inject_faults(disk: DiskObserver, count: memoryview, ring: memoryview) -> None:
+    """Install fault injection in the C extension for the rest of this process.
+
+    `disk` wraps the writes and syncs in the table of system calls. `ring` and `count` are shared memory for
+    clock faults: a ring buffer of injected clock changes, and the number of those changes.
     """
+    table = lib.system_calls
 
-    def write(file: int, data: Pointer, size: int, position: int, syncs: bool) -> int:
-        try:
-            return write_at(file, ffi.unpack(data, size), position, syncs)
-        except OSError as error:
-            ffi.errno = error.errno
-            return -1
+    def write(real: Pointer, file: int, data: Pointer, size: int, position: int, *flags: int) -> int:
+        call = partial(_call_system, real, file, data, size, position, *flags)
+        return disk.observe_write(file, position, size, flags[0] if flags else 0, call)
 
-    callback = ffi.callback(ffi.typeof(lib.faults.write_at), write, error=-1)
-    _faults[:] = callback, ffi.from_buffer("int64_t[]", count), ffi.from_buffer("ClockChange[]", ring)
-    lib.faults = _faults
+    def sync(real: Pointer, file: int) -> int:
+        disk.observe_sync(file, partial(_call_system, real, file))
+        return 0
+
+    for name, wrapper in (("pwrite", write), ("pwritev2", write), ("fdatasync", sync)):
+        real = getattr(table, name)
+        _faults.append(ffi.callback(ffi.typeof(real), partial(_with_errno, wrapper, real), error=-1))
+        setattr(table, name, _faults[-1])
+    clock = ffi.from_buffer("int64_t[]", count), ffi.from_buffer("ClockChange[]", ring)
+    _faults.extend(clock)
+    lib.faults = clock
+
+
+def _call_system(function: Pointer, *arguments: object) -> int:
+    """Call an entry of the table of system calls, and return its result. Raises OSError if it fails."""
+    result: int = function(*arguments)
+    if result < 0:
+        raise OSError(ffi.errno, os.strerror(ffi.errno))
+    return result
+
+
+def _with_errno(function: Callable[..., int], *arguments: object) -> int:
+    """Call `function`, and report an OSError as a system call does: with -1 and errno."""
+    try:
+        return function(*arguments)
+    except OSError as error:
+        ffi.errno = error.errno
+        return -1
 
 
 def as_wire(socket: int, tls: object) -> tuple[int, Pointer]:

@@ -30,8 +30,8 @@ Operations that the model does not cover stop the node with an AssertionError: h
 across directories (except out of an engine's), and duplicated descriptors. Other calls would
 bypass the shim, so a test checks that the WAL's code uses only those in `READS` and `WRITES`.
 
-The C extension gets the same faults: it writes files and reads clocks through
-`cluster/native/include/faults.h`.
+The C extension gets the same faults: the shim wraps the writes and syncs in its table of system calls
+(`cluster/native/include/system.h`), and shares the clock's changes with it (`faults.h`).
 
 With `--engine-clock LIBRARY`, jumps also reach the engine's wall clock (engine_clock.py).
 
@@ -60,7 +60,6 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.engine_clock import engine_environment
 from azimuth.cluster.live.faults.power_cut import SIDE_NAME, Lost, Recorder, lose_unsynced, renamed
 from azimuth.cluster.live.faults.shim_control import BOOTTIME, CONTROL_NAME, FULL_THIN, ShimControl
-from azimuth.cluster.runtime.system.directory import write_and_sync
 
 __all__ = ["Lost", "Shim", "ShimControl", "lose_unsynced", "main"]
 
@@ -509,15 +508,6 @@ def _descriptor_of(file: Any) -> int:
     return file if isinstance(file, int) else int(file.fileno())
 
 
-def _write_for_core(file: int, data: bytes, position: int, syncs: bool) -> int:
-    """Write to a file on behalf of the node's C extension, so that injected disk faults affect its writes
-    too.
-
-    Returns the number of bytes written. If `syncs` is true, the write is also made durable.
-    """
-    return write_and_sync(file, data, position) if syncs else os.pwrite(file, data, position)
-
-
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a node with disk and clock fault injection installed, and return the node's exit code. Returns 64
     if fault injection cannot be set up, and 74 if the real disk is full."""
@@ -545,7 +535,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.engine_clock is not None:
         os.environ.update(engine_environment(options.engine_clock, shim.control.path))
     if native.core is not None:
-        native.core.inject_faults(_write_for_core, *shim.control.clock_fields)
+        native.core.inject_faults(shim, *shim.control.clock_fields)
     stderr.write(json.dumps({"event": "shim_installed", "level": "info", "data": str(data)}) + "\n")
     return run_node(arguments)
 

@@ -94,8 +94,6 @@ int64_t now_us(void) {
 }
 
 ssize_t write_at(int file, const char *data, size_t size, uint64_t position, bool syncs) {
-    if (faults.write_at != NULL)
-        return faults.write_at(file, data, size, position, syncs);
     if (syncs && !sys()->lacks_dsync) {
         ssize_t written = sys()->pwritev2(file, data, size, position, WRITE_DSYNC);
         if (written >= 0 || !is_unsupported(errno))

@@ -1,4 +1,4 @@
-/* Hooks with which cluster/live/faults/shim.py injects disk and clock faults. All are NULL in a normal node. */
+/* The clock faults of cluster/live/faults/shim.py. Both pointers are NULL in a normal node. */
 
 #pragma once
 
@@ -13,7 +13,6 @@ typedef struct {
 } ClockChange;
 
 typedef struct {
-    ssize_t (*write_at)(int file, const char *data, size_t size, uint64_t position, bool syncs);
     /* The clock cannot be a Python callback, because it is read under a lock that the interpreter may be waiting
        for. */
     const int64_t *clock_changes_count;

@@ -19,6 +19,7 @@ import hiredis
 import pytest
 
 import azimuth.cluster.runtime.system.directory
+from azimuth.cluster import native
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
 from azimuth.cluster.errors import ConfigError
@@ -27,6 +28,7 @@ from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, l
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
+from tests.live.faults.shim_processes import listing
 from tests.live.faults.worst_case import NothingSurvives
 from tests.support.checked_load import LISTS, CheckedLoad, list_keys
 from tests.support.running_cluster import Cluster
@@ -206,6 +208,43 @@ def test_uninstall_restores_the_patched_functions(tmp_path: Path) -> None:
     with Shim(tmp_path):
         assert os.open is not before[0][0]
     assert ([getattr(os, name) for name in WRITES], time.time, time.clock_gettime_ns) == before
+
+
+NATIVE_WRITER = """
+import os, sys
+from pathlib import Path
+from azimuth.cluster.live.faults.shim import Shim
+from azimuth.cluster.native import core
+data, lib = Path(sys.argv[1]), core.lib
+with Shim(data) as shim:
+    core.inject_faults(shim, *shim.control.clock_fields)
+    def create(name):
+        file = os.open(data / name, os.O_RDWR | os.O_CREAT)
+        os.pwrite(file, b"old", 0)
+        os.fsync(file)
+        os.fsync(os.open(data, os.O_RDONLY))
+        return file
+    assert lib.system_calls.pwritev2(create("no flag"), b"new", 3, 0, 0) == 3
+    assert lib.write_at(create("writeback"), b"new", 3, 0, False) == 3
+    assert lib.write_at(create("flag"), b"new", 3, 0, True) == 3
+    lib.system_calls.lacks_dsync = True
+    assert lib.write_at(create("separate sync"), b"new", 3, 0, True) == 3
+    full = create("full")
+    print(lib.write_at(os.open(data / "full", os.O_RDONLY), b"new", 3, 0, True), core.ffi.errno)
+    shim.control.disk_full()
+    print(lib.write_at(full, b"new", 3, 0, True), core.ffi.errno, flush=True)
+    os._exit(0)  # the extension still points into the control file
+"""
+
+
+@pytest.mark.process
+@pytest.mark.skipif(native.core is None, reason="needs the C extension")
+def test_write_from_c_is_durable_only_with_its_own_flag_or_sync(tmp_path: Path) -> None:
+    output = subprocess.check_output([sys.executable, "-P", "-c", NATIVE_WRITER, tmp_path], text=True)
+    assert output.splitlines() == [f"-1 {errno.EBADF}", f"-1 {errno.ENOSPC}"]
+    lose_unsynced(tmp_path, NothingSurvives())
+    kept = {name for name, content in listing(tmp_path) if content == b"new"}
+    assert kept == {"flag", "separate sync"}
 
 
 # -- clocks ------------------------------------------------------------------------------------------------
