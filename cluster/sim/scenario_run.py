@@ -26,6 +26,7 @@ from azimuth.cluster.sim.result.verdict import StepOutcome
 from azimuth.cluster.sim.scenario import schema as files
 from azimuth.cluster.sim.scenario.effects import NEEDS_ENGINE, Applied, NodeState, Progress, Undo, nothing
 from azimuth.cluster.sim.scenario.steps import StepRunner, is_minority
+from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Op
 from azimuth.cluster.sim.workloads.values import ValueSizes
@@ -53,7 +54,7 @@ def config_of(scenario: files.Scenario, seed: int) -> SimConfig:
         workloads=_workloads_of(scenario),
         duration_us=scenario.duration_ms * 1_000,
         spare_azs=scenario.cluster.azs[:1] * (SPARES if "replicas" in actions else 0),
-        snapshot_bytes=SNAPSHOT_BYTES if actions & {"lose_disk", "corrupt"} else 0,
+        snapshot_bytes=SNAPSHOT_BYTES if needs_frequent_snapshots(scenario) else 0,
         users=scenario.setup.users,
         plain=scenario.setup.plain,
         command_bytes_max=scenario.setup.command_bytes_max,

@@ -12,6 +12,7 @@ import pytest
 from azimuth.cli.testing.scenario import load
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.scenario_run import run_scenario
+from azimuth.cluster.sim.scenario_snapshots import needs_frequent_snapshots
 from azimuth.cluster.sim.simulation import Simulation
 from tests.support.seeds import seeds
 
@@ -61,5 +62,10 @@ def test_plain_cluster_survives_client_connections_after_a_replacement() -> None
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_every_scenario_holds(path: Path, seed: int) -> None:
-    outcome = run_scenario(load(path), seed)
+    scenario = load(path)
+    outcome = run_scenario(scenario, seed)
     assert outcome.violations == [], f"azimuth sim run --scenario {path.name} --seed {seed}"
+    if needs_frequent_snapshots(scenario):
+        assert "log_compacted" in outcome.marks
+    if any(step.action == "lose_disk" for step in scenario.steps):
+        assert "snapshot_received" in outcome.marks
