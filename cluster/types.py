@@ -1,6 +1,7 @@
 """The project's basic types, which every layer may use."""
 
 from collections.abc import Callable
+from types import GenericAlias
 from typing import Generic, NewType, ParamSpec, Protocol
 
 NodeId = NewType("NodeId", str)  # "0001-002"
@@ -49,6 +50,11 @@ class Subscribers(Generic[P]):
     cannot work without a callback takes it in its constructor instead."""
 
     __slots__ = ("_callbacks",)
+
+    def __class_getitem__(cls, parameters: object) -> GenericAlias:
+        """Return the alias for `Subscribers[[int]]`. Constructors evaluate such expressions, and the method
+        of `Generic` is slow because it cannot cache a list."""
+        return GenericAlias(cls, parameters)
 
     def __init__(self) -> None:
         self._callbacks: list[Callable[P, object]] = []

@@ -1,6 +1,7 @@
 """Decides which commands the native path handles, and describes each command for its table in C."""
 
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Final
 
 from azimuth.cluster.front.commands import determinism, rule_table
@@ -26,8 +27,13 @@ _PYTHON_OPTIONS: Final = {"copy": (b"db",), "sort": (b"by", b"get"), "sort_ro": 
 _VARIANTS_KNOWN: Final = frozenset({"copy", "eval", "restore", "restore-asking", "xread", "xreadgroup"})
 
 
-def native_commands(table: CommandTable) -> Iterator[NativeCommand]:
-    """Yield an entry for each of the engine's commands, and for each subcommand that has keys."""
+@lru_cache(maxsize=1)  # the nodes of a simulation share one table
+def native_commands(table: CommandTable) -> tuple[NativeCommand, ...]:
+    """Return an entry for each of the engine's commands, and for each subcommand that has keys."""
+    return tuple(_describe_all(table))
+
+
+def _describe_all(table: CommandTable) -> Iterator[NativeCommand]:
     for spec in table.specs.values():
         with_keys = {sub.full_name: sub for sub in spec.subcommands.values() if not sub.is_keyless}
         if with_keys:
