@@ -1,13 +1,14 @@
 """What all tests share. `--rewrite` is an option of the golden scripts (tests/scripts)."""
 
 import asyncio
+import fcntl
 import gc
 import inspect
 import os
 import signal
 import tempfile
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from types import FrameType
 
@@ -26,8 +27,8 @@ pytest_plugins = ["tests.support.cpu_report", "tests.support.selection"]
 os.environ.setdefault(VARIABLE, f"{max(3.0, measured()):.1f}")
 # Tests start some thousand processes. Where this is set, each would compile the sources anew.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-# With the default threshold Python would search all modules and tests for cycles again and again.
-gc.set_threshold(50_000, 20, 50)
+# The objects of a test are collected once, after it. Only a test that keeps very many starts the collector.
+gc.set_threshold(1_000_000, 5, 20)
 
 TESTS = Path(__file__).parent
 LONG_FILES = {
@@ -121,8 +122,24 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """Let one xdist worker at a time import a test file. The first rewrites its assertions, which is slow,
+    and the others find the result in the cache."""
+    if not isinstance(collector, pytest.Module) or not hasattr(collector.config, "workerinput"):
+        return (yield)
+    with collector.path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # modules and tests live until the run ends
+
+
+def pytest_runtest_logfinish() -> None:
+    """Free the objects of the test that has ended, while they are still in the processor's cache."""
+    gc.collect(1)
 
 
 def _place(item: pytest.Item) -> int:
