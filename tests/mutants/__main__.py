@@ -55,8 +55,10 @@ def run_mutants(
     tests = sorted({mutant.test for _, mutant in chosen if native.core is not None or not mutant.changes_c})
     if tests:
         print(f"running {len(tests)} tests without a mutant", flush=True)
+        in_parallel = len(tests) > 1 and all(mutant.is_simulated for _, mutant in chosen)
+        workers = ["-n", str(options.jobs)] if in_parallel else []
         with copies.make(None) as tree:
-            code, output = copies.run_module(tree, pytest_command(tests, options))
+            code, output = copies.run_module(tree, [*pytest_command(tests, options), *workers])
         if code not in (ExitCode.OK, ExitCode.NO_TESTS_COLLECTED):
             print(f"A TEST FAILS WITHOUT A MUTANT\n{output[-6000:]}")
             return 1
