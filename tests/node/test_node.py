@@ -89,6 +89,7 @@ def test_acknowledged_writes_survive_a_power_cut_of_everything(seed: int) -> Non
     world.converge()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("seed", seeds(2, 12))
 def test_counters_count_once_through_crashes_and_partitions(seed: int) -> None:
     world = World(seed=100 + seed)
@@ -284,6 +285,7 @@ def test_member_that_recovers_without_its_log_keeps_the_newest_membership() -> N
     assert node.raft.recovery.others() == [two.id, four.id]
 
 
+@pytest.mark.nightly
 def test_no_client_is_redirected_to_a_journal_only_node() -> None:
     world = World(seed=3, shards=2, replicas=0)
     client = world.client(world.primary("0001"))

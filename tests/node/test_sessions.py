@@ -71,6 +71,7 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
     assert answers == []
 
 
+@pytest.mark.nightly
 def test_pipeline_of_publishes_on_a_replica_does_not_crash_the_node(world: World, replica: Member) -> None:
     publisher = world.client(replica)
     publisher.session.receive(pack(("PUBLISH", "ch", "m")) * 500)

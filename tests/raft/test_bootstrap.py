@@ -12,6 +12,7 @@ from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, NodeId, NullLog, Term
 from tests.raft.harness import Cluster, Member, Packet
+from tests.support.seeds import first_quick
 
 A, B, C, D, E = NAMES = tuple(NodeId(str(number)) for number in range(1, 6))
 
@@ -269,7 +270,7 @@ def test_restored_group_does_not_start_without_any_seed() -> None:
     assert run_restored(set(), needs_seed=True) == set()
 
 
-@pytest.mark.parametrize("voters", [2, 3, 5])
+@pytest.mark.parametrize("voters", first_quick([3, 2, 5]))
 def test_group_forms_despite_crashes_a_bad_network_and_one_member_that_loses_disks(voters: int) -> None:
     """The harness checks Raft's safety properties after every step."""
     for seed in range(30):

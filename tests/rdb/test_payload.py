@@ -20,6 +20,7 @@ from tests.rdb.samples import (
     server_of,
     strings,
 )
+from tests.support.seeds import first_quick
 
 LONG_FIELD = compressed_run(65_737) + strings(b"v")
 
@@ -133,7 +134,7 @@ def most_calls_in_a_step(payload):
     return max(calls) / sum(calls)
 
 
-@pytest.mark.parametrize("case", LONG_LOOPS)
+@pytest.mark.parametrize("case", first_quick(LONG_LOOPS))
 def test_no_part_of_a_large_payload_is_parsed_in_one_step(case):
     assert most_calls_in_a_step(LONG_LOOPS[case]()) < 0.2
 

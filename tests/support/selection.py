@@ -95,8 +95,8 @@ PROCESS_PATHS = {
 }
 # So do the tests that use one of these fixtures.
 PROCESS_FIXTURES = {"make_valkey", "valkey"}
-# The tests in these get the marker `nightly`. They put whole clusters through faults, or use real files and
-# servers.
+# The tests in these get the marker `nightly`. They put whole clusters through faults or long stretches of
+# virtual time, or use real files and servers.
 LONG_PATHS = {
     TESTS / name
     for name in (
@@ -105,6 +105,7 @@ LONG_PATHS = {
         "control/archive/test_store_faults.py",
         "control/archive/test_stores.py",
         "control/kubernetes/test_hooks.py",
+        "control/monitoring/test_cloudwatch_logs.py",
         "control/snapshots/test_create.py",
         "control/snapshots/test_key_rotation.py",
         "control/snapshots/test_store.py",
@@ -113,16 +114,42 @@ LONG_PATHS = {
         "native/test_log.py",
         "node/migration",
         "node/test_authority.py",
+        "node/test_blocked_failover.py",
         "node/test_chaos.py",
+        "node/test_client_budgets.py",
+        "node/test_client_leftovers.py",
+        "node/test_databases.py",
+        "node/test_disk_guard.py",
+        "node/test_effect_limits.py",
+        "node/test_engines.py",
+        "node/test_features.py",
+        "node/test_grace.py",
+        "node/test_invalid_input.py",
+        "node/test_large_key_migration.py",
+        "node/test_leaders.py",
+        "node/test_limits.py",
+        "node/test_modules.py",
+        "node/test_overload.py",
+        "node/test_script_replication.py",
+        "node/test_sentinel.py",
+        "node/test_settings.py",
         "node/test_settlement.py",
         "node/test_slot_migration.py",
+        "node/test_split_reads.py",
+        "node/test_stale_commands.py",
+        "node/test_state_commands.py",
+        "node/test_ticks.py",
         "raft/test_chaos.py",
+        "router/test_all_commands.py",
         "router/test_failovers.py",
+        "router/test_layout_changes.py",
+        "router/test_logins.py",
         "router/test_sharded.py",
+        "sim/checkers/test_app_workloads_random.py",
         "sim/checkers/test_random.py",
         "sim/faults",
-        "sim/scenario/test_scenario_docs.py",
         "sim/result",
+        "sim/scenario/test_scenario_docs.py",
         "sim/subjects",
         "sim/test_archive.py",
         "sim/test_compare.py",
@@ -150,6 +177,7 @@ LONG_PATHS = {
         "sim/test_sweep.py",
         "sim/test_wait.py",
         "sim/workloads",
+        "testing/test_durability.py",
     )
 }
 # Tests in these folders run on each kind of engine. Their cases for Redis are `nightly`.

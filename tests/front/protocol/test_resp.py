@@ -23,6 +23,7 @@ from azimuth.cluster.front.protocol.resp import (
     split_inline,
 )
 from tests.front import fuzz
+from tests.support.seeds import first_quick
 from tests.support.stock_engine import StockEngine
 
 Outcome = tuple[list[list[bytes]], bytes]  # the commands, and the protocol error (b"" if none)
@@ -175,6 +176,7 @@ PIECES += [
 resp_like = st.lists(st.sampled_from(PIECES), max_size=30).map(b"".join)
 
 
+@pytest.mark.nightly
 @given(resp_like, st.integers(0, 200))
 @settings(deadline=None, max_examples=600)
 def test_almost_resp_never_raises_anything_else_and_cutting_does_not_matter(data: bytes, cut: int) -> None:
@@ -224,7 +226,7 @@ def test_an_error_can_not_smuggle_a_line_into_its_reply() -> None:
     assert parse([b"*1\r\n\xff\r\n"])[1] == b"-ERR Protocol error: expected '$', got '\xff'\r\n"
 
 
-@pytest.mark.parametrize("odd", [b"", b"a\r\nb", b"$1\r\n", b"x" * 5000])
+@pytest.mark.parametrize("odd", first_quick([b"$1\r\n", b"", b"a\r\nb", b"x" * 5000]))
 def test_thousands_of_arguments_round_trip_however_they_are_split(odd: bytes) -> None:
     args = [b"DEL", *(b"{tag}%d" % number for number in range(4000))]
     args[2500] = odd

@@ -98,6 +98,7 @@ messages: st.SearchStrategy[Message | Gossip] = st.one_of(
 )
 
 
+@pytest.mark.nightly
 @given(st.lists(messages, max_size=5), st.integers(0, 2**62), numbers)
 def test_frames_round_trip(sent: list[Message | Gossip], session: int, sequence: int) -> None:
     frame = decode_frame(encode_frame(session, sequence, [encode_message(message) for message in sent]))

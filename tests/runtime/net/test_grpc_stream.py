@@ -54,6 +54,7 @@ def exchange(
                 data = data[size:]
 
 
+@pytest.mark.nightly
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(0, 70_000) | st.sampled_from([1 << 20, 3 << 20]), max_size=5), st.integers())
 def test_messages_arrive_whole_and_in_order_however_the_bytes_are_cut(sizes: list[int], seed: int) -> None:
