@@ -51,11 +51,11 @@ LAYERS: dict[str, tuple[str, ...]] = {
         "cluster.shard.acl",
         "cluster.node.clients",
     ),
-    "cluster.native": ("cluster.front.engine", "cluster.shard.ledger"),
+    "cluster.native": ("cluster.front", "cluster.engine.protocol", "cluster.shard.ledger"),
     "cluster.sim": (*PURE, "cluster.native"),
     # The native path speaks gRPC's bytes.
     "cluster.sim.native.frames": (*PURE, "cluster.runtime.net.codec"),
-    "cluster.sim.native.handoff": (*PURE, "cluster.sim", "cluster.runtime.net.codec"),
+    "cluster.sim.native.peer_links": (*PURE, "cluster.sim", "cluster.native", "cluster.runtime.net.codec"),
     "cluster.sim.model": ("cluster.engine",),
     "cluster.runtime": (*PURE, "cluster.native"),
     "cluster.control": (*PURE, "cluster.runtime"),

@@ -10,8 +10,7 @@ from types import ModuleType
 from typing import Final
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.front.engine.native_core import ThreadCore
-from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX, NativePath, NativePathHost
+from azimuth.cluster.front.engine.native_core import Core
 
 SWITCH: Final = "AZIMUTH_NATIVE"
 
@@ -38,14 +37,9 @@ core: Final = _load()
 HAS_TLS: Final = bool(core and core.HAS_TLS)  # C can take over a TLS connection after Python's handshake
 
 
-def make_core(command_bytes_max: int = 1 << 30) -> ThreadCore:
-    """Create the C state of one node. `command_bytes_max` limits a command, and also a transaction."""
+def make_core(command_bytes_max: int = 1 << 30) -> Core:
+    """Create the C state of one node, for the operating system's sockets. `command_bytes_max` limits a
+    command, and also a transaction."""
     assert core is not None, "the caller has checked that there is one"
-    front: ThreadCore = core.Front(min(command_bytes_max, NATIVE_COMMAND_BYTES_MAX), command_bytes_max)
+    front: Core = core.Front(command_bytes_max)
     return front
-
-
-def native_path(host: NativePathHost) -> NativePath:
-    """Create the C fast path for client commands, without a background thread: Python calls it directly. Used
-    for simulated nodes and on systems without epoll."""
-    return NativePath(make_core(), host)

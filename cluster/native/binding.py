@@ -16,7 +16,6 @@ from collections import deque
 from azimuth.cluster.front.engine.native_core import (
     ClientEvent,
     ClientMemory,
-    ClientOutput,
     ClientProfile,
     ClientState,
     ClientStatus,
@@ -24,8 +23,8 @@ from azimuth.cluster.front.engine.native_core import (
     LostReplies,
     NativeState,
     Policy,
-    Turn,
 )
+from azimuth.cluster.front.engine.native_path import NATIVE_COMMAND_BYTES_MAX
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import (
     HAS_OPENSSL,
@@ -86,11 +85,13 @@ def _watched_keys(client: Pointer) -> frozenset[bytes]:
 class Front(HandoffLog, LaneCalls, TableCalls):
     _stop_threads = ffi.addressof(lib, "thread_stop")  # called through a pointer, which releases the GIL
 
-    def __init__(self, command_bytes_max: int, transaction_bytes_max: int) -> None:
+    def __init__(self, command_bytes_max: int) -> None:
+        """Create the C state of one node. `command_bytes_max` limits a command, and also a transaction."""
         super().__init__()
-        self._front.command_bytes_max = command_bytes_max
-        self._front.transaction_bytes_max = min(transaction_bytes_max, lib.TRANSACTION_BYTES_MAX)
+        self._front.command_bytes_max = min(command_bytes_max, NATIVE_COMMAND_BYTES_MAX)
+        self._front.transaction_bytes_max = min(command_bytes_max, lib.TRANSACTION_BYTES_MAX)
         self.set_policy(Policy())
+        self._has_threads = False
         self._descriptors: list[int] = []  # used by the threads
         self._hangups = 0  # disconnects of blocked clients that `take_events` has reported
         self._clients: dict[int, Pointer] = {}  # owns the clients' memory
@@ -103,17 +104,16 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self.ledger = LedgerBinding(self)
 
     def __del__(self) -> None:
-        if self._thread.runs:
+        if self._has_threads:
             self._stop_threads(self._thread)
-            self._thread.runs = False
+        self._thread.runs = False
         self.lose(LostReplies(b"", b""))
-        self.take_closed_lanes()
         for number in list(self._clients):
             self.close(number)
         self.upstreams.release()
         self.ledger.release()
         self._end_handoff()
-        begin_encryption(self._disk.encryptor, b"")
+        begin_encryption(self._disk.encryptor, b"", self._random_bits)
         free(self._thread.noted, self._front.with_events, self._uncommitted.unread, self._disk.batch)
         free(
             self._front.strays.keys, self._front.flushes.callers, self._front.grown, self._front.settings_lost
@@ -375,7 +375,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     @locked
     def adopt_lane(self, number: int, socket: int, engine_client: int) -> int:
         """Make an idle connection with the client's settings its dedicated lane, and return the lane's id.
-        With the data thread, C takes ownership of `socket`. The client's profile must be up to date."""
+        C takes ownership of `socket`. The client's profile must be up to date."""
         lane = lib.lane_with_settings(self._front, self._clients[number])
         lane.engine_client = engine_client
         self._on_lanes_closed()
@@ -493,33 +493,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
                 lib.client_lose_replies(self._front, client, errors)
             self._on_lanes_closed()
 
-    # -- without the data thread, and so without its lock --------------------------------------------------
-
-    def set_backpressure(self, number: int, backpressured: bool) -> None:
-        client = self._clients[number]
-        client.backpressured = bool(backpressured)
-        lib.client_has_events(self._front, client)
-
-    def end(self, number: int) -> None:
-        client = self._clients[number]
-        client.ended = True
-        lib.blocking_on_hangup(self._front, client)
-        lib.front_take_commands(self._front, client)
-
-    def turn(self, now_us: int) -> Turn:
-        """Release replies, accept commands, and return the I/O that the caller must do."""
-        front, clients, for_lanes = self._front, [], dict[int, bytes]()
-        lib.front_release(front, now_us)
-        while client := lib.front_next_event(front):
-            lib.front_take_commands(front, client)
-            replies, unread = take(client.out), _take_unread(client)
-            if replies or unread is not None:
-                clients.append(ClientOutput(client.id, replies, unread))
-        while lane := lib.front_flush(front, now_us):
-            for_lanes[lane.id] = for_lanes.get(lane.id, b"") + take(lane.out)
-        return Turn(self.take_closed_lanes(), for_lanes, clients)
-
-    # -- with the data thread ------------------------------------------------------------------------------
+    # -- the data thread -----------------------------------------------------------------------------------
 
     def start(self) -> int:
         """Start the C extension's network thread and disk thread. Return a file descriptor that becomes
@@ -537,8 +511,13 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         disk.signals_done = thread.wakes_us
         if error := lib.thread_start(thread):
             raise OSError(error, os.strerror(error))
-        thread.runs = True
+        thread.runs = self._has_threads = True
         return int(thread.wakes_python)
+
+    @locked
+    def close_socket(self, socket: int) -> None:
+        """Close a socket that C has not taken."""
+        lib.thread_close_socket(socket)
 
     @locked
     def write(self, number: int, data: bytes) -> None:

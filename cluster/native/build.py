@@ -8,9 +8,11 @@ from cffi import FFI
 # Each header comes after those that it includes.
 HEADERS = ("bytes", "multiplex", "commands", "scripts", "uncommitted", "openssl", "tls", "encrypt",
            "ledger", "messages", "client", "lane", "upstream", "reply_cache", "front", "forward", "proxy",
-           "log", "disk", "faults", "system", "thread")  # fmt: skip
+           "log", "disk", "faults", "system", "thread", "memory_system")  # fmt: skip
+CALLBACKS = 'extern "Python" int64_t call_inline_core(void *, OwnerCall, const char *, size_t, uint64_t);'
 PREAMBLE = """
 #include "faults.h"
+#include "memory_system.h"
 #include "openssl.h"
 #include "system.h"
 #include "thread.h"
@@ -34,7 +36,7 @@ def declarations(header: Path) -> str:
 
 def builder(sources: Path = Path("cluster/native")) -> FFI:
     ffi = FFI()
-    ffi.cdef("".join(declarations(sources / "include" / f"{name}.h") for name in HEADERS))
+    ffi.cdef("".join(declarations(sources / "include" / f"{name}.h") for name in HEADERS) + CALLBACKS)
     ffi.set_source(
         "azimuth.cluster.native._native",
         PREAMBLE,

@@ -16,6 +16,7 @@ import google_crc32c
 import hiredis
 
 from azimuth.cluster.native._native import ffi, lib
+from azimuth.cluster.types import Subscribers
 
 Pointer: TypeAlias = Any
 G = TypeVar("G", bound="Guarded")
@@ -202,7 +203,7 @@ def close_wire(wire: Pointer) -> None:
         lib.thread_close_socket(wire.socket)  # also removes it from epoll
 
 
-def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
+def begin_encryption(encryptor: Pointer, key: bytes, random_bits: Callable[[int], int]) -> bool:
     """Set the encryptor's key, or disable encryption if `key` is empty. Returns False if the cipher is
     unavailable."""
     openssl = lib.openssl
@@ -213,7 +214,7 @@ def begin_encryption(encryptor: Pointer, key: bytes) -> bool:
         return not key
     encryptor.cipher, encryptor.salt = (
         openssl.EVP_CIPHER_CTX_new(),
-        secrets.randbits(8 * lib.ENCRYPTION_SALT_BYTES),
+        random_bits(8 * lib.ENCRYPTION_SALT_BYTES),
     )
     return bool(encryptor.cipher) and (
         openssl.EVP_EncryptInit_ex(encryptor.cipher, openssl.EVP_aes_256_gcm(), ffi.NULL, key, ffi.NULL) == 1
@@ -232,6 +233,13 @@ class Guarded:
         lib.thread_init(self._thread)
         self._front = ffi.addressof(self._thread, "front")
         self._uncommitted = ffi.addressof(self._front, "uncommitted")
+        self._on_news = Subscribers[[]]()  # after a call that has used a system in memory (inline_core.py)
+        self._random_bits: Callable[[int], int] = secrets.randbits
+
+    def _share(self, owner: "Guarded") -> None:
+        """Use the C state and the lock of `owner`, instead of calling `__init__`."""
+        self._caller, self._thread, self._front = owner._caller, owner._thread, owner._front
+        self._on_news = owner._on_news
 
 
 def locked(method: Callable[Concatenate[G, P], R]) -> Callable[Concatenate[G, P], R]:
@@ -240,8 +248,11 @@ def locked(method: Callable[Concatenate[G, P], R]) -> Callable[Concatenate[G, P]
         with self._caller:
             try:
                 lib.thread_lock(self._thread)
-                return method(self, *args, **options)
+                result = method(self, *args, **options)
             finally:
-                lib.thread_unlock(self._thread)
+                has_news = lib.thread_unlock(self._thread)
+        if has_news:
+            self._on_news.notify()
+        return result
 
     return with_lock

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 from azimuth.cluster.front.engine.native_core import LostReplies, NativeRoute, WantedLane
 from azimuth.cluster.native._native import ffi, lib
-from azimuth.cluster.native.calls import Guarded, Pointer, append, as_slice, locked, size_of
+from azimuth.cluster.native.calls import Guarded, Pointer, as_slice, locked, size_of
 
 
 @contextmanager
@@ -40,12 +40,11 @@ class LaneCalls(Guarded):
         return wanted
 
     @locked
-    def attach(self, number: int, socket: int = -1) -> None:
-        """Report that a lane has its connection. With the data thread, C takes ownership of `socket`."""
+    def attach(self, number: int, socket: int) -> None:
+        """Give a lane its connection. C takes ownership of `socket`."""
         lane = lib.lane_find(self._front, number)
         if not lane:
-            if socket >= 0:
-                lib.thread_close_socket(socket)
+            lib.thread_close_socket(socket)
             return
         lane.wire.socket = socket
         lib.lane_connected(self._front, lane)
@@ -89,9 +88,8 @@ class LaneCalls(Guarded):
 
     def _on_lanes_closed(self) -> None:
         """Close the sockets of closed lanes now, and let the data thread send their clients' errors."""
-        if self._thread.runs:
-            lib.thread_free_lanes(self._thread)
-            lib.thread_wake(self._thread)
+        lib.thread_free_lanes(self._thread)
+        lib.thread_wake(self._thread)
 
     def dedicated_lanes(self) -> int:
         return int(self._front.dedicated_count)
@@ -120,18 +118,3 @@ class LaneCalls(Guarded):
     @locked
     def has_settled(self, submitted: int) -> bool:
         return bool(lib.front_has_settled(self._front, submitted))
-
-    # -- without the data thread, and so without its lock --------------------------------------------------
-
-    def receive_from_engine(self, number: int, data: bytes, now_us: int) -> None:
-        if lane := lib.lane_find(self._front, number):
-            append(lane.received, data)
-            lib.lane_on_replies(self._front, lane, now_us)
-
-    def take_closed_lanes(self) -> list[int]:
-        """Free the lanes that C has closed, and return their ids. The caller must close their connections."""
-        closed = []
-        while lane := lib.front_next_closed(self._front):
-            closed.append(lane.id)
-            lib.lane_free(lane)
-        return closed

@@ -11,8 +11,7 @@ _LAST_OFFSET = Offset((1 << 64) - 1)
 
 class LedgerBinding(Guarded):
     def __init__(self, front: Guarded) -> None:
-        """Share the C state and the lock of `front`."""
-        self._caller, self._thread, self._front = front._caller, front._thread, front._front
+        self._share(front)
         self._ledger = ffi.addressof(self._front, "ledger")
 
     def release(self) -> None:

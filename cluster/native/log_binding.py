@@ -9,7 +9,6 @@ from azimuth.cluster.front.engine.native_log import (
     EffectStream,
     HandedOffLink,
     LogReport,
-    LogTurn,
     PeerState,
     RaftState,
     WalState,
@@ -32,7 +31,7 @@ NO_OFFSET = (1 << 64) - 1
 LAST_US = (1 << 63) - 1
 _PASSED_HEAD = struct.Struct("<II")  # a peer number, and the size of the message that follows
 # This function waits for the disk. Calling it through a pointer releases the GIL.
-_disk_release = ffi.addressof(lib, "disk_release")
+_disk_release = ffi.addressof(lib, "thread_release_disk")
 
 
 class HandoffLog(Guarded):
@@ -56,7 +55,7 @@ class HandoffLog(Guarded):
         """Set the encryption key and checksum seed for the C extension's WAL writes. An empty key disables
         encryption. Call this before `hand_off_log`. Returns False if the cipher is unavailable."""
         self._disk.seed = seed  # safe: the disk thread is idle
-        return begin_encryption(self._disk.encryptor, key)
+        return begin_encryption(self._disk.encryptor, key, self._random_bits)
 
     @locked
     def hand_off_log(
@@ -181,35 +180,6 @@ class HandoffLog(Guarded):
             lib.log_send(self._log, self._log.peers + peer, as_slice(message))
         lib.thread_wake(self._thread)
 
-    def receive_for_log(self, peer: int, data: bytes, now_us: int) -> None:
-        """Pass received bytes to the C extension's Raft log replication. Used when the extension runs without
-        a thread. `peer` is the number of the sending Raft peer, or -1 for the engine's replication stream."""
-        log = self._log
-        if 0 <= peer < log.peers_count:
-            append(log.peers[peer].input, data)
-            lib.log_receive(log, log.peers + peer, now_us)
-        elif log.leads:
-            append(log.effects, data)
-            lib.front_effects(self._front, *as_slice(data))
-
-    def turn_log(self, written: bool, now_us: int) -> LogTurn:
-        """Run one iteration of the C extension's Raft log replication, when the extension has no thread of
-        its own.
-
-        The caller does the I/O, and passes `written=True` once the previous batch of WAL records is durable.
-        """
-        log, batch, position = self._log, ffi.new("Slice *"), ffi.new("uint64_t *")
-        if written:
-            lib.log_written(log)
-        lib.thread_turn_log(self._thread, now_us)
-        writes = not log.stops and lib.log_write(log, batch, position)
-        return LogTurn(
-            position=position[0],
-            batch=ffi.unpack(batch.data, batch.size) if writes else b"",
-            outgoing=[take(peer.out) for peer in log.peers[0 : log.peers_count]],
-            due_us=lib.log_due_us(log),
-        )
-
     @locked
     def note_boundary(self, boundary: int) -> None:
         """Record that a complete command ends at offset `boundary` of the replication stream, so that a log
@@ -227,7 +197,7 @@ class HandoffLog(Guarded):
     def release_disk(self) -> int:
         """Wait until the C extension's disk thread is idle, so that Python can write the WAL again. Returns
         the offset up to which the WAL segment is pre-filled with zeros. Raises OSError if a write failed."""
-        if error := _disk_release(self._disk):
+        if error := _disk_release(self._thread):
             raise OSError(error, os.strerror(error))
         return int(self._disk.zeroed)
 

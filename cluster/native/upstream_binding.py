@@ -1,12 +1,12 @@
 """The part of the binding for upstreams (include/upstream.h) and multiplexed connections (include/proxy.h).
 
-It implements `ProxyCore` of cluster/front/engine/upstreams.py. Upstreams and clients are identified by their
-ids, and connections by their index.
+It implements `UpstreamCore` of cluster/front/engine/native_core.py. Upstreams and clients are identified by
+their ids, and connections by their index.
 """
 
 from azimuth.cluster.front.engine.forwarded import Request, RequestKind
+from azimuth.cluster.front.engine.native_core import UpstreamEvent, UpstreamKind
 from azimuth.cluster.front.engine.native_path import lost_replies
-from azimuth.cluster.front.engine.upstreams import UpstreamEvent, UpstreamKind
 from azimuth.cluster.native._native import ffi, lib
 from azimuth.cluster.native.calls import (
     Guarded,
@@ -33,8 +33,7 @@ def _in_flight(upstream: Pointer) -> list[Pointer]:
 
 class UpstreamBinding(Guarded):
     def __init__(self, front: Guarded) -> None:
-        """Share the C state and the lock of `front`."""
-        self._caller, self._thread, self._front = front._caller, front._thread, front._front
+        self._share(front)
         self._state = ffi.addressof(self._front, "upstreams")
         self._state.forwards_until_us = (1 << 63) - 1
         self._proxy = ffi.addressof(self._thread, "proxy")
@@ -105,17 +104,13 @@ class UpstreamBinding(Guarded):
 
     def take_events(self) -> list[UpstreamEvent]:
         """Return the news of some upstreams. After an event with data, the caller must call `resume`."""
-        has_output = not self._thread.runs and size_of(self._state.to_flush)
-        return self._take_events() if has_output or size_of(self._state.noted) else []
+        return self._take_events() if size_of(self._state.noted) else []
 
     @locked
     def _take_events(self) -> list[UpstreamEvent]:
-        if not self._thread.runs:
-            lib.proxy_flush_upstreams(self._proxy, self._front)
         events: list[UpstreamEvent] = []
         noted = ffi.addressof(self._state.noted)
-        events_max = EVENTS_MAX if self._thread.runs else size_of(noted)
-        while len(events) < events_max and (upstream := lib.upstream_next(self._front, noted)):
+        while len(events) < EVENTS_MAX and (upstream := lib.upstream_next(self._front, noted)):
             upstream.is_noted = False
             events.append(UpstreamEvent(upstream.id, take(upstream.for_python), upstream.reports_end))
         if size_of(noted):

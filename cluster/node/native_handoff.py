@@ -12,7 +12,7 @@ and answers heartbeats, so an idle node hardly uses the interpreter. C wakes Pyt
 that cannot wait for the next tick. A leader's heartbeats end if Python stops running, so that the shard
 elects a primary that can accept connections.
 
-The shell supplies the I/O: a thread with sockets (cluster/runtime), or a simulation.
+The shell supplies the WAL, the links and the tap: real ones (cluster/runtime), or simulated ones.
 """
 
 from collections import deque
@@ -31,10 +31,11 @@ from azimuth.cluster.front.engine.native_log import (
     WalState,
 )
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.node import Node
 from azimuth.cluster.raft import native_handoff
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.batcher import StreamEnd
-from azimuth.cluster.types import Index, NodeId, Offset, Term
+from azimuth.cluster.types import Index, NodeId, Offset, Subscribers, Term
 from azimuth.cluster.wal.format import ENTRY_KINDS
 from azimuth.cluster.wal.writer import Place
 
@@ -89,6 +90,8 @@ class HandoffLog(Protocol):
 
 
 class LinksOf(Protocol):
+    on_linked: Subscribers[[NodeId]]  # a new link to the peer is up
+
     def link(self, peer: NodeId) -> Link | None: ...
 
     def count(self, sent: int, received: int) -> None:
@@ -314,6 +317,16 @@ class LogHandoff:
     def _deliver_waiting(self) -> None:
         if self._messages:
             self.refresh()
+
+
+def enable_handoff(node: Node, log: HandoffLog, links: LinksOf, find_tap: Callable[[], Tap | None]) -> None:
+    """Let `node`, which must have a native path, hand its log off whenever that is possible."""
+    native_path = node.clients.native_path
+    assert native_path is not None
+    handoff = node.handoff_manager = LogHandoff(node, native_path.core, log, links, find_tap)
+    native_path.on_woken.add(handoff.on_called)
+    native_path.before_events.add(node.grace.expect)
+    links.on_linked.add(handoff.on_linked)
 
 
 def _raft_state(terms: native_handoff.Handoff, election_timeout_max_us: int) -> RaftState:

@@ -13,8 +13,9 @@ from typing import Final
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.forwarding import Guest, LeaderFront, greeting_commands, login_commands
+from azimuth.cluster.front.engine.native_core import UpstreamKind
 from azimuth.cluster.front.engine.node_tokens import ROUTER_TOKEN_PREFIX, farewell_for
-from azimuth.cluster.front.engine.upstreams import UpstreamKind, Upstreams
+from azimuth.cluster.front.engine.upstreams import Upstreams
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane

@@ -11,11 +11,10 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLa
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_core import NativeRoute, Policy
+from azimuth.cluster.front.engine.native_core import NativeRoute, Policy, UpstreamKind
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.upstreams import UpstreamKind
 from azimuth.cluster.front.engine.users import DEFAULT, OnReply
 from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
 from azimuth.cluster.front.protocol import command_table

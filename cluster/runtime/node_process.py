@@ -24,6 +24,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import grpc
 
@@ -43,10 +44,11 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.front.session.host import Transport
+from azimuth.cluster.front.session.native_client import Acceptor, SessionOwner
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
-from azimuth.cluster.node.native_handoff import LogHandoff
+from azimuth.cluster.node.native_handoff import enable_handoff
 from azimuth.cluster.raft.messages import Entry, HardState
 from azimuth.cluster.runtime.archive import ProcessArchive
 from azimuth.cluster.runtime.auto_replace import AutoReplacer
@@ -77,11 +79,10 @@ from azimuth.cluster.runtime.net.admin_proxy import AdminPort
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.forwarding import FrontLinks
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen
-from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
+from azimuth.cluster.runtime.net.native_sockets import ThreadIo, adopt_socket
 from azimuth.cluster.runtime.net.peer_transport import CONNECTIONS_A_PEER, PeerTransport
 from azimuth.cluster.runtime.security.node_keys import NodeKeys
 from azimuth.cluster.runtime.security.tls import Reloaded, caller
-from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
 from azimuth.cluster.runtime.shutdown import leave
@@ -132,6 +133,20 @@ def _peers_in(topology: Topology, node_id: NodeId) -> dict[NodeId, str]:
     return {node.id: f"{node.host}:{node.peer_port}" for node in topology.nodes if node.id != node_id}
 
 
+class _AdmittedClients:
+    """A stand-in for a client manager that checks the allowlist for each session. A follower's multiplexed
+    connection opens sessions long after the listener has admitted it."""
+
+    def __init__(self, clients: SessionOwner, admits: Callable[[str], bool]) -> None:
+        self._clients, self._admits = clients, admits
+        self.close_session = clients.close_session
+
+    def open_session(self, transport: Transport, address: str) -> Session:
+        if not self._admits(address.rpartition(":")[0]):
+            raise Err("the network of this address is not allowed")
+        return self._clients.open_session(transport, address)
+
+
 class NodeProcess:
     """The runtime of one node, which provides its clock, log storage, network and engine on an asyncio loop.
 
@@ -171,6 +186,8 @@ class NodeProcess:
         self._binary = find_engine(config.engine_path)  # a journal-only node needs it too, for its snapshots
         self.modules = identify_modules(self._binary, find_modules(config.modules, config_path.parent))
         self._listener: Listener | None = None
+        # Set if the event loop runs the native path, whose sockets then lie between clients and sessions.
+        self._accept_inline: Callable[[SessionOwner], Acceptor[Any]] | None = None
         self._client_tls: Reloaded | None = None  # the listener's TLS context
         self._config_path = config_path.absolute()
         self._opened: OpenedDataDirectory | None = None
@@ -301,18 +318,24 @@ class NodeProcess:
             return self.engine
 
         def make_native_path(host: NativePathHost) -> NativePath:
-            core = native.make_core(config.limits.command_bytes_max)
+            from azimuth.cluster.native.inline_io import inline_io  # it needs the C extension
+
+            command_bytes_max = config.limits.command_bytes_max
             assert self.engine is not None, "it is made before"
             if self._identity is None or native.HAS_TLS:
                 try:
-                    return ThreadedNativePath(core, host, self.engine.connect, self.loop)
+                    core = native.make_core(command_bytes_max)
+                    return NativePath(ThreadIo(core, self.engine.connect, self.loop), host)
                 except OSError as error:  # no epoll
                     self.log.info("no_client_thread", reason=str(error))
             else:
                 self.log.warning(
                     "no_client_thread", reason="the C extension cannot use this Python's OpenSSL"
                 )
-            return NativePath(core, host)
+            io = inline_io(command_bytes_max, self)
+            native_path = NativePath(io, host)
+            self._accept_inline = partial(io.accept_for, native_path)
+            return native_path
 
         self.node = Node(
             node_id=node_id,
@@ -353,16 +376,10 @@ class NodeProcess:
         )
         self.node.modules.install(versions_of(self.modules), self.engine)
         native_path = self.node.clients.native_path
-        if isinstance(native_path, ThreadedNativePath):
+        if native_path is not None and isinstance(native_path.io, ThreadIo):
             assert self.engine is not None
             engine = self.engine
-            log_handoff = LogHandoff(
-                self.node, native_path.core, self.wal, self.transport, lambda: engine.tap
-            )
-            self.node.handoff_manager = log_handoff
-            native_path.on_woken.add(log_handoff.on_called)
-            native_path.before_events.add(self.node.grace.expect)
-            self.transport.on_linked.add(log_handoff.on_linked)
+            enable_handoff(self.node, self.wal, self.transport, lambda: engine.tap)
             if config.plain:
                 self._fronts.enable_multiplexing(native_path.upstreams, self.node.clients.tokens)
         self.transport.on_part.add(lambda peer: self.node.raft.extend_election_timeout(peer))
@@ -496,22 +513,14 @@ class NodeProcess:
         context = self._client_tls = None if own is None else Reloaded(own, own.client_port, self.log)
         listen(bound)
         clients = self.node.clients
-        adopt = self._adopt if isinstance(clients.native_path, ThreadedNativePath) else None
-        make = lambda: ClientConnection(clients)  # noqa: E731
+        native_path, adopt = clients.native_path, None
+        if native_path is not None and isinstance(native_path.io, ThreadIo):
+            adopt = partial(
+                adopt_socket, native_path, _AdmittedClients(clients, self.settings.network.admits)
+            )
+        make = partial(ClientConnection, self._accept_inline(clients) if self._accept_inline else clients)
         check = clients.connection_limit.check
         return Listener(bound, make, check, context, self.log, adopt, self.settings.network.admits)
-
-    def _adopt(self, connection: socket.socket, address: str, tls: Tls | None) -> None:
-        clients = self.node.clients
-        assert isinstance(clients.native_path, ThreadedNativePath)
-
-        def open_session(transport: Transport) -> Session:
-            # A follower's multiplexed connection opens sessions long after the listener has admitted it.
-            if not self.settings.network.admits(address.rpartition(":")[0]):
-                raise Err("the network of this address is not allowed")
-            return clients.open_session(transport, address)
-
-        clients.native_path.adopt(connection, open_session, clients.close_session, tls)
 
     # -- time ------------------------------------------------------------------------------------------
 

@@ -260,21 +260,6 @@ class WalWriter:
         self._position += len(records)
         return written
 
-    def encrypted_batch(self, position: int, records: bytes) -> bytes:
-        """Encrypt WAL records that the C extension built, for writing at the file offset `position`. Returns
-        `records` unchanged if the log is not encrypted. Used when Python does the disk writes for the
-        extension."""
-        if self._codec.cipher is None:
-            return records
-        found = decode_records(self._codec.seed, records, position, has_room=True)
-        return b"".join(
-            piece
-            for one in found
-            for piece in self._codec.encode(
-                one.position, one.batch, one.kind, one.entry_index, one.term, one.payload
-            )
-        )
-
     def resume(self, zeroed: int, unfinished: int) -> None:
         """Take WAL writing back from the C extension.
 

@@ -7,9 +7,9 @@ import socket
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.engine.multiplexing import preface
 from azimuth.cluster.front.engine.node_tokens import legacy_token
 from azimuth.cluster.runtime.logs.events import CLIENT_ERRORS_VARIABLE
-from azimuth.cluster.runtime.net.multiplexing import preface
 from tests.e2e.raw import Connection, InDoubtError
 from tests.support.client_errors import take_contained_errors
 from tests.support.waiting import DEADLINE_S, wait_until

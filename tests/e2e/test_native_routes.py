@@ -14,7 +14,7 @@ import redis
 
 from azimuth.cluster import native
 from azimuth.cluster.control.operations.users import change_access
-from azimuth.cluster.runtime.net.multiplexing import preface
+from azimuth.cluster.front.engine.multiplexing import preface
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.support.running_cluster import NO_RETRY, RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until

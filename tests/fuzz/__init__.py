@@ -10,7 +10,7 @@ from pathlib import Path
 SPLIT_BYTES = 4  # as in native_parser.c
 NATIVE = Path(__file__).parents[2] / "cluster" / "native"
 # The files of the C extension that do I/O or handle the log. The targets are built with all others.
-NOT_IN_FRONT = {"disk", "encrypt", "log", "messages", "proxy", "system", "thread", "tls"}
+NOT_IN_FRONT = {"disk", "encrypt", "log", "memory_system", "messages", "proxy", "system", "thread", "tls"}
 
 
 def compiler_arguments(*names: str) -> list[str]:

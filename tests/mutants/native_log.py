@@ -93,7 +93,7 @@ MUTANTS = (
     Mutant(
         why="the salt repeats after a new handoff",
         file="cluster/native/calls.py",
-        old="secrets.randbits(8 * lib.ENCRYPTION_SALT_BYTES)",
+        old="random_bits(8 * lib.ENCRYPTION_SALT_BYTES)",
         new="0",
         test=READABLE_TEST,
     ),

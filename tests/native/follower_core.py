@@ -1,6 +1,5 @@
 """A C core that acts as a Raft follower, and the frames that its leader sends."""
 
-from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_log import (
     EffectStream,
     HandedOffLink,
@@ -11,6 +10,7 @@ from azimuth.cluster.front.engine.native_log import (
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind
 from azimuth.cluster.runtime.net.codec import encode_frame, encode_message
 from azimuth.cluster.types import Index, Term
+from tests.native.stepped_core import SteppedCore
 
 SEED, TERM, POSITION = 77, Term(5), 4096
 LINK = HandedOffLink(
@@ -38,7 +38,7 @@ FOLLOWER = RaftState(
 
 def follower():
     """Return a follower core in term 5 with 10 durable entries. Its leader is peer 0."""
-    core = native.make_core()
+    core = SteppedCore()
     core.hand_off_log(FOLLOWER, WAL, [PeerState(LINK)], EffectStream())
     return core
 

@@ -35,7 +35,7 @@ def fallbacks(member: Member) -> dict[str, int]:
 def pipeline(client: Client, *commands: str) -> None:
     """Send `commands` in one piece, and forget the client's earlier replies."""
     client.replies.clear()
-    client.session.receive(b"".join(hiredis.pack_command(tuple(command.split())) for command in commands))
+    client.connection.receive(b"".join(hiredis.pack_command(tuple(command.split())) for command in commands))
 
 
 def replies(client: Client, count: int) -> list[object]:

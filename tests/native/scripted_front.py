@@ -2,12 +2,12 @@
 
 from collections import defaultdict
 
-from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_commands import native_commands
 from azimuth.cluster.front.engine.native_core import ClientProfile, Policy
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.types import SLOT_COUNT
+from tests.native.stepped_core import SteppedCore
 from tests.support.stock_engine import stock_engine, valkey_binary
 
 FOR_EVER_US = 1 << 60
@@ -32,7 +32,7 @@ def role(offset: int = 0) -> bytes:
 
 class ScriptedFront:
     def __init__(self, table: CommandTable, **policy: object) -> None:
-        self.core = native.make_core()
+        self.core = SteppedCore()
         self.now_us = 1
         self.lanes: list[int] = []  # in the order of their creation
         self.closed: list[int] = []

@@ -1,6 +1,7 @@
 """Python can read the encrypted WAL records that C writes."""
 
 import random
+import secrets
 import socket
 import time
 from pathlib import Path
@@ -21,6 +22,7 @@ from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
 from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import Place, WalWriter
 from tests.native.follower_core import FOLLOWER, LINK, framed
+from tests.native.stepped_core import SteppedCore
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
 from tests.support.waiting import wait_until
@@ -38,9 +40,9 @@ def encrypt(place: Place, batch: bytes) -> bytes:
     """Return `batch` encrypted as the disk thread would encrypt it."""
     ffi, lib, copy = native.core.ffi, native.core.lib, bytearray(batch)
     cipher = ffi.new("Encryptor *")
-    assert native.core.begin_encryption(cipher, place.key)
+    assert native.core.begin_encryption(cipher, place.key, secrets.randbits)
     assert lib.encrypt_batch(cipher, ffi.from_buffer(copy), len(copy), place.seed)
-    native.core.begin_encryption(cipher, b"")
+    native.core.begin_encryption(cipher, b"", secrets.randbits)
     return bytes(copy)
 
 
@@ -50,7 +52,7 @@ def test_natively_encrypted_records_hide_their_payload_and_are_readable_by_pytho
     writer.write([(HardState(TERM, NodeId("0001-002")), [])])
     place = writer.hand_off()
     assert isinstance(place, Place) and len(place.key) == 32
-    core = native.make_core()
+    core = SteppedCore()
     assert core.use_key(place.key, place.seed)
     wal = WalState(place.seed, place.position, place.zeroed, place.end)
     core.hand_off_log(EMPTY_FOLLOWER, wal, [PeerState(LINK)], EffectStream())

@@ -24,6 +24,8 @@ log = ffi.new("Log *", {"leads": True, "last": 5, "stable": 5, "peers_count": 2,
 """
 REPLY_AT_THE_GATE = r"""
 from azimuth.cluster.front.engine.native_core import NativeCommand
+from tests.native.stepped_core import SteppedCore
+core = SteppedCore()
 core.learn(NativeCommand("dbsize", 1, key_specs=()))
 core.serve()
 lane, client = core.take_wanted_lanes()[0].id, core.adopt()
@@ -31,6 +33,7 @@ core.attach(lane)
 core.receive(client, b"*1\r\n$6\r\nDBSIZE\r\n")
 core.turn(1)
 core.receive_from_engine(lane, b":1\r\n*3\r\n$6\r\nmaster\r\n:50\r\n*0\r\n", 1)
+core.turn(1)
 def release_past_the_gate():
     found = lib.lane_find(core._front, lane)
     lib.reply_deliver_copy(core._front, found, lib.reply_at(found, 0))

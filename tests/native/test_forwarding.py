@@ -183,7 +183,7 @@ def test_no_element_is_popped_for_a_blocked_client_that_has_disconnected(world, 
     producer = connect(world, follower)
     pipeline(client, "BLPOP q 0")
     world.run(SECOND)
-    client.session.end_of_input()
+    client.connection.end_of_input()
     producer.call("RPUSH", "q", "x")
     assert producer.call("LLEN", "q") == 1
 
@@ -240,7 +240,8 @@ def test_new_leader_does_not_run_a_command_ahead_of_one_at_the_former_leader(wor
 def test_no_further_command_is_sent_to_a_leader_that_has_gone_silent(world, leader, follower, client):
     (at_leader,) = leader.node.clients.sessions.values()
     received = []
-    at_leader.receive = received.append
+    native_path = leader.node.clients.native_path
+    native_path.core.socket(native_path.clients[at_leader.native_id]._socket).put = received.append
     pipeline(client, "RPUSH q first")
     world.run_until(lambda: bool(received))
     world.crash(next(one for one in world.followers() if one is not follower).id)  # no election can succeed

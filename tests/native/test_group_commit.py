@@ -9,6 +9,7 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.raft.messages import AppendResponse
 from azimuth.cluster.types import Index
 from tests.native.follower_core import FOLLOWER, LINK, TERM, WAL, framed
+from tests.native.stepped_core import SteppedCore
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
@@ -20,7 +21,7 @@ class Primary:
     """A leader core whose clients, engine and followers are played by the test."""
 
     def __init__(self):
-        self.core = core = native.make_core()
+        self.core = core = SteppedCore()
         core.learn(NativeCommand("set", -3, Flag.MAY_WRITE))
         core.learn(NativeCommand("get", 2, Flag.READS_A_KEY))
         core.own(b"\xff" * 2048)

@@ -58,7 +58,7 @@ class Node:
         commands = [
             [NUMBERED if word == "SCRIPT" else word for word in each.split()] for each in request.split(";")
         ]
-        client.session.receive(b"".join(encode([word.encode() for word in words]) for words in commands))
+        client.connection.receive(b"".join(encode([word.encode() for word in words]) for words in commands))
         return len(commands)
 
     def call(self, client, request):
@@ -212,7 +212,7 @@ def test_blocked_client_delays_no_other_client_and_takes_nothing_after_it_discon
     node.send(worker, "BLPOP jobs 0")
     node.world.run(10_000)
     assert node.call_in_c(other, "LLEN k") == 2
-    node.member.node.clients.close_session(worker.session)
+    worker.hang_up()
     node.call_in_c(other, "RPUSH jobs job")
     assert node.call_in_c(other, "LLEN jobs") == 1
 
@@ -379,7 +379,7 @@ def test_client_that_half_closes_its_connection_while_blocked_takes_nothing():
     worker, other = node.client(), node.client()
     node.send(worker, "BLPOP jobs 0; RPUSH k after")
     node.world.run(10_000)
-    worker.session.end_of_input()
+    worker.connection.end_of_input()
     node.call(other, "RPUSH jobs job")
     assert [node.call(other, "LLEN jobs"), node.call(other, "LLEN k")] == [1, 2]
 

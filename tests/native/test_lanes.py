@@ -178,7 +178,8 @@ def test_transaction_and_watch_move_to_python_with_the_client(front):
     lane = front.accept_dedicated()
     front.answer(lane, OK + role())
     assert front.replies(client) == OK * 2 + QUEUED and front.unread[client] == encode("PING; EXEC")
-    assert front.core.take_state(client) == ([[b"SET", b"a", b"1"]], {b"a"}, False, lane, -1, 77, 0, b"")
+    socket = front.core.socket_of(lane)
+    assert front.core.take_state(client) == ([[b"SET", b"a", b"1"]], {b"a"}, False, lane, socket, 77, 0, b"")
     assert front.core.take_state(client) is None and front.core.dedicated_lanes() == 0
 
 

@@ -14,6 +14,7 @@ from azimuth.cluster.runtime.system.process_setup import now_us
 from azimuth.cluster.shard.routing.gossip import Gossip
 from azimuth.cluster.types import Index, Term
 from tests.native.follower_core import FOLLOWER, LINK, TERM, WAL, append, framed
+from tests.native.stepped_core import SteppedCore
 from tests.support.waiting import wait_until
 
 pytestmark = [
@@ -53,7 +54,7 @@ def test_only_an_accepted_append_is_contact_with_the_leader(data, is_contact) ->
 
 @pytest.mark.parametrize("python_runs", [True, False])
 def test_leader_sends_heartbeats_only_while_python_runs(python_runs) -> None:
-    core = native.make_core()
+    core = SteppedCore()
     raft = FOLLOWER._replace(leads=True, lease_us=110_000, unfetched_us_max=1_000_000)
     core.hand_off_log(raft, WAL, [PeerState(LINK, match_index=10, sent_at_us=40_000)], EffectStream())
     for number, at_us in enumerate(range(40_000, 1_200_000, 40_000), 1):

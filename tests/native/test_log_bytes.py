@@ -27,6 +27,7 @@ from tests.native.follower_core import (
     follower,
     framed,
 )
+from tests.native.stepped_core import SteppedCore
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
@@ -121,7 +122,7 @@ END = 100 + len(EFFECT)
 
 def leader(lease_us: int = 100_000):
     """Return a leader core with two followers and one effect that is not yet an entry."""
-    core = native.make_core()
+    core = SteppedCore()
     core.learn(NativeCommand("set", -3, Flag.MAY_WRITE))
     core.reset(100)
     raft = FOLLOWER._replace(leads=True, leader_contact_us=0, lease_us=lease_us)

@@ -21,6 +21,7 @@ def test_padding_is_skipped(padding: int) -> None:
     for byte in stream:
         core.receive_for_log(0, bytes([byte]), 1)
     position, batch, _, _ = core.turn_log(False, 2)
+    batch += core.turn_log(True, 2).batch
     assert [record.payload for record in decode_records(SEED, batch, position)] == [it.payload for it in new]
     assert core.fetch_log(False, 3).stop_reason is None
 

@@ -117,8 +117,8 @@ def test_subscriber_that_does_not_read_is_disconnected() -> None:
     world = NativeWorld()
     client, publisher = subscribe(world, world.primary(), "SUBSCRIBE news"), world.client(world.primary())
     client.write = lambda data: None
-    client.session.set_backpressure(True)
-    for _ in range(150):
+    client.connection.set_backpressure(True)
+    for _ in range(170):
         publisher.call("PUBLISH", "news", b"x" * 60_000)
     assert client.closed
 

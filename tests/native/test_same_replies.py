@@ -76,7 +76,7 @@ class Pair:
     def receive(self, size: int) -> None:
         for client in self.both:
             if not client.closed:
-                client.session.receive(self.unsent[:size])
+                client.connection.receive(self.unsent[:size])
         self.unsent = self.unsent[size:]
 
 
@@ -133,6 +133,8 @@ def test_both_paths_give_the_same_errors_when_the_engine_dies(
         for pair in pairs:
             pair.unsent += b"".join(common(rng, pair.number) for _ in range(rng.choice((1, 5, 30))))
             pair.receive(rng.randint(0, len(pair.unsent)))
+        for pair in pairs:
+            pair.both[0].let_node_read()
         for world in worlds:
             world.primary().engine.crash("as the test wants it")
             world.run(10_000)
@@ -152,8 +154,9 @@ def test_client_handed_to_python_on_lane_loss_is_answered_once(
     primary = world.primary()
     client, other = Client(world, primary), Client(world, primary)
     for name in (b"a", b"b"):
-        client.session.receive(b"*3\r\n$3\r\nSET\r\n$1\r\n%s\r\n$1\r\n1\r\n" % name)
-        client.session.receive(b"MULTI\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nEXEC\r\n")
+        client.connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\n%s\r\n$1\r\n1\r\n" % name)
+        client.connection.receive(b"MULTI\r\n*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nEXEC\r\n")
+        client.let_node_read()
         native_path = primary.node.clients.native_path
         assert native_path is not None and native_path.busy
         native_path._on_lost()

@@ -45,9 +45,9 @@ class Cluster(World):
     def send_as_operator(self, data):
         """Send `data` to the primary on a new connection, and wait until the cluster is idle."""
         operator = Client(self, self.primary())
-        operator.session.receive(self.login + data)
+        operator.connection.receive(self.login + data)
         self.run_until_idle()
-        self.primary().node.clients.close_session(operator.session)
+        operator.hang_up()
 
     def load_script(self):
         self.send_as_operator(ClientStream(self.rng, "").command("SCRIPT LOAD", NUMBERED))
@@ -87,7 +87,7 @@ class Pair:
         self.sent += data
         for client in self.clients:
             if data and not client.closed:
-                client.session.receive(data)
+                client.connection.receive(data)
 
     def assert_same(self, events):
         in_c, in_python = (CLIENT_ID.sub(rb"\1", client.raw).split(b"\r\n") for client in self.clients)
@@ -148,8 +148,8 @@ class Comparison:
         for number, pair in enumerate(self.pairs):
             pair.assert_same(self.events)
             if pair.clients[0].closed:
-                for cluster, client in zip(self.clusters, pair.clients, strict=True):
-                    cluster.target.node.clients.close_session(client.session)
+                for client in pair.clients:
+                    client.hang_up()
                 self.pairs[number] = self.connect()
 
     def operate(self, data):

@@ -5,6 +5,7 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_core import NativeCommand, Policy
 from azimuth.cluster.types import SLOT_COUNT
+from tests.native.stepped_core import SteppedCore
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 SLOW_US = 700
@@ -16,7 +17,7 @@ def get(key: bytes) -> bytes:
 
 
 def test_only_slow_commands_are_reported_with_their_clients() -> None:
-    core = native.make_core()
+    core = SteppedCore()
     core.learn(NativeCommand("get", 2))
     core.own(b"\xff" * (SLOT_COUNT // 8))
     core.serve()

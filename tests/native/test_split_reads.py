@@ -8,6 +8,7 @@ from azimuth.cluster import native
 from azimuth.cluster.front.engine.native_core import Flag, LostReplies, NativeCommand
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.front import fuzz
+from tests.native.stepped_core import SteppedCore
 from tests.support.command_streams import TINY, parse_reads, random_reads, random_values
 from tests.support.seeds import seeds
 
@@ -17,7 +18,7 @@ ROLE = encode_command([b"ROLE"])
 
 def run_core(reads: list[bytes]) -> tuple[bytes, bytes]:
     """Return the commands that the core sends to the engine, and the bytes that it leaves to Python."""
-    core = native.make_core(TINY.command_bytes_max)
+    core = SteppedCore(TINY.command_bytes_max)
     for name in ("rpush", "del", "get", "set"):
         core.learn(NativeCommand(name, -2, Flag.MAY_WRITE))
     core.own(b"\xff" * 2048)

@@ -19,7 +19,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.control.certificates import ensure_certificates
-from azimuth.cluster.front.engine.native_core import ClientEvent, Flag, LostReplies, NativeCommand, ThreadCore
+from azimuth.cluster.front.engine.native_core import ClientEvent, Core, Flag, LostReplies, NativeCommand
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.types import SLOT_COUNT
@@ -87,7 +87,7 @@ class Middle:
 
     def __init__(self, contexts: Contexts | None) -> None:
         self.contexts = contexts
-        self.core: ThreadCore = native.make_core()
+        self.core: Core = native.make_core()
         self.wakeup = self.core.start()
         self.core.learn(NativeCommand("get", 2, Flag.READS_A_KEY))
         self.core.learn(NativeCommand("set", -3, Flag.MAY_WRITE))

@@ -11,6 +11,7 @@ from azimuth.cluster.front.engine import cursors
 from azimuth.cluster.front.engine.native_commands import native_commands
 from azimuth.cluster.front.engine.native_core import Policy
 from tests.front.protocol.engine_table import read_table
+from tests.native.stepped_core import SteppedCore
 from tests.native.translation import MARK, OTHER_MARK, SERVED_SLOT, run_in_c, run_in_python
 from tests.support.seeds import seeds
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -78,7 +79,7 @@ def random_calls(table, rng):
 
 @pytest.mark.parametrize("seed", seeds(1, 20))
 def test_c_sends_the_engine_what_python_would(table, seed):
-    core, taken = native.make_core(), Counter()
+    core, taken = SteppedCore(), Counter()
     for command in native_commands(table):
         core.learn(command)
     core.own((1 << SERVED_SLOT).to_bytes(2048, "little"))

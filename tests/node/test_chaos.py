@@ -81,7 +81,7 @@ class Worker:
         world = self.chaos.world
         client, old = self.client, self.member
         if client is not None and old is not None and old.alive and old.generation == self.generation:
-            old.node.clients.close_session(client.session)
+            client.hang_up()
         self.expected.clear()
         self.member, self.generation = member, member.generation
         self.client = Client(world, member, protocol=2)

@@ -149,7 +149,7 @@ def test_input_and_state_count_against_the_budget(world, held) -> None:
     budget = member.node.clients.memory_budget
     clients = [world.client(member) for _ in range(3)]
     for client in clients:
-        client.session.receive(HELD_INPUTS[held])
+        client.connection.receive(HELD_INPUTS[held])
         world.run(50_000)
     assert any(client.closed for client in clients) and not all(client.closed for client in clients)
     assert 0 < budget.held_bytes <= budget.bytes_max
@@ -188,9 +188,10 @@ def test_read_window_grows_with_small_replies_and_shrinks_with_large_ones() -> N
 def test_only_the_first_reads_of_a_pipeline_run_if_the_client_does_not_read(world) -> None:
     reader = SlowReader(world, world.primary())
     world.primary().node.clients.memory_budget.bytes_max = 100 * BUDGET
-    reader.session.receive(pack("GET", "k") * 500)
+    reader.connection.set_backpressure(reader.connection is not reader.session)  # the native path's socket
+    reader.connection.receive(pack("GET", "k") * 500)
     world.run(100_000)
-    assert WINDOW_FIRST <= reader.raw.count(b"$") <= 4 * WINDOW_FIRST
+    assert WINDOW_FIRST <= reader.session.usage().commands <= 4 * WINDOW_FIRST
 
 
 # -- descriptors ---------------------------------------------------------------------------------------------

@@ -83,7 +83,7 @@ def test_bug_closes_only_the_connection_of_its_client(
     assert client.closed and client.replies == []
     assert sorted(one.replies[1] for one in (before, after)) == [1, 2]
     assert sum(errors_of(one).count for one in world.members.values()) == 1
-    member.node.clients.close_session(client.session)
+    client.hang_up()
     assert before.call("INCR", "n") == 3
 
 
@@ -236,6 +236,6 @@ def test_bug_while_closing_a_session_does_not_keep_its_other_state(
     client, other = world.client(member), world.client(member)
     client.call("SUBSCRIBE", "news")
     monkeypatch.setattr(client.session, "close_relays", raise_bug)
-    member.node.clients.close_session(client.session)
+    client.hang_up()
     assert errors_of(member).count == 1 and client.session.id not in member.node.clients.sessions
     assert other.call("PUBLISH", "news", "a") == 0

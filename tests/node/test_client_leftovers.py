@@ -67,9 +67,9 @@ def member(request: pytest.FixtureRequest) -> Iterator[Member]:
 def test_closed_client_leaves_no_memory_behind(member: Member, name: str) -> None:
     world = member.host.world
     client = ForgetfulClient(world, member)
-    client.session.receive(INPUTS[name]())
+    client.connection.receive(INPUTS[name]())
     world.run(SECOND // 20)
-    member.node.clients.close_session(client.session)
+    client.hang_up()
     world.run(SECOND // 20)
     assert allocated_bytes() < SIZE // 2
 
@@ -78,7 +78,7 @@ def test_closed_client_leaves_no_memory_behind(member: Member, name: str) -> Non
 def test_idle_client_does_not_keep_its_answered_commands(member: Member, name: str) -> None:
     world = member.host.world
     client = ForgetfulClient(world, member)
-    client.session.receive(INPUTS[name]())
+    client.connection.receive(INPUTS[name]())
     world.run(SECOND // 20)
     member.node.clients.sweep()
     assert allocated_bytes() < SIZE // 2

@@ -76,7 +76,7 @@ def report_full_disks(primary, followers):
 
 def send_pipeline(client, *commands):
     client.replies.clear()
-    client.session.receive(b"".join(map(hiredis.pack_command, commands)))
+    client.connection.receive(b"".join(map(hiredis.pack_command, commands)))
 
 
 def test_recorded_replies_count_as_growth_of_the_log(monkeypatch):

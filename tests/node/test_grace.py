@@ -22,7 +22,7 @@ def shard() -> tuple[World, Member, list[Member]]:
 
 
 def begin_command(client: Client) -> None:
-    client.session.receive(encode_command([b"SET", b"k", LARGE])[:-1])
+    client.connection.receive(encode_command([b"SET", b"k", LARGE])[:-1])
     client.world.run(0)
 
 
@@ -31,6 +31,7 @@ def begin_exec(client: Client) -> None:
     for _ in range(7):
         client.call("EXISTS", PART)
     client.send("EXEC")
+    client.let_node_read()
 
 
 @pytest.mark.parametrize("begin", [begin_command, begin_exec])
@@ -45,7 +46,7 @@ def test_primary_busy_with_many_clients_stays_leader(leaves: bool) -> None:
     world, primary, _ = shard()
     for client in [world.client(primary) for _ in range(4_000)]:
         if leaves:
-            primary.node.clients.close_session(client.session)
+            client.hang_up()
         else:
             client.send("CLIENT", "ID")
     world.run(0)

@@ -123,7 +123,7 @@ def send_cut(world: World, client: Client, data: bytes, rng: random.Random) -> N
     at = 0
     while at < len(data):
         size = rng.randint(1, longest)
-        client.session.receive(data[at : at + size])
+        client.connection.receive(data[at : at + size])
         at += size
         if rng.random() < 0.05:
             world.run(rng.randint(1, 3_000))
@@ -139,7 +139,7 @@ def play(world: World, member: Member, rng: random.Random) -> None:
     assert client.closed == script.ends
     for index, text in script.echoes.items():
         assert client.replies[index] in (text, b"QUEUED"), (index, text, client.replies)
-    member.node.clients.close_session(client.session)
+    client.hang_up()
 
 
 def start(seed: int) -> tuple[World, Member, Client]:
@@ -174,7 +174,7 @@ def test_flipped_and_lost_bytes_harm_no_other_client(seed: int) -> None:
         send_cut(world, client, bytes(data), rng)
         if rng.random() < 0.5:
             world.run(2_000)
-        member.node.clients.close_session(client.session)
+        client.hang_up()
         assert witness.call("SET", "witness", number) == b"OK"
     world.converge()
 
@@ -191,10 +191,10 @@ def test_absurd_arguments_of_commands_that_the_front_answers(command: bytes) -> 
             ):
                 continue  # a valid WAIT would rightly block
             client = world.client(member)
-            client.session.receive(
+            client.connection.receive(
                 pack(command, first) + pack(command, first, second) + pack(b"ECHO", b"end")
             )
             world.run_until(lambda client=client: len(client.replies) == 3)  # type: ignore[misc]
             assert client.replies[2] == b"end"
             assert not isinstance(client.replies[0], hiredis.ReplyError) or client.replies[0].args
-            member.node.clients.close_session(client.session)
+            client.hang_up()

@@ -16,20 +16,23 @@ def test_closed_sessions_are_forgotten() -> None:
     primary = world.primary()
     client = world.client(primary)
     assert list(primary.node.clients.sessions) == [client.session.id]
-    primary.node.clients.close_session(client.session)
+    client.hang_up()
     assert not primary.node.clients.sessions
 
 
 def test_commands_of_a_client_under_backpressure_are_not_executed() -> None:
     world = World(seed=3)
     client = world.client(world.primary())
-    client.session.set_backpressure(True)  # the shell calls this when its write buffer is full
+    client.call("SET", "large", bytes(3 << 20))
+    client.connection.set_backpressure(True)  # the shell calls this when its write buffer is full
+    client.send("GET", "large")  # which fills the native path's buffers too
+    world.run(100_000)
     for _ in range(50):
         client.send("INCR", "n")
     world.run(100_000)
     assert world.client(world.primary()).call("GET", "n") is None
-    client.session.set_backpressure(False)
-    world.run_until(lambda: client.replies == list(range(1, 51)))
+    client.connection.set_backpressure(False)
+    world.run_until(lambda: client.replies[2:] == list(range(1, 51)))
 
 
 def test_oversized_command_gets_a_definite_error_and_the_connection_stays_usable() -> None:
@@ -73,12 +76,15 @@ def test_client_that_stalls_in_the_middle_of_a_command_is_disconnected() -> None
     world = World(seed=3)
     primary = world.primary()
     slow, idle, quiet = (world.client(primary) for _ in range(3))
-    slow.session.receive(b"*2\r\n$4\r\nECHO\r\n$40\r\n")  # then one byte a second, which counts as progress
-    quiet.session.receive(b"*2\r\n$4\r\nECHO\r\n$40\r\nx")
+    slow.connection.receive(
+        b"*2\r\n$4\r\nECHO\r\n$40\r\n"
+    )  # then one byte a second, which counts as progress
+    quiet.connection.receive(b"*2\r\n$4\r\nECHO\r\n$40\r\nx")
     for _ in range(40):
         world.run(1_000_000)
-        slow.session.receive(b"y")
-    slow.session.receive(b"\r\n")
+        slow.connection.receive(b"y")
+    slow.connection.receive(b"\r\n")
+    slow.let_node_read()
     assert slow.replies == [b"y" * 40] and not slow.closed
     assert quiet.closed
     assert not idle.closed, "an idle client stays connected"
@@ -88,13 +94,13 @@ def test_client_that_sends_one_command_too_slowly_is_disconnected(monkeypatch: p
     monkeypatch.setattr("azimuth.cluster.front.session.timeouts.WHOLE_COMMAND_S", 50)
     world = World(seed=3)
     one, other = (world.client(world.primary()) for _ in range(2))
-    one.session.receive(b"*2\r\n$3\r\nGET\r\n$90\r\n")
+    one.connection.receive(b"*2\r\n$3\r\nGET\r\n$90\r\n")
     for second in range(60):
         world.run(1_000_000)
-        one.session.receive(b"y" * (second % 12 == 0))
+        one.connection.receive(b"y" * (second % 12 == 0))
         # Also stops in the middle of a command, but of a new one each time
-        other.session.receive(b"PING\r\nPI")
-        other.session.receive(b"NG\r\n")
+        other.connection.receive(b"PING\r\nPI")
+        other.connection.receive(b"NG\r\n")
     assert one.closed and not other.closed
 
 
@@ -105,14 +111,14 @@ def test_flood_from_one_client_is_processed_in_turns(monkeypatch: pytest.MonkeyP
     world = World()
     primary = world.primary()
     flood, other = (world.client(primary) for _ in range(2))
-    flood.session.receive(b"PING\r\n" * 2_000)
+    flood.connection.receive(b"PING\r\n" * 2_000)
     assert len(flood.replies) == TURN_WORK // COMMAND_WORK
     other.send("PING")
     assert other.replies == [b"PONG"]
     world.run(10_000)
     assert flood.replies == [b"PONG"] * 2_000
-    flood.session.receive(b"PING\r\nSET a 1\r\nGET a\r\n" * 300)
-    assert flood.session.end_of_input()
+    flood.connection.receive(b"PING\r\nSET a 1\r\nGET a\r\n" * 300)
+    assert flood.connection.end_of_input()
     world.run(100_000)
     assert flood.replies[2_000:] == [b"PONG", b"OK", b"1"] * 300 and flood.closed
 
@@ -148,7 +154,7 @@ def test_connections_to_the_engine_are_limited_too() -> None:
         assert client.call("WATCH", "k") == b"OK"
     for words in (("WATCH", "k"), ("SUBSCRIBE", "ch")):
         assert "max number of clients with a connection of their own" in text(clients[3].call(*words))
-    node.clients.close_session(clients[0].session)
+    clients[0].hang_up()
     assert clients[3].call("WATCH", "k") == b"OK"
 
 

@@ -414,6 +414,7 @@ def test_planned_failover_waits_for_commands_that_are_on_their_way_to_the_engine
     client = world.client(primary)
     for _ in range(20):
         client.send("INCR", "n")
+    client.let_node_read()
     primary.node.transfer(None)
     world.run_until(lambda: len(client.replies) == 20)
     assert client.replies == list(range(1, 21))

@@ -221,7 +221,7 @@ def test_previous_leader_is_reported_at_once_during_an_election(world: World) ->
     world.crash(old.id)
     world.run_until(lambda: survivor.node.raft.leader is None)
     client = world.client(survivor)
-    client.session.receive(b"SENTINEL GET-MASTER-ADDR-BY-NAME mymaster\r\n")
+    client.connection.receive(b"SENTINEL GET-MASTER-ADDR-BY-NAME mymaster\r\n")
     world.run_until(lambda: bool(client.replies), 100)
     assert client.replies == [address(world, old)]
 
@@ -243,11 +243,11 @@ def test_isolated_node_fails_visibly_until_it_is_reconnected(world: World, role:
         assert text_code(prober.call("SENTINEL", subcommand, "mymaster", within_us=1_000)) == "IDONTKNOW"
     assert text_code(prober.call("SENTINEL", "CKQUORUM", "mymaster")) == "NOQUORUM"
     newcomer = world.client(member)
-    newcomer.session.receive(b"HELLO 3\r\nECHO behind\r\n")
+    newcomer.connection.receive(b"HELLO 3\r\nECHO behind\r\n")
     world.run_until(lambda: newcomer.closed, 1_000)
     assert [text_code(reply) for reply in newcomer.replies] == ["LOADING", "LOADING"]
     assert not reader.closed
-    reader.session.receive(b"GET k\r\nSET k 1\r\n")
+    reader.connection.receive(b"GET k\r\nSET k 1\r\n")
     world.run_until(lambda: reader.closed)
     assert [text_code(reply) for reply in reader.replies] == ["LOADING", "LOADING"]
 

@@ -74,7 +74,7 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
 @pytest.mark.nightly
 def test_pipeline_of_publishes_on_a_replica_does_not_crash_the_node(world: World, replica: Member) -> None:
     publisher = world.client(replica)
-    publisher.session.receive(pack(("PUBLISH", "ch", "m")) * 500)
+    publisher.connection.receive(pack(("PUBLISH", "ch", "m")) * 500)
     world.run_until(lambda: len(publisher.replies) == 500)  # each waits for a confirmation of the users
     assert publisher.replies == [0] * 500
 
@@ -159,8 +159,8 @@ def test_a_transaction_of_too_many_commands_is_refused_whole(
 
 
 def test_half_closed_client_does_not_pop_elements(world: World, primary: Member, client: Client) -> None:
-    client.session.receive(pack(("SET", "a", 1), ("BLPOP", "q", 0)))
-    assert client.session.end_of_input(), "the reply to SET may still be wanted"
+    client.connection.receive(pack(("SET", "a", 1), ("BLPOP", "q", 0)))
+    assert client.connection.end_of_input(), "the reply to SET may still be wanted"
     world.run(5 * SECOND)
     assert client.closed and client.replies == [b"OK"]
     other = world.client(primary)
@@ -178,7 +178,7 @@ def test_stopping_node_closes_a_connection_together_with_its_next_reply(
     assert queues.call("MULTI") == b"OK"
     replica.node.clients.dismiss_all()
     assert not (writes.closed or reads.closed)
-    writes.session.receive(pack(("SET", "a", 1), ("SET", "a", 2)))
+    writes.connection.receive(pack(("SET", "a", 1), ("SET", "a", 2)))
     assert [str(reply).split()[0] for reply in writes.replies] == ["MOVED", "MOVED"] and writes.closed
     assert reads.call("GET", "a") is None and reads.closed
     late = world.client(replica)
@@ -195,7 +195,7 @@ def test_blocked_client_pops_nothing_while_its_connection_closes(
     client.send("BLPOP", "q", 0)
     world.run(SECOND)
     assert "b" in client.session.flags
-    stays_open = client.session.end_of_input()
+    stays_open = client.connection.end_of_input()
     other = world.client(primary)
     assert other.call("RPUSH", "q", "job") == 1
     assert other.call("LRANGE", "q", 0, -1) == [b"job"]
@@ -208,7 +208,7 @@ def test_client_that_closes_during_a_pause_is_disconnected(
     assert client.call("CLIENT", "PAUSE", 3_600_000) == b"OK"
     waiting = world.client(primary)
     waiting.send("GET", "a")
-    assert not waiting.session.end_of_input()
+    assert not waiting.connection.end_of_input()
 
 
 def test_extended_pause_applies_to_clients_that_already_wait(
@@ -252,7 +252,7 @@ def test_reply_skip_covers_only_one_command_across_a_failover(
 def test_commands_before_a_blocking_command_are_answered_first(
     world: World, primary: Member, client: Client
 ) -> None:
-    client.session.receive(pack(("WATCH", "a"), ("BLPOP", "q", 0)))
+    client.connection.receive(pack(("WATCH", "a"), ("BLPOP", "q", 0)))
     world.run(SECOND)
     assert client.replies == [b"OK"]
     primary.node.transfer(None)
@@ -428,7 +428,7 @@ def test_no_message_is_delivered_after_reset(world: World, client: Client) -> No
     client.call("SUBSCRIBE", "a")
     subscriptions = client.session.subscriptions
     assert subscriptions is not None
-    client.session.receive(pack(("SUBSCRIBE", "b"), ("RESET",), ("GET", "x")))
+    client.connection.receive(pack(("SUBSCRIBE", "b"), ("RESET",), ("GET", "x")))
     subscriptions._on_data(
         b"*3\r\n$9\r\nsubscribe\r\n$1\r\nb\r\n:2\r\n*3\r\n$7\r\nmessage\r\n$1\r\na\r\n$1\r\nm\r\n"
     )

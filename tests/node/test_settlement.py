@@ -40,7 +40,7 @@ def connected(world: PlainWorld, member: Member) -> Client:
 
 
 def send_all(client: Client, *commands: tuple) -> None:
-    client.session.receive(b"".join(map(hiredis.pack_command, commands)))
+    client.connection.receive(b"".join(map(hiredis.pack_command, commands)))
 
 
 def await_replies(world: PlainWorld, client: Client, count: int) -> list:
@@ -222,7 +222,7 @@ def test_write_of_a_client_that_has_gone_is_not_sent_again():
     world.run(1_000)
     world.crash(primary.id)
     world.run(10_000)
-    client.session.end_of_input()
+    client.connection.end_of_input()
     world.run(3 * SECOND)
     assert world.client(others[0]).call("GET", "n") is None
 

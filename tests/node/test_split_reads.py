@@ -5,8 +5,6 @@ from dataclasses import replace
 
 import pytest
 
-from azimuth.cluster import native
-from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.protocol.resp import encode_command
 from tests.support.command_streams import TINY, random_reads, random_values
 from tests.support.node_world import World, text
@@ -16,7 +14,7 @@ BYTES_MAX = 2 * TINY.command_bytes_max  # the nodes of a plain cluster send each
 
 
 def world_with_tiny_limit(monkeypatch: pytest.MonkeyPatch, seed: int = 0, *, plain: bool = False) -> World:
-    monkeypatch.setattr(native, "native_path", lambda host: NativePath(native.make_core(BYTES_MAX), host))
+    monkeypatch.setattr(World, "command_bytes_max", BYTES_MAX)
     monkeypatch.setattr(World, "plain", plain)
     world = World(seed)
     for member in world.members.values():
@@ -50,7 +48,7 @@ def test_values_are_never_executed_however_the_reads_are_split(
             stream += b"PING\r\n"
             expected.append(b"PONG")
     for read in random_reads(stream, rng):
-        client.session.receive(read)
+        client.connection.receive(read)
         world.run(rng.choice((0, 0, 10, 5_000)))
     client.send("ECHO", "end")
     world.run_until(lambda: client.replies[-1:] == [b"end"])
@@ -69,9 +67,9 @@ def test_bytes_that_arrive_during_the_hand_over_to_python_stay_in_order(
     disguised = encode_command([b"DEL", b"victim"])
     stream = encode_command([b"SET", b"k", b"x" * BYTES_MAX + disguised])
     cut = stream.index(disguised)
-    client.session.receive(stream[:cut])
+    client.connection.receive(stream[:cut])
     other.session.disconnect()  # collects the unread bytes of all clients, which get them in the next turn
-    client.session.receive(stream[cut:])
+    client.connection.receive(stream[cut:])
     client.send("GET", "victim")
     world.run_until(lambda: len(client.replies) >= 2)
     assert "exceeds" in text(client.replies[0]) and client.replies[1:] == [b"1"]
@@ -81,7 +79,7 @@ def test_nothing_is_executed_after_a_protocol_error(monkeypatch: pytest.MonkeyPa
     world = world_with_tiny_limit(monkeypatch)
     client, observer = (world.client(world.primary()) for _ in range(2))
     client.send("SET", "victim", 1)
-    client.session.receive(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$2\r\nlonger\r\n")
+    client.connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$2\r\nlonger\r\n")
     for _ in range(3):
         client.send("DEL", "victim")
         world.run(5_000)

@@ -32,8 +32,8 @@ def connected(world: World, member: Member) -> Client:
 
 
 def hang_up(member: Member, client: Client) -> None:
-    if not client.session.end_of_input():
-        member.node.clients.close_session(client.session)
+    if not client.connection.end_of_input():
+        client.hang_up()
 
 
 def overwrite_during_pause(world: World, paused: Member) -> Client:

@@ -29,7 +29,7 @@ def started(kind: type[World] = World, access: str = "") -> tuple[World, Member,
 
 def send(client: Client, *lines: str) -> None:
     client.replies.clear()
-    client.session.receive(b"".join(hiredis.pack_command(tuple(line.split())) for line in lines))
+    client.connection.receive(b"".join(hiredis.pack_command(tuple(line.split())) for line in lines))
 
 
 def replies(client: Client, count: int) -> list[object]:

@@ -1,15 +1,15 @@
 """A router in front of the nodes of a `World`, on virtual time."""
 
 import random
+from functools import partial
 from types import SimpleNamespace
 
 import hiredis
 
-from azimuth.cluster import native
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.types import NullLog
-from tests.support.node_world import Client, FrontLane, World
+from tests.support.node_world import Client, FrontLane, World, behind_native_path, inline_path
 
 SECOND = 1_000_000
 
@@ -23,7 +23,8 @@ class WorldRouter:
         seeds = (next(iter(self._members)),)
         self.router = Router(self, RouterSettings(seeds, **settings), random.Random(1), NullLog())
         if world.native:
-            self.router.attach_native_path(native.native_path)
+            self.router.attach_native_path(partial(inline_path, self, world.command_bytes_max))
+        self.clients = behind_native_path(self.router)
         world.run_until(lambda: self.router.has_contact)
         world.run(SECOND // 2)
 
@@ -42,13 +43,13 @@ class WorldRouter:
         return FrontLane(SimpleNamespace(host=self), self._members[address], on_data, on_closed)
 
     def client(self) -> "RouterClient":
-        return RouterClient(self.world, SimpleNamespace(node=SimpleNamespace(clients=self.router)))
+        return RouterClient(self.world, self)
 
 
 class RouterClient(Client):
     def send_all(self, *commands: tuple) -> None:
         """Send several commands in one piece."""
-        self.session.receive(b"".join(map(hiredis.pack_command, commands)))
+        self.connection.receive(b"".join(map(hiredis.pack_command, commands)))
 
     def pipeline(self, *commands: tuple) -> list[object]:
         """Send several commands in one piece, and return their replies."""

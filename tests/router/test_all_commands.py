@@ -21,4 +21,4 @@ def test_every_command_is_answered(kind, in_transaction):
         client.send("QUIT")
         world.run_until(lambda client=client: client.closed)
         assert client.replies[-1] == b"OK", words
-        router.router.close_session(client.session)
+        client.hang_up()

@@ -78,14 +78,14 @@ def test_clients_beyond_the_limit_are_refused(world):
     clients = [router.client(), router.client()]
     with pytest.raises(Err, match="max number of clients from one address"):
         router.client()
-    router.router.close_session(clients[0].session)
+    clients[0].hang_up()
     assert router.client().call("PING") == b"PONG"
 
 
 def test_client_that_exceeds_the_memory_budget_is_disconnected(world):
     router = WorldRouter(world, client_memory_bytes_max=1 << 20)
     small, large = router.client(), router.client()
-    large.session.receive(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4000000\r\n" + bytes(2 << 20))
+    large.connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4000000\r\n" + bytes(2 << 20))
     world.run_until(lambda: large.closed)
     assert small.call("SET", "a", 1) == b"OK"
 

@@ -9,12 +9,14 @@ import heapq
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import hiredis
 
-from azimuth.cluster import native
 from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.errors import Err
+from azimuth.cluster.front.engine.native_path import NativePath
+from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings, legacy
 from azimuth.cluster.node.features import ALL_FEATURES, Feature, Handshake
 from azimuth.cluster.raft import MemoryStorage, RaftConfig, invariants
@@ -27,6 +29,19 @@ from azimuth.cluster.types import NodeId, NullLog
 from tests.support.topologies import make_topology
 
 
+def inline_path(loop, command_bytes_max, host) -> NativePath:
+    """Create a native path whose turns `loop` runs."""
+    from azimuth.cluster.native.inline_io import inline_io  # it needs the C extension
+
+    return NativePath(inline_io(command_bytes_max, loop), host)
+
+
+def behind_native_path(owner) -> Acceptor:
+    """Return what accepts the clients of a node's client manager, or of a router."""
+    native_path = owner.native_path
+    return owner if native_path is None else native_path.io.accept_for(native_path, owner)
+
+
 class Client:
     """A client connection to one member. `call` sends a command, and `replies` holds the parsed replies."""
 
@@ -37,7 +52,11 @@ class Client:
         self.raw = b""
         self.replies: list[object] = []
         self._reader = hiredis.Reader()
-        self.session = member.node.clients.open_session(self, address)
+        self._clients = member.clients
+        self.connection = self._clients.open_session(self, address)  # it gets the client's input
+        self.session = getattr(self.connection, "session", self.connection)
+        if self.session is None:
+            raise Err(str(self.replies[0]))
 
     def write(self, data: bytes) -> None:
         self.raw += data
@@ -57,8 +76,26 @@ class Client:
     def resume_reading(self) -> None:
         self.paused = False
 
+    def let_node_read(self) -> None:
+        """Let the node read and start what the client has sent, before any other event of the world."""
+        if self.connection is not self.session:
+            native_path = self.session._host.native_path
+            core = native_path.core
+            while (has_input := core.poll()) or core.wakes_python:
+                if has_input:
+                    core.turn()
+                    core.pass_news()
+                native_path._turn()
+
+    def hang_up(self) -> None:
+        """Reset the connection, and let the node notice it."""
+        self._clients.close_session(self.connection)
+        if self.connection is not self.session:
+            self.connection.socket.reset()
+            self.world.run(0)
+
     def send(self, *args: str | bytes | int) -> None:
-        self.session.receive(hiredis.pack_command(args))  # type: ignore[arg-type]  # its stub knows one-tuples only
+        self.connection.receive(hiredis.pack_command(args))  # type: ignore[arg-type]  # its stub knows one-tuples only
 
     def call(self, *args: str | bytes | int, within_us: int = 5_000_000) -> object:
         """Send one command, run the world until its reply arrives, and return the reply."""
@@ -75,6 +112,7 @@ class Member:
     id: NodeId
     storage: MemoryStorage = field(default_factory=MemoryStorage)
     node: Node = field(init=False)
+    clients: Acceptor = field(init=False)  # the node's, behind the native path's sockets if it has any
     engine: ModelEngine = field(init=False)
     host: "MemberHost" = field(init=False)
     alive: bool = False
@@ -172,7 +210,7 @@ class FrontLane:
         self.closed = False
         self._member, self._to, self._incarnation = member, to, to.generation
         self._on_data, self._on_closed = on_data, on_closed
-        self._session: Session | None = None
+        self._clients, self._session = to.clients, None
         member.host.after(10, self._look)
 
     def _look(self) -> None:
@@ -190,7 +228,7 @@ class FrontLane:
 
     def _arrive(self, data: bytes) -> None:
         if self._session is None:
-            self._session = self._to.node.clients.open_session(FrontTransport(self), "front:1")
+            self._session = self._clients.open_session(FrontTransport(self), "front:1")
         if not self.closed:
             self._session.receive(data)
 
@@ -204,7 +242,7 @@ class FrontLane:
     def close(self) -> None:
         self.closed = True
         if self._session is not None:
-            self._to.node.clients.close_session(self._session)
+            self._clients.close_session(self._session)
 
 
 class FrontTransport:
@@ -233,6 +271,7 @@ class FrontTransport:
 
 class World:
     native = False  # simple commands take the native path
+    command_bytes_max = 1 << 30  # of the native path
     plain = False  # clients see a single Redis server
     primaries_return_after_us = 0  # delay before primaries move back to a recovered zone; 0 means never
 
@@ -317,11 +356,12 @@ class World:
             host=host,
             rng=random.Random(self.rng.random()),
             log=NullLog(),
-            make_native_path=native.native_path if self.native else None,
+            make_native_path=partial(inline_path, host, self.command_bytes_max) if self.native else None,
             connect=(lambda to, *callbacks: FrontLane(member, self.members[to], *callbacks))
             if self.plain
             else None,
         )
+        member.clients = behind_native_path(member.node.clients)
         member.handshake = member.node.handshake if Feature.ENVELOPES in member.features else legacy.HANDSHAKE
         member.greeted = {}
         member.node.start()

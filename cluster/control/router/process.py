@@ -15,15 +15,17 @@ from typing import Any, Final
 
 import uvloop
 
-from azimuth.cluster.control.router.data_thread import start_data_thread
+from azimuth.cluster import native
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.router import Router
+from azimuth.cluster.router.without_engine import needs_engine
 from azimuth.cluster.runtime.net.client_connection import ClientConnection
 from azimuth.cluster.runtime.net.listener import Listener, bind, listen, prepare
-from azimuth.cluster.runtime.net.native_clients import ThreadedNativePath
+from azimuth.cluster.runtime.net.native_sockets import SocketDialer, ThreadIo, adopt_socket
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import Identity, Reloaded, read_tls_file
 from azimuth.cluster.runtime.security.tls_layer import Tls
@@ -181,29 +183,29 @@ async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callabl
 def _attach_data_thread(
     router: Router, host: LoopHost, settings: RouterSettings, tls: RouterTls, log: Log
 ) -> Callable[[socket.socket, str, Tls | None], None] | None:
-    """Give the router a native path. Returns the function that passes a client's socket to it, or None if
-    there is no native path."""
+    """Give the router a native path with a data thread. Returns the function that passes a client's socket
+    to it, or None if that is not possible.
 
-    async def open_socket(node: NodeId) -> socket.socket:
-        return await host.open_socket(router.routes.address_of(node))
+    A node accepts a multiplexed connection only from another node, so each client has its own connection to
+    the primary. With TLS, the event loop does the I/O on those.
+    """
 
-    router.attach_native_path(
-        partial(
-            start_data_thread,
-            command_bytes_max=settings.command_bytes_max,
-            open_socket=open_socket if tls.authority is None else None,
-            log=log,
-            serves_tls=tls.certificate is not None,
-        )
-    )
-    if not isinstance(native_path := router.native_path, ThreadedNativePath):
+    async def open_socket(node: NodeId) -> tuple[socket.socket, None]:
+        return await host.open_socket(router.routes.address_of(node)), None
+
+    if native.core is None or (tls.certificate is not None and not native.HAS_TLS):
         return None
-
-    def adopt(connection: socket.socket, address: str, session_tls: Tls | None) -> None:
-        open_session = partial(router.open_session, address=address)
-        native_path.adopt(connection, open_session, router.close_session, session_tls)
-
-    return adopt
+    loop = asyncio.get_running_loop()
+    io = ThreadIo(native.make_core(settings.command_bytes_max), needs_engine, loop)
+    try:
+        router.attach_native_path(partial(NativePath, io))
+    except OSError as error:  # no epoll
+        log.info("no_client_thread", reason=str(error))
+        return None
+    assert router.native_path is not None
+    if tls.authority is None:
+        router.native_path.upstreams.enable_sockets(SocketDialer(open_socket, loop))
+    return partial(adopt_socket, router.native_path, router)
 
 
 def _fit_open_files(sessions_max: int, log: Log) -> int:

@@ -90,15 +90,6 @@ class LogReport(NamedTuple):
     peers: list[PeerState]
 
 
-class LogTurn(NamedTuple):
-    """The I/O that the caller must do after one iteration of the log, if the extension has no thread."""
-
-    position: int  # of `batch` in the segment
-    batch: bytes  # WAL records to write and sync; empty if there are none
-    outgoing: list[bytes]  # by peer number
-    due_us: int  # when to run the next iteration if no input arrives
-
-
 class LogCore(Protocol):
     """The C extension's methods for log replication. cluster/native/log_binding.py documents them."""
 
@@ -115,7 +106,3 @@ class LogCore(Protocol):
     def note_boundary(self, boundary: int, /) -> None: ...
     def announce_commit(self) -> None: ...
     def release_disk(self) -> int: ...
-
-    # Without a thread:
-    def receive_for_log(self, peer: int, data: bytes, now_us: int, /) -> None: ...
-    def turn_log(self, written: bool, now_us: int, /) -> LogTurn: ...

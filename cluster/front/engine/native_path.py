@@ -1,15 +1,14 @@
 """Drives the native path (cluster/native), which handles clients' data commands in C.
 
 C does the work of session, lane and gate, by the same rules, on its own lanes to the engine. This module
-passes the node's state to C, supplies the lanes' connections, and handles C's output. A session without
-special state hands its client's bytes to C. At the first command that C cannot handle, the session gets them
-back, together with the client's open transaction and watched keys.
+passes the node's state to C, supplies the lanes' connections, and handles C's output. C owns the
+clients' sockets. At the first command that C cannot handle, the client's session gets the input, together
+with the open transaction and the watched keys (front/session/native_client.py).
 
 Before anything leaves this node, C is given the committed offset, the end of the lease, and the shard's
 slots. So C never releases a reply that Python would have held back.
 
-`NativePath` passes bytes between sessions, C and the engine. On systems with epoll, a subclass in
-cluster/runtime leaves that to a thread.
+The sockets and the turns of C's data thread come from a `NativeIo` (native_io.py).
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -19,10 +18,10 @@ from typing import Protocol
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import Err, InDoubt, NotLeader, TryAgain
+from azimuth.cluster.front.engine.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.engine.native_commands import native_commands
 from azimuth.cluster.front.engine.native_core import (
     ClientState,
-    Core,
     Kind,
     LostReplies,
     NativeRoute,
@@ -30,13 +29,12 @@ from azimuth.cluster.front.engine.native_core import (
     Policy,
     WantedLane,
 )
-from azimuth.cluster.front.engine.native_lanes import LaneConnections
-from azimuth.cluster.front.engine.upstreams import Upstreams
+from azimuth.cluster.front.engine.native_io import NativeIo
 from azimuth.cluster.front.engine.users import DEFAULT
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.types import SLOT_COUNT, Offset, Slot
+from azimuth.cluster.types import SLOT_COUNT, Offset, Slot, Subscribers
 
 NATIVE_COMMAND_BYTES_MAX = 64 << 10  # larger commands are handled in Python
 RECONNECT_US = 100_000
@@ -98,15 +96,13 @@ class Receiver(Protocol):
 
 
 class NativeClient(Protocol):
-    """A client session, as seen by the native path. The session receives replies from the native path, and
-    takes back any input that must be handled in Python."""
+    """The Python side of a client whose socket C owns (front/session/native_client.py)."""
 
-    user: str
-
-    def send_on_native_path(self, data: bytes) -> None: ...
-    def resume_in_python(self, unread: bytes) -> None: ...
-    def on_replies_lost(self, *, has_write: bool) -> None: ...
-    def disconnect(self) -> None: ...
+    @property
+    def session(self) -> object: ...
+    def on_event(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None: ...
+    def on_replies_lost(self) -> None: ...
+    def maybe_give_back(self) -> None: ...
 
 
 class Proof(Protocol):
@@ -140,22 +136,22 @@ def lost_replies(why: str = "") -> tuple[bytes, bytes]:
 
 
 class NativePath:
-    """The driver of the C code that handles clients' data commands. It passes the node's state and clients'
-    input to C, and writes C's output to the sockets."""
+    """The driver of the C code that handles clients' data commands. It passes the node's state to C, and
+    handles the events of C's data thread."""
 
-    has_thread = False
-
-    def __init__(self, core: Core, host: NativePathHost) -> None:
-        self.core = core
+    def __init__(self, io: NativeIo, host: NativePathHost) -> None:
+        """Start the data thread's turns. Raises OSError if `io` cannot do that."""
+        self.io, self.core = io, io.core
+        self.now_us = host.now_us
         self.closed = True
         self.route = NativeRoute.PRIMARY  # valid unless `closed`
-        self.upstreams = Upstreams(core.upstreams, self.wake)
+        self.upstreams = MultiplexedUpstreams(io, host.now_us)
         self.users_without_transactions: frozenset[str] = frozenset()
+        self.clients: dict[int, NativeClient] = {}  # by their ids in C
+        self.before_events = Subscribers[[int]]()  # gets the bytes that C holds (node/grace.py)
+        self.on_woken = Subscribers[[]]()
         self._host = host
         self._engine: OpensLanes | None = None
-        self._connections = LaneConnections(core, host.now_us, self.wake)
-        self._native_clients: dict[int, NativeClient] = {}
-        self._returned: dict[int, bytes] = {}  # unread bytes of clients that the core has handed back
         self._scheduled = False
         self._boundary = 0
         self._policy = Policy()
@@ -165,6 +161,7 @@ class NativePath:
         self._proven = 0
         self._last_update = (0, 0, 0)  # last passed to the core: committed, end of the lease, proven
         self._settling: list[tuple[int, Receiver]] = []
+        io.start(self._turn)
 
     # -- state passed to the core -------------------------------------------------------------------------
 
@@ -215,20 +212,15 @@ class NativePath:
         return LostReplies(*lost_replies(why), disconnects=not self._host.cluster_enabled)
 
     def _on_replies_lost(self, must_close: list[int]) -> None:
-        self._write_output()
         self._report_lost_settings()
         for client in must_close:
-            self._disconnect(client)
+            if client in self.clients:
+                self.clients[client].on_replies_lost()
         self.wake()
 
     def _report_lost_settings(self) -> None:
         for client in self.core.take_settings_lost():
             self._host.on_settings_lost(self._session_of(client))
-
-    def _disconnect(self, client: int) -> None:
-        if client in self._native_clients:
-            self._native_clients[client].on_replies_lost(has_write=self.core.has_lost_write(client))
-            self._native_clients[client].disconnect()
 
     def _on_lost(self) -> None:
         self._next_try_us = self._host.now_us() + RECONNECT_US
@@ -281,7 +273,7 @@ class NativePath:
         if self._needs_update(committed, lease_until_us):
             self._last_update = committed, lease_until_us, self._proven
             self.core.advance(committed, lease_until_us, self._proven)
-            if self._settling or not self.has_thread:
+            if self._settling:
                 self.wake()
 
     def _needs_update(self, committed: Offset, lease_until_us: int) -> bool:
@@ -321,8 +313,6 @@ class NativePath:
 
     def on_effects(self, data: bytes) -> None:
         self.core.effects(data)
-        if not self.has_thread:
-            self.wake()
 
     def on_tick(self) -> None:
         if not self.closed and (self.standing.role_refused or self._settling):
@@ -343,7 +333,6 @@ class NativePath:
         """Close the lanes that hold neither commands nor a WATCH: at once, or only if they were unused during
         several calls."""
         self.core.close_idle_lanes(at_once=at_once)
-        self._close_lanes()
 
     def wake(self) -> None:
         if not self._scheduled:
@@ -352,9 +341,7 @@ class NativePath:
 
     def _turn(self) -> None:
         self._scheduled = False
-        if not self.has_thread:
-            self._serve_lanes()  # first, so that a new lane's commands leave in this turn
-        self._pass_bytes()
+        self._handle_client_events()
         for client, held_bytes in self.core.take_grown():
             self._host.on_native_growth(self._session_of(client), held_bytes)
         if self.closed:
@@ -365,10 +352,8 @@ class NativePath:
             return
         if standing.has_ledger_events:
             self._host.on_ledger_events()
-        if standing.has_lane_events and self.has_thread:
+        if standing.has_lane_events:
             self._serve_lanes()
-        elif standing.has_lane_events:
-            self.wake()
         if standing.has_slow:
             self._host.on_slow([(self._session_of(client), raw) for client, raw in self.core.take_slow()])
         if standing.has_strays:
@@ -402,12 +387,15 @@ class NativePath:
 
     def _connect(self, lane: int) -> None:
         assert self._engine is not None, "lanes are created only while serving"
-        self._connections.connect(lane, self._engine)
+        try:
+            self.core.attach(lane, self.io.connect_engine(self._engine))
+        except OSError:  # the engine is about to be declared dead
+            self.core.fail_lane(lane)
 
     @property
     def adopts_lanes(self) -> bool:
         """Whether C can take over a client's dedicated lane to the primary's engine."""
-        return self.has_thread and self.serves and self.route is NativeRoute.PRIMARY
+        return self.io.adopts_lanes and self.serves and self.route is NativeRoute.PRIMARY
 
     def adopt_lane(self, client: int, socket: int, engine_client: int) -> None:
         """Give C the socket of the lane with a client's settings. A `socket` of -1 counts as a lost lane."""
@@ -415,15 +403,19 @@ class NativePath:
         if socket < 0:
             self.core.fail_lane(lane)
 
-    def _close_lanes(self) -> None:
-        """Close the connections of the lanes that C has closed. That must not wait for the next turn: the
-        engine could pop an element for a blocked client that has gone."""
-        self._connections.close(self.core.take_closed_lanes())
+    # -- clients ------------------------------------------------------------------------------------------
 
-    def _detach(self, state: ClientState) -> OpensLanes:
-        return self._connections.detach(state)
-
-    # -- output -------------------------------------------------------------------------------------------
+    def _handle_client_events(self) -> None:
+        self.upstreams.handle_events()  # so that a session does not send commands on a lost upstream
+        events = self.core.take_events()  # take the events first, so that later ones wake the loop again
+        self.before_events.notify(self.core.held_bytes())
+        self.on_woken.notify()
+        for number, unread, backpressured, ended, lost in events:
+            client = self.clients.get(number)
+            if client is not None:  # an earlier event may have closed this client
+                client.on_event(unread, backpressured=backpressured, ended=ended, lost=lost)
+        self.upstreams.handle_events()  # again, because `take_events` has reset the wakeup
+        self.core.end_events()
 
     def restore(self, client: int) -> None:
         """Move the open transaction, watched keys and dedicated lane of a client that C has handed off to its
@@ -431,80 +423,20 @@ class NativePath:
         state = self.core.take_state(client)
         if state is not None:
             self._report_lost_settings()
-            connection = self._detach(state) if state.lane else None
+            connection = self.io.to_lane(state.socket) if state.lane else None
             self._host.restore_client(self._session_of(client), state, connection)
 
     def _session_of(self, client: int) -> object:
         """Return the session for a client ID of the C extension, or None if the client has disconnected."""
-        return self._native_clients.get(client)
-
-    def _pass_bytes(self) -> None:
-        self._write_output()
-        returned, self._returned = self._returned, {}
-        for client, unread in returned.items():
-            if client in self._native_clients:  # an earlier client may have killed this one
-                self.restore(client)
-                self._native_clients[client].resume_in_python(unread)
-        self.upstreams.handle_events()
-
-    def _write_output(self) -> None:
-        """Run one step of the native path, and write its output to the engine and to clients.
-
-        If a client's next command must be handled in Python, its input is only saved for later. Running that
-        command now would be unsafe, because the caller may be in the middle of closing engine connections.
-        """
-        turn = self.core.turn(self._host.now_us())
-        self._connections.close(turn.closed_lanes)
-        for lane, data in turn.for_lanes.items():
-            self._connections.write(lane, data)
-        for client, replies, unread in turn.clients:
-            if replies and client in self._native_clients:
-                self._native_clients[client].send_on_native_path(replies)
-            if unread is not None:
-                self._returned[client] = unread
-
-    # -- clients -----------------------------------------------------------------------------------------
-
-    def open(self, native_client: NativeClient) -> int:
-        client = self.core.adopt()
-        self._native_clients[client] = native_client
-        return client
-
-    def close(self, client: int) -> None:
-        if self._native_clients.pop(client, None) is not None:
-            self.core.close(client)
-            self._close_lanes()
-
-    def receive(self, client: int, data: bytes) -> None:
-        """Pass bytes received from a client to the native path.
-
-        If the native path has already handed this client's unread input back to Python, the bytes are
-        appended to that input instead. They may continue a partial command, which the native path would
-        misparse as a new one.
-        """
-        if client in self._returned:
-            self._returned[client] += data
-        else:
-            self.core.receive(client, data)
-        self.wake()
+        return self.clients[client].session if client in self.clients else None
 
     def take_back(self, client: int) -> None:
-        """Let C handle a client that Python has, without waiting for its next input. The client's session
-        must be able to use the native path."""
-        self.receive(client, b"")
+        """Let C handle a client that Python has, without waiting for its next input, if its session allows
+        that."""
+        if client in self.clients:
+            self.clients[client].maybe_give_back()
 
-    def set_backpressure(self, client: int, backpressured: bool) -> None:
-        self.core.set_backpressure(client, backpressured)
-        self.wake()
-
-    def end(self, client: int) -> None:
-        self.core.end(client)
-        self._close_lanes()
-        self.wake()
-
-    def disconnect(self, client: int) -> None:
-        """Fail a client's commands in flight on the native path, because the client is being disconnected.
-        Its writes may or may not take effect."""
-        self.core.lose_client(client, LostReplies(*lost_replies(CONNECTION_CLOSING)))
-        self._write_output()
-        self.wake()
+    def forget(self, client: int) -> None:
+        """Close the socket of a client whose session has ended."""
+        del self.clients[client]
+        self.core.close(client)

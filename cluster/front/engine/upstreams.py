@@ -5,72 +5,24 @@ carries its subscriptions, to the local engine or to the leader. The session ope
 any lane. All its bytes pass through C (cluster/native/include/upstream.h), which forwards data commands and
 delivers published messages itself, and gives the rest to the session.
 
-Here Python does the I/O, on an ordinary lane. A subclass in cluster/runtime leaves it to the data thread.
+The data thread does an upstream's I/O if it has a socket, or a stream of a multiplexed connection
+(multiplexing.py). Otherwise Python does it, on an ordinary lane.
 """
 
 from collections.abc import Callable
-from enum import IntEnum
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
 from azimuth.cluster.front.engine.forwarded import Request
 from azimuth.cluster.front.engine.forwarding import Connect
+from azimuth.cluster.front.engine.native_core import UpstreamCore, UpstreamEvent, UpstreamKind
+from azimuth.cluster.front.engine.native_io import Dial, Dialed, NativeIo
 from azimuth.cluster.types import NodeId
 
 OnData = Callable[[bytes], None]
 OpenLane = Callable[[OnData, Callable[[], None]], Lane]
-
-
-class UpstreamKind(IntEnum):
-    """What an upstream carries. The values are those of upstream.h."""
-
-    COMMANDS = 0
-    SUBSCRIPTIONS = 1
-
-
-class UpstreamEvent(NamedTuple):
-    """The news of one upstream. An event without data or end reports that there are bytes to send."""
-
-    upstream: int
-    received: bytes
-    has_ended: bool
-
-
-class UpstreamCore(Protocol):
-    """The C extension's interface for upstreams. cluster/native/upstream_binding.py documents it."""
-
-    def set_leader(self, leader: int, farewell: bytes, /) -> None: ...
-    def forward_until(self, until_us: int, /) -> None: ...
-    def open(self, client: int, kind: UpstreamKind, leader: int, /) -> int | None: ...
-    def write(self, upstream: int, data: bytes, /) -> None: ...
-    def close(self, upstream: int, /) -> bool: ...
-    def take_events(self) -> list[UpstreamEvent]: ...
-    def resume(self, upstream: int, /) -> None: ...
-    def has_forwarded(self, client: int, /) -> bool: ...
-    def set_commit_index(self, index: int, /) -> None: ...
-    def bind(self, upstream: int, /) -> None: ...
-    def needs_settlement(self, upstream: int, /) -> bool: ...
-    def has_unsettled(self, upstream: int, /) -> bool: ...
-    def has_client_ended(self, upstream: int, /) -> bool: ...
-    def suspend(self, upstream: int, /) -> list[Request]: ...
-    def supply_replies(self, upstream: int, replies: bytes, /) -> None: ...
-    def take_output(self, upstream: int, /) -> bytes: ...
-    def receive(self, upstream: int, data: bytes, /) -> None: ...
-    def end(self, upstream: int, /) -> None: ...
-
-
-class ProxyCore(UpstreamCore, Protocol):
-    """The extra methods of the C extension for when its data thread does the I/O."""
-
-    def attach_socket(self, upstream: int, socket: int, /) -> bool: ...
-    def attach_stream(self, upstream: int, connection: int, /) -> bool: ...
-    def add_connection(self, socket: int, tls: object, /) -> int | None: ...
-    def convert_client(self, client: int, tls: object, reply: bytes, /) -> int | None: ...
-    def close_connection(self, connection: int, /) -> None: ...
-    def is_lost(self, connection: int, /) -> bool: ...
-    def has_new_streams(self, connection: int, /) -> bool: ...
-    def accept_stream(self, connection: int, client: int, /) -> bool: ...
 
 
 class NativeIdentity(Protocol):
@@ -98,8 +50,6 @@ class Upstream:
         client: UpstreamClient,
         on_data: OnData,
         on_closed: Callable[[], None],
-        *,
-        wake: Callable[[], None],
     ) -> None:
         self.number = number
         self.is_closed = False
@@ -108,13 +58,11 @@ class Upstream:
         self._client = client
         self._on_data = on_data
         self._on_closed = on_closed
-        self._wake = wake
         self._lane: Lane | None = None  # set if Python does the I/O
 
     def write(self, data: bytes) -> None:
         if not self.is_closed:
             self._core.write(self.number, data)
-            self._wake()
 
     def close(self) -> None:
         """Close the connection. C retries or fails the commands that it has in flight there, by the rules of
@@ -127,7 +75,6 @@ class Upstream:
             self._lane.close()
         for callback in self.on_release:
             callback()
-        self._wake()
         if must_disconnect:
             self._client.disconnect()
 
@@ -157,7 +104,6 @@ class Upstream:
         """Answer the oldest request of a suspended upstream."""
         if not self.is_closed:
             self._core.supply_replies(self.number, replies)
-            self._wake()
 
     def use_lane(self, open_lane: OpenLane) -> None:
         """Open an ordinary lane, and pass this upstream's bytes through it."""
@@ -168,7 +114,6 @@ class Upstream:
         """Record that the connection is lost. The owner is notified after all data that has arrived."""
         if not self.is_closed:
             self._core.end(self.number)
-            self._wake()
 
     def on_event(self, event: UpstreamEvent) -> None:
         self._send_output()
@@ -177,7 +122,6 @@ class Upstream:
             self._client.return_to_native_path()  # C delivers messages only to a client that it has
             if not self.is_closed:
                 self._core.resume(self.number)
-                self._wake()
         if event.has_ended and not self.is_closed:
             if not self._core.needs_settlement(self.number):
                 self.close()
@@ -190,7 +134,6 @@ class Upstream:
     def _on_lane_data(self, data: bytes) -> None:
         if not self.is_closed:
             self._core.receive(self.number, data)
-            self._wake()
 
 
 class _Opener(NamedTuple):
@@ -202,13 +145,17 @@ class _Opener(NamedTuple):
 class Upstreams:
     """The upstreams of all clients of a node."""
 
-    def __init__(self, core: UpstreamCore, wake: Callable[[], None]) -> None:
-        """Start without upstreams. `wake` must make C run, and then call `handle_events`."""
-        self._core = core
-        self._wake = wake
+    def __init__(self, io: NativeIo) -> None:
+        self._io = io
+        self._core = io.core.upstreams
+        self._dial_socket: Dial | None = None
         self._open: dict[int, Upstream] = {}
         self._leader: NodeId | None = None
         self._node_numbers: dict[NodeId, int] = {}  # how C knows the nodes
+
+    def enable_sockets(self, dial: Dial) -> None:
+        """Give each upstream to a leader a socket of its own from now on, which `dial` connects."""
+        self._dial_socket = dial
 
     def to_engine(self, client: UpstreamClient, engine: OpensLanes) -> OpensLanes:
         """Return a stand-in for the local `engine` that opens the client's subscription upstream."""
@@ -217,7 +164,7 @@ class Upstreams:
             upstream = self._create(client, UpstreamKind.SUBSCRIPTIONS, 0, on_data, on_closed)
             if upstream is None:
                 return engine.open_lane(on_data, on_closed)
-            self._connect_to_engine(upstream, engine.open_lane)
+            self._connect_to_engine(upstream, engine)
             return upstream
 
         return _Opener(open_lane)
@@ -274,19 +221,34 @@ class Upstreams:
         number = self._core.open(client.native.client_id, kind, leader)
         if number is None:
             return None
-        upstream = self._open[number] = Upstream(
-            self._core, number, client, on_data, on_closed, wake=self._wake
-        )
+        upstream = self._open[number] = Upstream(self._core, number, client, on_data, on_closed)
         upstream.on_release.append(partial(self._open.__delitem__, number))
         return upstream
 
-    # -- replaced where the data thread does the I/O -------------------------------------------------------
+    # -- connections ---------------------------------------------------------------------------------------
 
-    def _connect_to_engine(self, upstream: Upstream, open_lane: OpenLane) -> None:
-        upstream.use_lane(open_lane)
+    def _connect_to_engine(self, upstream: Upstream, engine: OpensLanes) -> None:
+        with suppress(OSError):
+            if self._maybe_attach(upstream, self._io.connect_engine(engine)):
+                return
+        upstream.use_lane(engine.open_lane)  # which waits while the backlog is full, or reports the error
+
+    def _maybe_attach(self, upstream: Upstream, socket: int) -> bool:
+        """Give `socket` to the upstream, or close it if that is not possible. Returns whether it has it."""
+        is_attached = not upstream.is_closed and self._core.attach_socket(upstream.number, socket)
+        if not is_attached:
+            self._io.core.close_socket(socket)
+        return is_attached
 
     def _connect_to_leader(self, upstream: Upstream, node: NodeId, open_lane: OpenLane) -> None:
-        upstream.use_lane(open_lane)
+        if self._dial_socket is None:
+            upstream.use_lane(open_lane)
+        else:
+            self._dial_socket(node, b"", partial(self._on_socket_dialed, upstream))
+
+    def _on_socket_dialed(self, upstream: Upstream, dialed: Dialed | None) -> None:
+        if dialed is None or not self._maybe_attach(upstream, dialed.socket):
+            upstream.end()
 
     def _on_leader_changed(self) -> None:
         """Release the resources that were kept for the former leader. There are none here."""

@@ -1,13 +1,12 @@
 """A client's link to the native path (front/engine/native_path.py), which handles data commands in C.
 
-If the native path has a thread, that thread owns the socket, and the session receives only the input that
-needs Python. Otherwise the session receives all input, and this module passes it on.
+The native path owns the socket, and the session receives only the input that needs Python (native_client.py).
 """
 
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.front.engine.native_core import CachedReply, ClientMemory, ClientProfile, ClientStatus
-from azimuth.cluster.front.engine.native_path import NativeClient, NativePath
+from azimuth.cluster.front.engine.native_path import NativePath
 
 NAME_COMMANDS: Final = frozenset({"client|setinfo", "client|setname"})
 # C may repeat the reply to these. It depends only on the arguments and the user, and a repetition changes
@@ -25,28 +24,24 @@ class Usage(NamedTuple):
     seconds_idle: int
 
 
+class LoggedIn(Protocol):
+    user: str
+
+
 class NativeLink:
     """The state of one client on the native path. Without a native path, its methods have no effect."""
 
-    def __init__(self, native_path: NativePath | None, client: NativeClient) -> None:
+    def __init__(self, native_path: NativePath | None, client: LoggedIn) -> None:
         self._native_path = native_path
         self._client = client
-        # Set if this object passes the input on, because the native path has no thread.
-        self._unthreaded = None if native_path is None or native_path.has_thread else native_path
-        self.client_id = 0 if self._unthreaded is None else self._unthreaded.open(client)  # a thread sets it
-        self.is_active = False  # this object passes the client's input to the native path
+        self.client_id = 0  # set once the native path has the socket
         self._profile = ClientProfile()  # the one that C has
-
-    @property
-    def can_activate(self) -> bool:
-        """Whether the client's input could be passed to the native path now, but is not."""
-        return not self.is_active and self._unthreaded is not None and self._unthreaded.serves
 
     @property
     def can_take_back(self) -> bool:
         """Whether the native path serves commands, and may not have the client yet."""
         native_path = self._native_path
-        return native_path is not None and native_path.serves and bool(self.client_id) and not self.is_active
+        return native_path is not None and native_path.serves and bool(self.client_id)
 
     @property
     def adopts_lanes(self) -> bool:
@@ -62,7 +57,7 @@ class NativeLink:
         """Whether the thread has received input from the client that is not processed yet."""
         native_path = self._native_path
         return (
-            native_path is not None and native_path.has_thread and native_path.core.has_unread(self.client_id)
+            native_path is not None and bool(self.client_id) and native_path.core.has_unread(self.client_id)
         )
 
     @property
@@ -114,32 +109,10 @@ class NativeLink:
     def take_back(self) -> None:
         """Let the native path handle the client from now on, unless it does already."""
         assert self._native_path is not None
-        self.is_active = self._unthreaded is not None
         self._native_path.take_back(self.client_id)
 
-    def receive(self, data: bytes) -> None:
-        """Pass input to the native path, and all later input until `is_active` is reset."""
-        assert self._unthreaded is not None
-        self.is_active = True
-        self._unthreaded.receive(self.client_id, data)
-
-    def end_of_input(self) -> None:
-        if self.is_active and self._unthreaded is not None:
-            self._unthreaded.end(self.client_id)
-
-    def set_backpressure(self, is_backpressured: bool) -> None:
-        if self._unthreaded is not None and self.client_id:
-            self._unthreaded.set_backpressure(self.client_id, is_backpressured)
-
-    def fail_commands(self) -> None:
-        """Fail the commands in flight on the native path, because the client is being disconnected."""
-        if self.is_active and self._unthreaded is not None:
-            self._unthreaded.disconnect(self.client_id)
-
     def close(self) -> None:
-        if self._unthreaded is not None:
-            self._unthreaded.close(self.client_id)
-        self.client_id, self.is_active = 0, False
+        self.client_id = 0
 
     def add_usage(self, in_python: Usage, now_us: int) -> Usage:
         """Return the client's counters on both paths, given those of the Python path."""
@@ -150,7 +123,5 @@ class NativeLink:
             in_python.commands + in_c.commands,
             in_c.last_command or in_python.last_command,
         )
-        if not self._native_path.has_thread:
-            return in_python._replace(commands=commands, last_command=last_command)
         seconds_idle = (now_us - in_c.received_us) // 1_000_000
         return Usage(commands, last_command, in_c.bytes_in, in_c.bytes_out, seconds_idle)

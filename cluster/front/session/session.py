@@ -274,17 +274,8 @@ class Session:
         self._timeouts.on_input()
         self.input.bytes_in += len(data)
         if (check_for_pause := self._host.server_state.check_for_pause) is not None:
-            check_for_pause()  # a native path without a thread forwards this input at once
-        if self.native.can_activate and self.can_use_native_path:
-            self.prepare_native_path()
-            self.native.receive(data)
-        elif self.native.is_active:
-            self.native.receive(data)
-        else:
-            self._run_in_python(data)
-
-    def _run_in_python(self, data: bytes) -> None:
-        """Pass input to the Python pipeline. Its commands see all that was committed before they arrived."""
+            check_for_pause()
+        # The commands must see all that was committed before they arrived.
         if (fetch_progress := self._host.server_state.fetch_progress) is not None:
             fetch_progress()
         self.pipeline.feed(data)
@@ -302,10 +293,7 @@ class Session:
         if stall is Stall.CLOSING:
             return bool(self.replies)
         self.input.has_ended = True
-        if self.native.is_active:
-            self.native.end_of_input()
-        else:
-            self.pipeline.run()
+        self.pipeline.run()
         return True
 
     @contained
@@ -313,7 +301,6 @@ class Session:
         """Record that the client has stopped or resumed reading its replies. While it is not reading, none of
         its commands are executed, because their replies would have to be buffered."""
         self.output.set_backpressure(backpressured)
-        self.native.set_backpressure(backpressured)
         if not backpressured:
             self.pipeline.run()
 
@@ -412,19 +399,6 @@ class Session:
             self.watch.is_lost = watch_lost or (open_lane is None and not self.lanes.is_at_leader)
         if queued is not None:
             self.transactions.restore(queued)
-
-    def send_on_native_path(self, data: bytes) -> None:
-        """Send the client replies that come from the native path."""
-        self.output.write(data)
-
-    @contained
-    def resume_in_python(self, unread: bytes) -> None:
-        """Switch this client from the native path back to Python. The native path has already answered all
-        commands that it accepted. `unread` is the remaining input, starting with the first command that needs
-        Python."""
-        self.native.is_active = False
-        if self.pipeline.stall is not Stall.CLOSING and not self.closed:
-            self._run_in_python(unread)
 
     # -- the interfaces `Client` and `Listener` ------------------------------------------------------------
 
@@ -659,7 +633,6 @@ class Session:
 
     def disconnect(self) -> None:
         self.pipeline.stall = Stall.CLOSING
-        self.native.fail_commands()
         if self.replies:
             self.lanes_lost(CONNECTION_CLOSING)
         else:

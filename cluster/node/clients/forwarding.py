@@ -11,8 +11,9 @@ from typing import Final
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import Connect, LeaderFront, greeting_commands, login_commands
+from azimuth.cluster.front.engine.native_core import UpstreamKind
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
-from azimuth.cluster.front.engine.upstreams import UpstreamKind, Upstreams
+from azimuth.cluster.front.engine.upstreams import Upstreams
 from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.front.session.session import Session

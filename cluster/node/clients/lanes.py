@@ -9,10 +9,9 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
 from azimuth.cluster.front.engine.lane_completions import LaneCompletions, NumberedCommands
-from azimuth.cluster.front.engine.native_core import ClientState
+from azimuth.cluster.front.engine.native_core import ClientState, UpstreamKind
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
-from azimuth.cluster.front.engine.upstreams import UpstreamKind
 from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.host import Route

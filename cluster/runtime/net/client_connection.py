@@ -1,34 +1,34 @@
-"""A client connection on asyncio, used when the native path has no thread."""
+"""A client connection on asyncio, used when there is no data thread."""
 
 import asyncio
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 from azimuth.cluster.errors import (
     ReplyError,
 )
-from azimuth.cluster.front.session.host import Transport
+from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport
-from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.runtime.net.listener import cork
 
 WRITE_HIGH_WATER = 1 << 20
 
 
-class SessionOwner(Protocol):
-    """A node's client manager, or a router."""
+class Receiver(Protocol):
+    """A client's session, or its socket in memory if the event loop runs the native path."""
 
-    def open_session(self, transport: Transport, address: str) -> Session: ...
-    def close_session(self, session: Session) -> None: ...
+    def receive(self, data: bytes, /) -> None: ...
+    def end_of_input(self) -> bool | None: ...
+    def set_backpressure(self, backpressured: bool, /) -> None: ...
 
 
 class ClientConnection(asyncio.Protocol, SocketTransport):
     """A client's TCP connection on asyncio. It passes input to the client's session and sends the session's
     replies."""
 
-    def __init__(self, clients: SessionOwner) -> None:
+    def __init__(self, clients: Acceptor[Any]) -> None:
         self._clients = clients
         self._transport: asyncio.Transport | None = None
-        self._session: Session | None = None
+        self._session: Receiver | None = None
         self._reading = True
         self._backpressured = False
 

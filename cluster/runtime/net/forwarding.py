@@ -7,9 +7,10 @@ from contextlib import ExitStack
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.engine.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
 from azimuth.cluster.runtime.net.listener import prepare
-from azimuth.cluster.runtime.net.multiplexing import ThreadedUpstreams
+from azimuth.cluster.runtime.net.native_sockets import SocketDialer
 from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.security.tls import Identity, Reloaded, identity
 from azimuth.cluster.runtime.security.tls_layer import Tls
@@ -35,12 +36,12 @@ class FrontLinks:
         self._links: dict[NodeId, dict[LaneLink, None]] = {}
         self._blocked: Collection[NodeId] = ()
         self._dials: set[asyncio.Task[None]] = set()
-        self._upstreams: ThreadedUpstreams | None = None
+        self._upstreams: MultiplexedUpstreams | None = None
 
-    def enable_multiplexing(self, upstreams: ThreadedUpstreams, tokens: NodeTokens) -> None:
+    def enable_multiplexing(self, upstreams: MultiplexedUpstreams, tokens: NodeTokens) -> None:
         """Let the data thread carry the clients' connections to the leader on one multiplexed connection."""
         self._upstreams = upstreams
-        upstreams.enable_multiplexing(tokens, self._open_socket)
+        upstreams.enable_multiplexing(tokens, SocketDialer(self._open_socket, self._loop))
 
     def connect(self, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         link = LaneLink(on_data, on_closed, self._links.setdefault(to, {}))

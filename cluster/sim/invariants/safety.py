@@ -115,6 +115,7 @@ class _Shard:
     handed_over: set[int] = field(default_factory=set)  # terms whose leader sent TimeoutNow
     # (index, term) -> (previous term, checksum)
     entries: dict[tuple[int, int], tuple[int, int]] = field(default_factory=dict)
+    uncommitted: dict[tuple[int, int], Entry] = field(default_factory=dict)  # written ones, by index and term
     committed: list[int] = field(default_factory=list)  # term of entry i at i - 1
     committed_in: list[int] = field(default_factory=list)  # term in which each entry was committed
     votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term) -> candidate
@@ -310,12 +311,19 @@ class Safety(Watcher):
 
         Entries with the same index and term must be identical on all nodes.
         """
-        if not entries:
-            return
-        node = self._raft(process)
+        if entries:
+            self._check_matching(process, entries, self._raft(process).term_at(Index(entries[0].index - 1)))
+
+    def on_native_write(self, process: SimProcess, entries: Sequence[Entry]) -> None:
+        """Check invariant 2 for entries that the C extension is about to write. It only continues a term."""
+        self._check_matching(process, entries, self._raft(process).term)
+
+    def _check_matching(self, process: SimProcess, entries: Sequence[Entry], before: int) -> None:
+        """Check and record `entries`, which follow an entry of the term `before`."""
         shard = self.shards[process.spec.shard]
-        before = node.term_at(Index(entries[0].index - 1))
         for entry in entries:
+            if entry.index > len(shard.committed):
+                shard.uncommitted[entry.index, entry.term] = entry
             known = (before, zlib.crc32(entry.payload) ^ entry.kind)
             assert shard.entries.setdefault((entry.index, entry.term), known) == known, (
                 f"two entries {entry.index} of term {entry.term}"
@@ -562,35 +570,52 @@ class Safety(Watcher):
             term = raft.term_at(Index(index))
             if index > len(committed):
                 entry = raft.entries(Index(index), Index(index), 1)[0]  # may detect a corrupt disk
-                committed.append(term)
-                shard.log.append(entry)
-                shard.committed_in.append(raft.term)
-                if raft.is_leader:
-                    shard.quorum = raft.quorum
-                self._check_durable(shard, index)
-                if entry.kind is EntryKind.EFFECTS:
-                    assert _is_whole(entry.payload[HEADER_BYTES:]), (
-                        f"entry {index} ends inside a command (13)"
-                    )
-                    shard.effects_bytes += len(entry.payload) - HEADER_BYTES
-                    shard.stream += entry.payload[HEADER_BYTES:]
-                    shard.values.update(VALUE.findall(entry.payload))
-                    for argv, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ():
-                        shard.arguments.update(word.partition(b":")[0] for word in argv[2:])
-                elif entry.kind is EntryKind.LOAD:
-                    shard.loads.add(index)
-                    shard.effects_bytes += decode_load(entry.payload)[1].size
-                    shard.stream += bytes(shard.effects_bytes - len(shard.stream))
-                elif entry.kind is EntryKind.SLOTS:
-                    self._owners.on_committed(process.spec.shard, entry.payload)
-                if self.settlement is not None:
-                    self.settlement.records.on_committed(entry)
+                self._record_commit(process, raft, entry)
                 newest = index
             else:
                 assert committed[index - 1] == term, f"two entries committed at {index} (4)"
         if newest:
             self._check_outlives(shard, newest)
         view.commit_index = commit_index
+
+    def on_native_commit(self, process: SimProcess, index: Index) -> None:
+        """Check the commit index of the C extension, which Python may not fetch for a while."""
+        raft, shard = self._raft(process), self.shards[process.spec.shard]
+        first = len(shard.committed) + 1
+        if index < first:
+            return
+        assert raft.is_leader, f"{process.id} commits entry {index} before its leader (4)"
+        for each in range(first, index + 1):
+            entry = shard.uncommitted.get((each, raft.term))
+            assert entry is not None, f"entry {each} is committed, and no node has written it (5)"
+            self._record_commit(process, raft, entry)
+        self._check_outlives(shard, index)
+
+    def _record_commit(self, process: SimProcess, raft: RaftNode, entry: Entry) -> None:
+        """Check and record the next entry that is committed in the shard of `process`."""
+        shard, index = self.shards[process.spec.shard], entry.index
+        shard.committed.append(entry.term)
+        shard.uncommitted.pop((index, entry.term), None)
+        shard.log.append(entry)
+        shard.committed_in.append(raft.term)
+        if raft.is_leader:
+            shard.quorum = raft.quorum
+        self._check_durable(shard, index)
+        if entry.kind is EntryKind.EFFECTS:
+            assert _is_whole(entry.payload[HEADER_BYTES:]), f"entry {index} ends inside a command (13)"
+            shard.effects_bytes += len(entry.payload) - HEADER_BYTES
+            shard.stream += entry.payload[HEADER_BYTES:]
+            shard.values.update(VALUE.findall(entry.payload))
+            for argv, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ():
+                shard.arguments.update(word.partition(b":")[0] for word in argv[2:])
+        elif entry.kind is EntryKind.LOAD:
+            shard.loads.add(index)
+            shard.effects_bytes += decode_load(entry.payload)[1].size
+            shard.stream += bytes(shard.effects_bytes - len(shard.stream))
+        elif entry.kind is EntryKind.SLOTS:
+            self._owners.on_committed(process.spec.shard, entry.payload)
+        if self.settlement is not None:
+            self.settlement.records.on_committed(entry)
 
     def _on_serving(self, process: SimProcess, serving: Serving, view: _View) -> None:
         raft = self._raft(process)

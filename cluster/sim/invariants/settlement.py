@@ -166,9 +166,10 @@ class SettlementCheck:
             self._commits.pop(machine.id, None)
             return False
         index, since_us = self._commits.get(machine.id, (0, now_us))
-        if node.raft.commit_index > index or node.raft.commit_index == node.raft.last_index:
+        last_index, commit_index = node.current_indexes
+        if commit_index > index or commit_index == last_index:
             since_us = now_us
-        self._commits[machine.id] = node.raft.commit_index, since_us
+        self._commits[machine.id] = commit_index, since_us
         is_stalled = process.paused or process.is_engine_hung or now_us - since_us >= STALL_US_MIN
         return node.established and node.replica.draining_to is None and not is_stalled
 

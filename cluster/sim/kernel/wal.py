@@ -49,6 +49,7 @@ class SimWal(QueuedLog):
         self._began_us = self._ends_us = 0  # of the disk work in progress
         self._waits_for: Callable[[], None] | None = None  # callback for the disk work in progress
         self._turn = 0
+        self.place: Place | None = None  # where the C extension has begun to write, during a handoff
         self._notifications: dict[Callback, int] = {}  # from the writer to the event loop, with their times
         directory = SimDataFiles(disk).open_directory(WAL_NAME)
         super().__init__(directory, identity, segment_bytes, cache_bytes, keys, check_entry)
@@ -56,10 +57,9 @@ class SimWal(QueuedLog):
     def totals(self) -> DiskTotals:
         return self._totals
 
-    def _count_write(self, size: int) -> None:
+    def count_write(self, size: int, took_us: int) -> None:
         writes, write_us, written_bytes = self._totals
-        took_us = max(0, self._ends_us - self._began_us)
-        self._totals = DiskTotals(writes + 1, write_us + took_us, written_bytes + size)
+        self._totals = DiskTotals(writes + 1, write_us + max(0, took_us), written_bytes + size)
 
     def _submit(self, item: Item) -> None:
         self._queue.append(item)
@@ -82,9 +82,11 @@ class SimWal(QueuedLog):
     # -- `HandoffLog` (cluster/node/native_handoff.py) --
 
     def hand_off(self, reclaim: Callable[[], None]) -> Place | None:
-        place = None if self._busy or self._failed or self.reclaim is not None else self.writer.hand_off()
-        self.reclaim = None if place is None else reclaim
-        return place
+        if self._busy or self._failed or self.reclaim is not None:
+            return None
+        self.place = self.writer.hand_off()
+        self.reclaim = None if self.place is None else reclaim
+        return self.place
 
     def adopt(self, records: bytes, batches: int, write_us: int) -> Sequence[Entry]:
         written = self.writer.adopt(records)
@@ -92,27 +94,8 @@ class SimWal(QueuedLog):
         return written.entries
 
     def resume(self, let_go: Callable[[], int], unfinished: int) -> None:
-        self.reclaim = None
-        self._queue.insert(0, partial(self.writer.resume, let_go(), unfinished))
-        if not self._busy:
-            self._next()
-
-    def write_native(self, position: int, records: bytes, on_durable: Callable[[], None]) -> None:
-        """Write and sync WAL records for the C extension, then call `on_durable`.
-
-        `position` is the file offset. The write completes even if the C extension returns control of the log
-        to Python in the meantime.
-        """
-
-        def done() -> None:
-            self._busy = False
-            self._count_write(len(records))
-            on_durable()
-            if self.reclaim is None and not self._busy:
-                self._next()
-
-        batch = self.writer.encrypted_batch(position, records)
-        self._use_disk(partial(self.writer.file.write_durable, position, batch), done)
+        self.reclaim = self.place = None
+        self._submit(lambda: self.writer.resume(let_go(), unfinished))
 
     def _use_disk(self, work: Callable[[], None], then: Callable[[], None]) -> None:
         """Call `work`, which uses the disk, and call `then` once the simulated I/O time has passed. After a
@@ -168,7 +151,7 @@ class SimWal(QueuedLog):
 
     def _report_durable(self, written: Written) -> None:
         if written.bytes_written:
-            self._count_write(written.bytes_written)
+            self.count_write(written.bytes_written, self._ends_us - self._began_us)
         self._observe(written)
 
     def _deliver(self, callback: Callback) -> None:

@@ -77,6 +77,10 @@ class FrontLink:
             self.observer.on_closed()
             self._outgoing.send(self._far_end.disconnect)
 
+    def when_delivered(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when what was written so far has reached the leader."""
+        self._outgoing.send(callback)
+
     def delay_requests(self, delay_us: int) -> None:
         """Deliver nothing to the leader on this connection for `delay_us`."""
         self._outgoing.held_until_us = self._process.sim.world.now + delay_us

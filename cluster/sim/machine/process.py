@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import EngineEvents
@@ -43,7 +43,7 @@ from azimuth.cluster.sim.model.engine import MODEL_VERSION
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport, SubjectNode
 from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.ticks import Ticks
-from azimuth.cluster.types import Index, NodeId, Offset
+from azimuth.cluster.types import Index, NodeId, Offset, Subscribers
 from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
 from azimuth.cluster.wal.writer import WalWriter, Written
 
@@ -195,6 +195,8 @@ class Machine:
         self.sim.trace.event(self.id, "process_ended", {"how": ending.value})
         reset_arrives = ending is not Ending.POWER and process.rng.random() < 0.8
         reset = reset_arrives or ending is Ending.STOPPED
+        if reset:
+            process.on_reset.notify()
         for transport, _ in process.sessions:
             transport.on_process_ended(reset=reset)  # type: ignore[attr-defined]  # all are client.Connection
         if self.wanted and (ending is not Ending.BUG or not self.sim.is_azimuth):
@@ -220,6 +222,8 @@ class SimProcess:
         self.opened: OpenedData[SimWal] | None = None
         self.wal: SimWal | None = None
         self.alive = True
+        self.on_reset = Subscribers[[]]()  # it has ended, and its peers will see their connections close
+        self.transmit: Callable[[NodeId, Any], None] = self._send_directly  # or through C, during a handoff
         self.paused = False
         self.flipped = False  # a bit flipped in memory, so stopping with StreamDiverged is not a bug
         self.sessions: list[tuple[ClientTransport, ClientSession]] = []
@@ -399,6 +403,10 @@ class SimProcess:
         """Schedule `callback` in this process after a delay on the machine's own clock."""
         self.world.after(self.clock.true_delay(delay_us), partial(self.guarded, callback))
 
+    def after_thread_wakes(self, callback: Callback) -> None:
+        """Schedule `callback` after the short time that one of the C extension's threads needs to wake up."""
+        self.world.after(1 + int(self._turn_us * self.rng.random() ** 2), partial(self.guarded, callback))
+
     def _on_disk_failed(self, error: BaseException) -> None:
         self.log.error("disk_failed", error=str(error))
         self.machine.end(Ending.DISK)
@@ -425,6 +433,9 @@ class SimProcess:
             self.watcher.on_vote_sent(self, to, message)
         elif type(message) is TimeoutNow:
             self.watcher.on_handed_over(self, message)
+        self.transmit(to, message)
+
+    def _send_directly(self, to: NodeId, message: object) -> None:
         self.sim.network.send(self.id, to, message)
 
     def on_topology(self, topology: Topology) -> None:
@@ -445,7 +456,7 @@ class SimProcess:
         """Notify the invariant checker of log entries that the C extension is about to write. A fault may
         kill the process here."""
         self.point("persist")
-        self.watcher.on_persist(self, None, entries)
+        self.watcher.on_native_write(self, entries)
 
     def on_native_written(self, written: Written) -> None:
         """Notify the invariant checker that a WAL batch written by the C extension is durable. A fault may
@@ -623,6 +634,8 @@ class Watcher:
         self, process: SimProcess, hard_state: HardState | None, entries: Sequence[Entry]
     ) -> None: ...
     def on_written(self, process: SimProcess, written: Written) -> None: ...
+    def on_native_write(self, process: SimProcess, entries: Sequence[Entry]) -> None: ...
+    def on_native_commit(self, process: SimProcess, index: Index) -> None: ...
     def observer(self, process: SimProcess) -> Callable[[], None] | None:
         return None
 

@@ -79,6 +79,11 @@ class SimEngine(ModelEngine):
         self._feed_pipe: tuple[object, Pipe] | None = None  # with the feed connection it belongs to
         self._tap_pipe: tuple[int, Pipe] | None = None  # with the value of `_role_changes` it belongs to
 
+    @property
+    def service(self) -> tuple[int, int]:
+        """A value that changes whenever the engine restarts or changes its role."""
+        return self._incarnation, self._role_changes
+
     def boot(self) -> None:
         self._process.boot_engine(self._process.sim.config.engine_boot_us)
         super().boot()

@@ -2,17 +2,16 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from typing import Any
 
-from azimuth.cluster import native
 from azimuth.cluster.front.commands.routes import Address
-from azimuth.cluster.front.engine.native_path import NativePath
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
+from azimuth.cluster.sim.subjects.azimuth import make_data_loop
 from azimuth.cluster.types import NodeId
 
 ROUTER = NodeId("router")
@@ -42,12 +41,22 @@ class RouterProcess(SimProcess):
         if config.command_bytes_max:
             settings = replace(settings, command_bytes_max=config.command_bytes_max)
         self.router = Router(_Host(self), settings, self.rng, self.log)
+        self._clients: Acceptor[Any] = self.router
         if config.has_extension:
-            self.router.attach_native_path(partial(NativePath, native.make_core(settings.command_bytes_max)))
+            self._use_data_loop(settings.command_bytes_max)
+
+    def _use_data_loop(self, command_bytes_max: int) -> None:
+        data_loop = make_data_loop(self, command_bytes_max)
+        self.router.attach_native_path(data_loop.make_native_path)
+        native_path = self.router.native_path
+        assert native_path is not None
+        self._clients = data_loop.accept_for(native_path, self.router)
+        if self.rng.random() < 0.75:  # otherwise Python does the I/O, as with TLS to the nodes
+            native_path.upstreams.enable_sockets(data_loop.dial)
 
     def connect(self, transport: ClientTransport, address: str) -> ClientSession:
-        return self.router.open_session(transport, address)
+        session: ClientSession = self._clients.open_session(transport, address)
+        return session
 
     def disconnect(self, session: ClientSession) -> None:
-        assert isinstance(session, Session)
-        self.router.close_session(session)
+        self._clients.close_session(session)

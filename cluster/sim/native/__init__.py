@@ -1,1 +1,1 @@
-"""Runs the C extension's log handling inside a simulated node."""
+"""The sockets, peer connections and disk thread on which a simulated node runs the real data loop."""

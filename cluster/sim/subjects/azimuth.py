@@ -5,12 +5,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
-from azimuth.cluster import native
 from azimuth.cluster.errors import NotLeader, ReplyError
-from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings, legacy
 from azimuth.cluster.node.features import ALL_FEATURES
 from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
@@ -27,11 +26,16 @@ from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
 
+if TYPE_CHECKING:
+    from azimuth.cluster.sim.native.data_loop import DataLoop
+
 _SETTLED = frozenset({Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL})
 
 
-def _native_path(command_bytes_max: int, host: NativePathHost) -> NativePath:
-    return NativePath(native.make_core(command_bytes_max), host)
+def make_data_loop(process: SimProcess, command_bytes_max: int) -> "DataLoop":
+    from azimuth.cluster.sim.native.data_loop import DataLoop  # it needs the C extension and the gRPC codec
+
+    return DataLoop(process, command_bytes_max)
 
 
 def _runs_old_release(process: SimProcess) -> bool:
@@ -77,11 +81,13 @@ class AzimuthNode:
             assert self._engine is not None, "a journal-only node has nothing to fork"
             return self._engine
 
+        has_data_loop = config.uses_native_path and not spec.journal_only
         self.forks: SimForks | None = None
         setup = process.snapshot_setup
         if setup is not None and config.forks and not self._is_old:
             self.forks = SimForks(process, serving_engine)
             setup = replace(setup, forks=self.forks)
+        self.data_loop = make_data_loop(process, command_bytes_max) if has_data_loop else None
         self.inner = Node(
             node_id=process.id,
             topology=process.machine.description or process.sim.topology,
@@ -93,7 +99,7 @@ class AzimuthNode:
                 auto_replace_after_us=config.auto_replace_after_us,
                 clock_skew_ms_max=CLOCK_SKEW_MS_MAX + config.wall_clocks_apart_us // 1000,
                 command_bytes_max=command_bytes_max,
-                node_token=f"token of {process.id}".encode(),
+                node_token=process.id.encode().hex().encode(),
                 features=legacy.FEATURES_OF_0_3 if self._is_old else ALL_FEATURES,
             ),
             storage=process.wal,
@@ -102,7 +108,7 @@ class AzimuthNode:
             rng=process.rng,
             log=process.log,
             snapshot_setup=setup,
-            make_native_path=partial(_native_path, command_bytes_max) if config.uses_native_path else None,
+            make_native_path=None if self.data_loop is None else self.data_loop.make_native_path,
             connect=partial(FrontLink, process) if config.plain else None,
             disk_totals=process.wal.totals,
         )
@@ -112,9 +118,10 @@ class AzimuthNode:
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.has_extension:
             self._quiesce_between_ticks(process)
-        if self.inner.clients.native_path is not None:
-            self._hand_off_log(process)
-        self._on_peer_messages = self.inner.on_peer_messages
+        self._clients: Acceptor[Any] = self.inner.clients
+        self._receive: Callable[[NodeId, Any], None] = self._deliver
+        if self.data_loop is not None:
+            self._use_data_loop(process, self.data_loop)
 
     def _quiesce_between_ticks(self, process: SimProcess) -> None:
         """Replace the simulator's periodic Raft tick with the production timer (`Ticks`), which pauses while
@@ -142,25 +149,18 @@ class AzimuthNode:
         self.on_tick = begin
         node.on_peer_messages = receive_messages  # type: ignore[method-assign]
 
-    def _hand_off_log(self, process: SimProcess) -> None:
-        from azimuth.cluster.sim.native.handoff import SimLogHandoff  # only this path needs the gRPC codec
-
+    def _use_data_loop(self, process: SimProcess, data_loop: "DataLoop") -> None:
+        """Let clients and peers reach the node through the sockets of its data thread."""
         node, native_path = self.inner, self.inner.clients.native_path
-        assert native_path is not None
-        log_handoff = node.handoff_manager = SimLogHandoff(node, process, native_path)
-        on_messages, on_effects = node.on_peer_messages, node.on_effects
+        assert native_path is not None and self._engine is not None
+        self._clients = data_loop.accept_for(native_path, node.clients)
+        links = data_loop.enable_handoff(node, self._engine, self._deliver)
+        process.transmit, self._receive = links.send, links.receive
+        if process.sim.config.plain:
+            native_path.upstreams.enable_multiplexing(node.clients.tokens, data_loop.dial)
 
-        def receive_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
-            if not log_handoff.takes_message(sender, messages[0]):
-                on_messages(sender, messages)
-
-        def receive_effects(data: bytes) -> None:
-            if not log_handoff.takes_effects(data):
-                on_effects(data)
-
-        # As if the C extension read the sockets
-        node.on_peer_messages = receive_messages  # type: ignore[method-assign]
-        node.on_effects = receive_effects  # type: ignore[method-assign]
+    def _deliver(self, sender: NodeId, message: PeerMessage) -> None:
+        self.inner.on_peer_messages(sender, (message,))
 
     def refresh(self) -> None:
         """Update this adapter's references to the node's `raft` and `replica` objects.
@@ -175,7 +175,7 @@ class AzimuthNode:
         self._receive_handshake(sender)
         if self._is_old and isinstance(message, Gossip):
             message = replace(message, envelopes=())  # protobuf skips unknown fields
-        self._on_peer_messages(sender, (message,))  # type: ignore[arg-type]  # all peers are Azimuth nodes
+        self._receive(sender, message)
 
     def _receive_handshake(self, sender: NodeId) -> None:
         """Pass the handshake of the sender's running process to the node, once. Simulated links have no
@@ -203,11 +203,17 @@ class AzimuthNode:
         )
 
     def open_session(self, transport: ClientTransport, address: str) -> ClientSession:
-        return self.inner.clients.open_session(transport, address)
+        session: ClientSession = self._clients.open_session(transport, address)
+        return session
 
     def close_session(self, session: ClientSession) -> None:
-        assert isinstance(session, Session)
-        self.inner.clients.close_session(session)
+        self._clients.close_session(session)
+
+    @property
+    def current_indexes(self) -> tuple[int, int]:
+        """The last index and the commit index, including the progress in C that Python has not fetched."""
+        last, _, committed = (0, 0, 0) if self.data_loop is None else self.data_loop.core.log_indexes
+        return max(last, self.raft.last_index), max(committed, self.raft.commit_index)
 
     @property
     def serves(self) -> bool:

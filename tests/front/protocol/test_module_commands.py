@@ -21,6 +21,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from tests.engine.module_inputs import COMMON, CRASHING, DEEP_PATHS, HUGE_INDEXES, OVERSIZED
 from tests.engine.module_writes import random_command
 from tests.engine.rewriting_front import WAYS, Front, raw_reply
+from tests.native.stepped_core import SteppedCore
 from tests.native.translation import SERVED_SLOT, run_in_c, run_in_python
 from tests.support.modules import ALL, needs_modules
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -127,7 +128,7 @@ def test_refusal_gives_the_reason(table, command, reason):
 
 @pytest.mark.skipif(native.core is None, reason="the native path is not built")
 def test_c_sends_the_engine_what_python_would(table):
-    core, rng, taken = native.make_core(), random.Random(1), set()
+    core, rng, taken = SteppedCore(), random.Random(1), set()
     for command in native_commands(table):
         core.learn(command)
     core.own((1 << SERVED_SLOT).to_bytes(2048, "little"))

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any
 
-from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.raft import RaftConfig, RaftNode
 from azimuth.cluster.shard.replica import ShardReplica
 from azimuth.cluster.sim.client import Pending, SimClient
@@ -61,7 +60,7 @@ class Wire:
         self._process = process
         self.raw = b""
         session = process.connect(self, "script")
-        assert isinstance(session, Session), "connection refused"
+        assert session is not None, "connection refused"
         self._session = session
 
     def send(self, *words: str) -> None:

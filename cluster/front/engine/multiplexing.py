@@ -1,41 +1,28 @@
-"""Upstreams whose I/O is done by the data thread, and the multiplexed connections that carry them.
+"""The multiplexed connections that carry a follower's upstreams to the leader.
 
 A follower of a plain cluster opens one connection to the leader's client port, and sends `preface`. The
 leader answers OK. From then on the connection carries a stream for each upstream
 (cluster/native/include/multiplex.h), and the leader treats each stream as a new client connection from the
 follower's address.
 
-A leader of version 0.2, one without a data thread, or one that refuses the token answers that the command is
+A leader of version 0.2, one without epoll, or one that refuses the token answers that the command is
 unknown. Each upstream then gets a connection of its own.
 """
 
-import asyncio
 import re
-import socket
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.front.engine.native_io import Dial, Dialed, NativeIo
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
-from azimuth.cluster.front.engine.upstreams import OpenLane, ProxyCore, Upstream, Upstreams
+from azimuth.cluster.front.engine.upstreams import OpenLane, Upstream, Upstreams
 from azimuth.cluster.front.protocol.resp import OK, encode_command
-from azimuth.cluster.runtime.security.tls_layer import Tls
 from azimuth.cluster.types import NodeId
 
-HANDSHAKE_S: Final = 5.0
-REFUSED_S: Final = 10.0  # after a refusal, upstreams to that node use their own connections for this long
-REPLY_BYTES_MAX: Final = 4096
-# All clients of a follower depend on the connection, so a dead one must be noticed soon.
-TCP_OPTIONS: Final = {
-    "TCP_KEEPIDLE": 10,
-    "TCP_KEEPINTVL": 5,
-    "TCP_KEEPCNT": 3,
-    "TCP_USER_TIMEOUT": 25_000,
-}
+REFUSED_US: Final = 10_000_000  # after a refusal, upstreams to that node use their own connections this long
 _TOKEN: Final = re.compile(rb"\*3\r\n\$17\r\nAZIMUTH\.MULTIPLEX\r\n\$\d+\r\n(\w+)\r\n")  # in a preface
-Dial = Callable[[NodeId], Awaitable[tuple[socket.socket, Tls | None]]]
 
 
 def preface(token: bytes) -> bytes:
@@ -54,32 +41,20 @@ class _Outgoing:
     upstreams: dict[Upstream, OpenLane] = field(default_factory=dict)
 
 
-class ThreadedUpstreams(Upstreams):
-    """The upstreams of a node that has a data thread."""
+class MultiplexedUpstreams(Upstreams):
+    """The upstreams of all clients of a node, and the node's multiplexed connections."""
 
-    _core: ProxyCore
-
-    def __init__(
-        self,
-        core: ProxyCore,
-        connect_engine: Callable[[], socket.socket],
-        loop: asyncio.AbstractEventLoop,
-    ) -> None:
-        """Start without multiplexing. `connect_engine()` must open a connection to the engine, or raise
-        OSError."""
-        super().__init__(core, lambda: None)  # the thread wakes Python when there are events
-        self._connect_engine = connect_engine
-        self._loop = loop
+    def __init__(self, io: NativeIo, now_us: Callable[[], int]) -> None:
+        super().__init__(io)
+        self._now_us = now_us
         self._tokens: NodeTokens | None = None
         self._dial: Dial | None = None
         self._outgoing: dict[NodeId, _Outgoing] = {}
-        self._refused_until: dict[NodeId, float] = {}
+        self._refused_until_us: dict[NodeId, int] = {}
         self._incoming: dict[int, Callable[[int], None]] = {}  # by index: what accepts its new streams
-        self._handshakes: set[asyncio.Task[None]] = set()
 
     def enable_multiplexing(self, tokens: NodeTokens, dial: Dial) -> None:
-        """Open and accept multiplexed connections from now on. `dial(node)` must connect to a node's client
-        port, or raise OSError."""
+        """Open and accept multiplexed connections from now on."""
         self._tokens, self._dial = tokens, dial
 
     def handle_events(self) -> None:
@@ -109,8 +84,7 @@ class ThreadedUpstreams(Upstreams):
         index = self._core.convert_client(client, tls, OK) if self._is_preface_of_node(data) else None
         if index is not None:
             self._incoming[index] = accept
-            with suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as copy:
-                _detect_dead_peer(copy)
+            self._io.detect_dead_peer(descriptor)
         return index is not None
 
     def _is_preface_of_node(self, data: bytes) -> bool:
@@ -119,23 +93,14 @@ class ThreadedUpstreams(Upstreams):
 
     # -- at a follower -------------------------------------------------------------------------------------
 
-    def _connect_to_engine(self, upstream: Upstream, open_lane: OpenLane) -> None:
-        with suppress(OSError), self._connect_engine() as connection:
-            if self._core.attach_socket(upstream.number, connection.fileno()):
-                connection.detach()
-                return
-        upstream.use_lane(open_lane)  # which waits while the engine's backlog is full, or reports the error
-
     def _connect_to_leader(self, upstream: Upstream, node: NodeId, open_lane: OpenLane) -> None:
-        if self._dial is None or self._loop.time() < self._refused_until.get(node, 0):
-            upstream.use_lane(open_lane)
+        if self._tokens is None or self._dial is None or self._now_us() < self._refused_until_us.get(node, 0):
+            super()._connect_to_leader(upstream, node, open_lane)
             return
         connection = self._outgoing.get(node)
         if connection is None:
             connection = self._outgoing[node] = _Outgoing(node)
-            handshake = self._loop.create_task(self._open_connection(connection, self._dial))
-            self._handshakes.add(handshake)
-            handshake.add_done_callback(self._handshakes.discard)
+            self._dial(node, preface(self._tokens.to_present(node)), partial(self._on_dialed, connection))
         connection.upstreams[upstream] = open_lane
         upstream.on_release.append(partial(self._release, connection, upstream))
         if connection.index is not None:
@@ -145,44 +110,26 @@ class ThreadedUpstreams(Upstreams):
         if not self._core.attach_stream(upstream.number, index):
             upstream.use_lane(open_lane)
 
-    async def _open_connection(self, connection: _Outgoing, dial: Dial) -> None:
-        """Connect and send the preface. Then give the waiting upstreams their streams or their own
-        connections, or end them if the node cannot be reached."""
-        try:
-            async with asyncio.timeout(HANDSHAKE_S):
-                peer, tls = await dial(connection.node)
-                with peer:
-                    if await self._is_accepted(connection.node, peer, tls) and self._is_open(connection):
-                        _detect_dead_peer(peer)
-                        connection.index = self._core.add_connection(peer.fileno(), tls and tls.for_core)
-                    if connection.index is not None:
-                        peer.detach()
-        except OSError:  # includes TLS errors and the timeout
+    def _on_dialed(self, connection: _Outgoing, dialed: Dialed | None) -> None:
+        """Give the waiting upstreams their streams, or their own connections if the node has refused the
+        preface. Ends them if the node cannot be reached."""
+        if dialed is None:
             self._close(connection)
             return
+        if dialed.reply == OK and self._is_open(connection):
+            self._io.detect_dead_peer(dialed.socket)
+            connection.index = self._core.add_connection(dialed.socket, dialed.tls)
         if connection.index is not None:
             for upstream, open_lane in connection.upstreams.items():
                 self._attach(connection.index, upstream, open_lane)
-        elif self._is_open(connection):
-            self._refused_until[connection.node] = self._loop.time() + REFUSED_S
+            return
+        self._io.core.close_socket(dialed.socket)
+        if self._is_open(connection):
+            self._refused_until_us[connection.node] = self._now_us() + REFUSED_US
             waiting, connection.upstreams = connection.upstreams, {}
             self._close(connection)
             for upstream, open_lane in waiting.items():
                 upstream.use_lane(open_lane)
-
-    async def _is_accepted(self, node: NodeId, peer: socket.socket, tls: Tls | None) -> bool:
-        """Send the preface, and return whether the reply is OK. Raises OSError."""
-        assert self._tokens is not None, "multiplexing is enabled"
-        request = preface(self._tokens.to_present(node))
-        await self._loop.sock_sendall(peer, request if tls is None else tls.encrypt(request))
-        reply = b""
-        while not reply.endswith(b"\r\n") and len(reply) < REPLY_BYTES_MAX:
-            received = await self._loop.sock_recv(peer, REPLY_BYTES_MAX)
-            text = tls.decrypt(received) if tls is not None and received else received or None
-            if text is None:
-                raise ConnectionResetError("closed during the handshake")
-            reply += text
-        return reply == OK
 
     def _on_leader_changed(self) -> None:
         for connection in list(self._outgoing.values()):
@@ -211,8 +158,3 @@ class ThreadedUpstreams(Upstreams):
             return
         for upstream in connection.upstreams:
             upstream.end()
-
-
-def _detect_dead_peer(connection: socket.socket) -> None:
-    for name, value in TCP_OPTIONS.items():
-        connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

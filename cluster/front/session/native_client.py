@@ -1,0 +1,242 @@
+"""The connection between a client whose socket the native path owns (cluster/native) and its Python session.
+
+The data thread answers data commands itself. On any other command it hands the client off to its session. The
+session receives the bytes and sends its replies through the thread, which gets the client back once nothing
+is in flight.
+"""
+
+from functools import partial
+from typing import Protocol, TypeVar
+
+from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.front.engine.native_core import LostReplies
+from azimuth.cluster.front.engine.native_path import CONNECTION_CLOSING, NativePath, lost_replies
+from azimuth.cluster.front.session.host import Transport
+from azimuth.cluster.front.session.output import SendProgress, SocketTransport
+from azimuth.cluster.front.session.session import Session
+
+# A client that always has commands in flight would stay in Python forever. So its input is held back from
+# time to time, until those commands are answered.
+DRAIN_INTERVAL_US = 100_000  # doubled after each drain that does not return the client
+DRAIN_INTERVAL_MAX_US = 10_000_000
+DRAIN_TIMEOUT_US = 250_000
+DRAIN_POLL_US = 1_000
+STREAMS_A_TURN = 16  # so that a burst of clients does not delay heartbeats
+LOST_ON_CLOSE = LostReplies(*lost_replies(CONNECTION_CLOSING))
+
+
+S = TypeVar("S")
+
+
+class Acceptor(Protocol[S]):
+    """An object that accepts clients. It returns the `S` that must get a client's input."""
+
+    def open_session(self, transport: Transport, address: str) -> S: ...
+    def close_session(self, session: S, /) -> None: ...
+
+
+SessionOwner = Acceptor[Session]  # a node's client manager, or a router
+
+
+def adopt_client(
+    native_path: NativePath,
+    owner: SessionOwner,
+    address: str,
+    socket: int,
+    tls: object = None,
+    first: bytes = b"",
+) -> Session | None:
+    """Give a new client's socket to the C extension, and return the session that `owner` has opened for it.
+
+    `first` is the input that has already been read. Returns None if the client is refused.
+    """
+    try:
+        number = native_path.core.adopt(socket, tls)
+    except OSError:  # the client has already gone, or epoll is full
+        native_path.core.close_socket(socket)
+        return None
+    client = ThreadClient(native_path, number, owner, address, socket, tls)
+    client.begin(first)
+    return client.session
+
+
+def _accept_streams(native_path: NativePath, owner: SessionOwner, address: str, connection: int) -> None:
+    """Create a client and a session for some of the new streams of a follower's multiplexed connection."""
+    core = native_path.core
+    for _ in range(STREAMS_A_TURN):
+        number = core.adopt()
+        if not core.upstreams.accept_stream(connection, number):
+            core.close(number)
+            return
+        ThreadClient(native_path, number, owner, address).begin(b"")
+
+
+class ThreadClient(SocketTransport):
+    """The Python transport for a client connection whose socket is managed by the C extension's thread."""
+
+    def __init__(
+        self,
+        native_path: NativePath,
+        number: int,
+        owner: SessionOwner,
+        address: str,
+        socket: int = -1,
+        tls: object = None,
+    ) -> None:
+        """Register C's client `number`. The C extension keeps `socket` open until the session ends. A stream
+        of a multiplexed connection has none."""
+        native_path.clients[number] = self
+        self._native_path = native_path
+        self._core = native_path.core
+        self._number = number
+        self._owner, self._address = owner, address
+        self._socket, self._tls = socket, tls
+        self.session: Session | None = None
+        self._is_handed_off = False  # the Python session already has the client
+        self._backpressured = False
+        self._reads = True
+        self._waits = False  # the thread is waiting for permission to read more
+        self._gone = False
+        self._is_draining = False  # input is held back until the session has nothing in flight
+        self._drain_interval_us = DRAIN_INTERVAL_US
+        self._next_drain_us = 0
+
+    def send_progress(self, written: int) -> SendProgress:
+        return SendProgress(*self._core.send_progress(self._number))
+
+    def cork(self, corked: bool) -> None:
+        self._native_path.io.cork(self._socket, corked)
+
+    def begin(self, first: bytes) -> None:
+        """Open the client's session, and pass it the bytes already received (`first`)."""
+        try:
+            self.session = self._owner.open_session(self, self._address)
+            self.session.native.client_id = self._number
+        except ReplyError as error:
+            self.write(error.resp())
+            self.close()
+        self._waits = True
+        if first and self.session is not None and not self._maybe_multiplex(self.session, first):
+            self._is_handed_off = True
+            self.session.receive(first)
+        self._continue_reading()
+
+    def on_event(self, unread: bytes | None, *, backpressured: bool, ended: bool, lost: bool) -> None:
+        session = self.session
+        if lost or session is None:
+            self._gone = self._gone or lost
+            if lost:
+                if session is not None:
+                    self._owner.close_session(session)
+                self._native_path.forget(self._number)
+            return
+        if backpressured != self._backpressured:
+            self._backpressured = backpressured
+            session.set_backpressure(backpressured)
+        if unread is None or self._maybe_multiplex(session, unread):
+            return
+        if not self._is_handed_off:
+            self._native_path.restore(self._number)
+            self._schedule_drain(DRAIN_INTERVAL_US)
+        elif not ended and self._is_drain_due(session):
+            self._drain(session, unread, self._native_path.now_us() + DRAIN_TIMEOUT_US)
+            return
+        self._pass_input(session, unread, ended=ended)
+
+    def _schedule_drain(self, interval_us: int) -> None:
+        self._drain_interval_us = min(interval_us, DRAIN_INTERVAL_MAX_US)
+        self._next_drain_us = self._native_path.now_us() + self._drain_interval_us
+
+    def _is_drain_due(self, session: Session) -> bool:
+        """Return whether to hold the client's input back, so that the client can return to the native path.
+        The input of a client that may be blocked is always read, to notice a disconnect."""
+        is_busy = bool(session.replies) and not (session.may_block or session.input.buffered)
+        return is_busy and self._native_path.serves and self._native_path.now_us() >= self._next_drain_us
+
+    def _drain(self, session: Session, unread: bytes, deadline_us: int) -> None:
+        """Pass `unread` on once the session's commands in flight are answered, or at the deadline."""
+        self._is_draining = bool(session.replies) and self._native_path.now_us() < deadline_us
+        if self._is_draining:
+            self._native_path.io.call_later(DRAIN_POLL_US, partial(self._drain, session, unread, deadline_us))
+        elif not self._gone:
+            self._schedule_drain(2 * self._drain_interval_us)
+            self._pass_input(session, unread, ended=False)
+
+    def _pass_input(self, session: Session, unread: bytes, *, ended: bool) -> None:
+        """Give input to the session, or back to the native path if the session no longer needs it."""
+        if self._is_handed_off and not ended and self._may_go_back(session):
+            self._give_back(session, unread)
+            return
+        self._is_handed_off = self._waits = True
+        if unread:
+            session.receive(unread)
+        if not ended:
+            self._continue_reading()
+        elif not session.end_of_input():
+            self.close()
+
+    def _maybe_multiplex(self, session: Session, data: bytes) -> bool:
+        """End the session if its connection becomes a multiplexed one. Returns whether it does."""
+        if session.input.bytes_in or self._socket < 0:
+            return False
+        accept = partial(_accept_streams, self._native_path, self._owner, self._address)
+        if not self._native_path.upstreams.maybe_convert(self._number, self._socket, self._tls, accept, data):
+            return False
+        self.on_event(None, backpressured=False, ended=False, lost=True)
+        return True
+
+    def on_replies_lost(self) -> None:
+        """Disconnect the client, because it cannot be told that the replies to its commands in C are lost."""
+        if self.session is not None:
+            self.session.on_replies_lost(has_write=self._core.has_lost_write(self._number))
+        self.close()
+
+    def maybe_give_back(self) -> None:
+        """Return the client to the native path now, if Python has it and its session allows that."""
+        session = self.session
+        if self._is_handed_off and self._reads and not self._gone and session and self._may_go_back(session):
+            self._give_back(session, b"")
+
+    def _may_go_back(self, session: Session) -> bool:
+        return self._native_path.serves and not self._is_draining and session.can_use_native_path
+
+    def _give_back(self, session: Session, unread: bytes) -> None:
+        session.prepare_native_path()
+        self._is_handed_off = self._waits = False
+        self._core.receive(self._number, unread)
+
+    def _continue_reading(self) -> None:
+        """Let the C extension resume reading from this client, unless the session has paused reading. Also
+        returns the client to the native path if possible."""
+        if not self._waits or not self._reads or self._gone or self.session is None:
+            return
+        if self._may_go_back(self.session):
+            self._give_back(self.session, b"")
+        else:
+            self._waits = False
+            self._core.read_on(self._number, self.session.may_block)
+
+    # -- Transport ---------------------------------------------------------------------------------------
+
+    def write(self, data: bytes) -> None:
+        if not self._gone:
+            self._core.write(self._number, data)
+
+    def close(self) -> None:
+        self._finish(at_once=False)
+
+    def abort(self) -> None:
+        self._finish(at_once=True)
+
+    def _finish(self, *, at_once: bool) -> None:
+        if not self._gone:
+            self._waits = False
+            self._core.lose_client(self._number, LOST_ON_CLOSE)  # it may wait for a reply
+            self._core.finish(self._number, at_once)
+
+    def pause_reading(self) -> None:
+        self._reads = False
+
+    def resume_reading(self) -> None:
+        self._reads = True
+        self._continue_reading()

@@ -1,0 +1,133 @@
+"""The connections to a leader's client port whose I/O the data thread does: a follower's multiplexed one, and
+a router's socket for each client. The runtime's counterpart is `SocketDialer`."""
+
+import struct
+from collections.abc import Callable
+from functools import partial
+
+from azimuth.cluster.front.engine.native_io import DIAL_US_MAX, Dialed
+from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
+from azimuth.cluster.sim.machine.front_links import FrontLink
+from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
+from azimuth.cluster.types import NodeId
+
+_FRAME_HEAD = struct.Struct("<QHBB")  # stream id, size in 24 bits as 16 and 8, kind (multiplex.h)
+_OPEN, _DATA, _CREDIT, _CLOSE = 1, 2, 3, 4
+
+
+class SimDial:
+    """One call of a `Dial`: a `FrontLink` that ends at a socket of the data thread once it is established."""
+
+    def __init__(
+        self,
+        process: SimProcess,
+        core: InlineCore,
+        to: NodeId,
+        request: bytes,
+        on_done: Callable[[Dialed | None], None],
+    ) -> None:
+        self._core = core
+        self._on_done: Callable[[Dialed | None], None] | None = on_done
+        self._observe_stream = partial(process.watcher.observe_link, process, to)
+        self._reply = b""
+        self._socket: MemorySocket | None = None
+        self._link = FrontLink(process, to, self._receive, self._on_closed)
+        if request:
+            self._link.observer = LinkObserver()
+            self._link.write(request)
+            process.call_later(DIAL_US_MAX, self._give_up)
+        else:
+            process.call_soon(self._establish)
+
+    def _receive(self, data: bytes) -> None:
+        if self._socket is not None:
+            self._socket.put(data)
+            return
+        self._reply += data
+        if self._reply.endswith(b"\r\n"):
+            self._link.observer = _StreamObservers(self._observe_stream, self._link.when_delivered)
+            self._establish()
+
+    def _establish(self) -> None:
+        on_done, self._on_done = self._on_done, None
+        if on_done is not None:
+            self._socket = self._core.open_socket(self._link.write, self._link.close)
+            on_done(Dialed(self._socket.descriptor, None, self._reply))
+
+    def _on_closed(self) -> None:
+        if self._socket is not None:
+            self._socket.reset()
+        self._give_up()
+
+    def _give_up(self) -> None:
+        on_done, self._on_done = self._on_done, None
+        if on_done is not None:
+            self._link.close()
+            on_done(None)
+
+
+class _Frames:
+    """A parser for one direction of a multiplexed connection."""
+
+    def __init__(self) -> None:
+        self._incomplete = b""
+
+    def parse(self, data: bytes) -> list[tuple[int, int, bytes]]:
+        """Return the kind, the stream and the payload of each frame that `data` completes."""
+        data, at, found = self._incomplete + data, 0, []
+        while len(data) - at >= _FRAME_HEAD.size:
+            stream, low, high, kind = _FRAME_HEAD.unpack_from(data, at)
+            end = at + _FRAME_HEAD.size + (high << 16 | low if kind == _DATA else 0)
+            if end > len(data):
+                break
+            found.append((kind, stream, data[at + _FRAME_HEAD.size : end]))
+            at = end
+        self._incomplete = data[at:]
+        return found
+
+
+class _StreamObservers(LinkObserver):
+    """The observer of a multiplexed connection, which shows each stream to an observer of its own."""
+
+    def __init__(
+        self, observe_stream: Callable[[], LinkObserver], when_delivered: Callable[[Callable[[], None]], None]
+    ) -> None:
+        self._observe_stream = observe_stream
+        self._when_delivered = when_delivered
+        self._requests, self._replies = _Frames(), _Frames()
+        self._at_follower: dict[int, LinkObserver] = {}  # the streams that are open at each end
+        self._at_leader: dict[int, LinkObserver] = {}
+
+    def on_request(self, data: bytes) -> None:
+        for kind, stream, payload in self._requests.parse(data):
+            if kind == _OPEN:
+                self._at_follower[stream] = self._at_leader[stream] = self._observe_stream()
+            elif kind == _DATA and stream in self._at_follower:
+                self._at_follower[stream].on_request(payload)
+            elif kind == _CLOSE:
+                self._end_at_follower(stream)
+                self._when_delivered(partial(self._end_at_leader, stream))
+
+    def on_reply(self, data: bytes) -> None:
+        for kind, stream, payload in self._replies.parse(data):
+            if kind == _DATA and stream in self._at_leader:
+                self._at_leader[stream].on_reply(payload)
+            elif kind == _CLOSE:
+                self._end_at_leader(stream)
+                self._end_at_follower(stream)
+
+    def _end_at_follower(self, stream: int) -> None:
+        if (observer := self._at_follower.pop(stream, None)) is not None:
+            observer.on_closed()
+
+    def _end_at_leader(self, stream: int) -> None:
+        if (observer := self._at_leader.pop(stream, None)) is not None:
+            observer.on_closed_at_leader()
+
+    def on_closed(self) -> None:
+        for stream in list(self._at_follower):
+            self._end_at_follower(stream)
+
+    def on_closed_at_leader(self) -> None:
+        for stream in list(self._at_leader):
+            self._end_at_leader(stream)
