@@ -44,6 +44,7 @@ def test_primary_busy_with_a_large_command_stays_leader(begin: Callable[[Client]
 @pytest.mark.parametrize("leaves", [False, True])
 def test_primary_busy_with_many_clients_stays_leader(leaves: bool) -> None:
     world, primary, _ = shard()
+    primary.clients = primary.node.clients  # the native path gives Python only a few clients in each turn
     for client in [world.client(primary) for _ in range(4_000)]:
         if leaves:
             client.hang_up()

@@ -46,6 +46,7 @@ IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its e
 WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a slow handshake
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
 _FAREWELL: Final = re.compile(rb"-[0-9a-f]{64}\r\n")
+_FAREWELL_BYTES: Final = 67
 _ANY_CLIENT: Final = ""
 _ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
 _READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
@@ -276,6 +277,7 @@ class _ObservedLink(LinkObserver):
         self._is_temporary = True
         self._commands = CommandReader()
         self._replies = hiredis.Reader()
+        self._reply_tail = b""
         self._awaited: list[
             Callable[[object], None] | None
         ] = []  # for the replies of the handshake and query
@@ -331,7 +333,9 @@ class _ObservedLink(LinkObserver):
 
     def on_reply(self, data: bytes) -> None:
         node = self._leader.node
-        if _FAREWELL.search(data) and node is not None and node.leads and not node.serves:
+        recent = self._reply_tail + data  # a farewell may be sent in pieces
+        self._reply_tail = recent[1 - _FAREWELL_BYTES :]
+        if _FAREWELL.search(recent) and node is not None and node.leads and not node.serves:
             self._apply(Limit.LOST_READ)
         if self._awaited:
             self._replies.feed(data)
