@@ -236,7 +236,7 @@ def _disk_stall(sim: Simulation, machines: Sequence[Machine], step: files.Step) 
 
 def _log_file(machine: Machine) -> str:
     """Return the name of the machine's log segment with the most data, or "" if none has data."""
-    sizes = [(file.data_end(), name) for name, file in machine.disk.names.items() if name.endswith(".wal")]
+    sizes = [(machine.disk.names[name].data_end(), name) for name in machine.log_paths()]
     size, name = max(sizes, default=(0, ""))
     return name if size else ""
 
