@@ -24,6 +24,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
+from azimuth.cluster.sim.impatient_consumer import ImpatientConsumer
 from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
@@ -169,6 +170,8 @@ class Simulation(SimCluster):
                 ReplicaReader(self, number).start()
             if self.config.replica_readers:
                 WaitingClient(self).start()
+            if self.config.impatient_consumer and not self.config.sources:
+                ImpatientConsumer(self).start()
             self.followers = start_followers(self)
 
     def _safety_phase(self) -> None:

@@ -18,11 +18,11 @@ NOT_COPIED = shutil.ignore_patterns(".*", "build", "dist", "node_modules", "site
 
 
 class ScratchCopies:
-    """The copies and child processes of one run. Threads may share it, except to build C mutants."""
+    """The copies and child processes of one run. Threads may share it."""
 
     def __init__(self) -> None:
         self._objects = tempfile.TemporaryDirectory(prefix="azimuth-objects-")  # of unchanged C sources
-        self._lock = threading.Lock()
+        self._lock, self._building = threading.Lock(), threading.Lock()
         self._children: list[subprocess.Popen[str]] = []
         self._is_stopped = False
 
@@ -36,7 +36,8 @@ class ScratchCopies:
                 target = tree / mutant.file
                 target.write_text(mutant.apply(target.read_text(encoding="utf-8")), encoding="utf-8")
                 if mutant.changes_c:
-                    build_extension(tree / "cluster" / "native", Path(self._objects.name))
+                    with self._building:
+                        build_extension(tree / "cluster" / "native", Path(self._objects.name))
             yield tree
 
     def run_module(self, tree: Path, arguments: Sequence[str]) -> tuple[int, str]:

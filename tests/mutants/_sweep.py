@@ -10,20 +10,25 @@ from tests.support.cpu_limit import cpu_limit
 SEED_LIMIT_S = 120
 
 
-def failure_of(seed: int) -> str:
-    """Returns the first violation or the exception of a run, or "" if the run passes."""
+def failure_of(seed: int, path: str) -> str:
+    """Returns the first violation or the exception of a run, or "" if the run passes. `path` is the one that
+    the mutant changes."""
+    config = swarm.draw_config(seed)
+    if path == "native" and not config.uses_native_path:
+        return ""
+    if path == "python":  # more seeds take the Python path than in `azimuth sim sweep`
+        config = replace(config, native=seed % 4 == 3)
     try:
         with cpu_limit(SEED_LIMIT_S):
-            # The mutants are in Python code, so more seeds take the Python path than in `azimuth sim sweep`.
-            outcome = Simulation(replace(swarm.draw_config(seed), native=seed % 4 == 3)).run()
+            outcome = Simulation(config).run()
     except Exception as error:
         return type(error).__name__
     return next((str(violation.kind) for violation in outcome.violations), "")
 
 
-def main(seeds: int) -> int:
+def main(seeds: int, path: str) -> int:
     for seed in range(seeds):
-        if failure := failure_of(seed):
+        if failure := failure_of(seed, path):
             print(f"seed {seed} fails: {failure}")
             return 0
     print(f"all {seeds} seeds pass")
@@ -31,4 +36,4 @@ def main(seeds: int) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(int(sys.argv[1])))
+    sys.exit(main(int(sys.argv[1]), sys.argv[2]))

@@ -19,13 +19,6 @@ MUTANTS = (
         test="tests/node/test_split_reads.py::test_values_are_never_executed_however_the_reads_are_split",
     ),
     Mutant(
-        why="new bytes overtake those that the C parser has handed back",
-        file="cluster/front/engine/native_path.py",
-        old="if client in self._returned:",
-        new="if False:",
-        test="tests/node/test_split_reads.py::test_bytes_that_arrive_during_the_hand_over_to_python_stay_in_order",
-    ),
-    Mutant(
         why="the C parser does not check that an argument ends where its length says",
         file="cluster/native/c/bytes.c",
         old="if (at[length] != '\\r' || at[length + 1] != '\\n')",

@@ -80,6 +80,8 @@ def _draw_mix(seed: int) -> SimConfig:
         op_timeout_us=rng.choice((300_000, 1_500_000, 3_000_000)),
         restless=random.Random(f"restless {seed}").choice((0.0, 0.1, 0.5)),
         replica_readers=random.Random(f"replica readers {seed}").choice((0, 0, 0, 1)),
+        impatient_consumer=random.Random(f"impatient consumer {seed}").random() < 0.1,
+        split_percent=random.Random(f"split {seed}").choice((0.0, 0.0, 10.0)),
         followers=2 if random.Random(f"followers {seed}").random() < 0.15 else 0,
         silence_us=random.Random(f"silence {seed}").choice((0, 0, 0, 2_000_000)),
         sync_min_us=60,

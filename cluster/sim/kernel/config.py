@@ -74,7 +74,7 @@ class SimConfig:
     old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # Network, disks and clocks
-    split_percent: float = 0.0  # share of requests that a node reads in several pieces
+    split_percent: float = 0.0  # share of requests that arrive in pieces, and of socket calls cut short
     turn_us: int = 60  # maximum duration of an event loop turn
     delay_min_us: int = 100
     delay_max_us: int = 1_000
@@ -88,6 +88,7 @@ class SimConfig:
     restless: float = 0.0  # chance of asking a random node next, which finds a new primary early
     avoids_primary: bool = False  # clients of a plain cluster move to a follower between operations
     replica_readers: int = 0  # clients in addition to those of the workloads; one more then sends WAIT
+    impatient_consumer: bool = False  # a client that disconnects in blocking pops (sim/impatient_consumer.py)
     followers: int = 0  # clients that send PSYNC (sim/psync_client.py); they need snapshots
     sync_min_us: int = 60
     sync_max_us: int = 400

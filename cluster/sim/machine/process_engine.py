@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.engine.protocol import EngineEvents, Lane
 from azimuth.cluster.sim.kernel.clock import WallClock
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process_files import ProcessFiles
@@ -54,6 +54,40 @@ class Pipe:
         self._deliver(piece)
 
 
+class _OrderedLane:
+    """A connection whose close reaches the engine in order with the node's writes on all connections, as on
+    sockets. So the engine executes what was written before, and may still serve a blocked pop."""
+
+    def __init__(
+        self,
+        open_lane: Callable[[Callable[[bytes], None], Callable[[], None]], Lane],
+        later: Callable[[Callable[[], None]], None],
+        on_data: Callable[[bytes], None],
+        on_closed: Callable[[], None],
+    ) -> None:
+        self._later = later
+        self._on_data, self._on_closed = on_data, on_closed
+        self._is_open = True
+        self._lane = open_lane(self._receive, self._end)
+
+    def write(self, data: bytes) -> None:
+        if self._is_open:
+            self._lane.write(data)
+
+    def close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._later(self._lane.close)
+
+    def _receive(self, data: bytes) -> None:
+        if self._is_open:
+            self._on_data(data)
+
+    def _end(self) -> None:
+        if self._is_open:
+            self._on_closed()
+
+
 class SimEngine(ModelEngine):
     """The in-memory model of Valkey, run as a child process of a simulated node.
 
@@ -83,6 +117,11 @@ class SimEngine(ModelEngine):
     def service(self) -> tuple[int, int]:
         """A value that changes whenever the engine restarts or changes its role."""
         return self._incarnation, self._role_changes
+
+    def open_lane(self, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        if not self._process.sim.is_azimuth:
+            return super().open_lane(on_data, on_closed)
+        return _OrderedLane(super().open_lane, self.later, on_data, on_closed)
 
     def boot(self) -> None:
         self._process.boot_engine(self._process.sim.config.engine_boot_us)

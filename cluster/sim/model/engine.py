@@ -457,6 +457,9 @@ class ModelEngine:
             self._lanes[lane.client_id] = lane
         return lane
 
+    def has_blocked_client(self, key: bytes) -> bool:
+        return any(key in lane.blocks_on for lane in self._blocked)
+
     def forget_lane(self, lane: ModelLane) -> None:
         self._lanes.pop(lane.client_id, None)
         if lane in self._blocked:

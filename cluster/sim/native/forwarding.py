@@ -28,7 +28,7 @@ class SimDial:
     ) -> None:
         self._core = core
         self._on_done: Callable[[Dialed | None], None] | None = on_done
-        self._observe_stream = partial(process.watcher.observe_link, process, to)
+        self._process, self._to = process, to
         self._reply = b""
         self._socket: MemorySocket | None = None
         self._link = FrontLink(process, to, self._receive, self._on_closed)
@@ -47,6 +47,10 @@ class SimDial:
         if self._reply.endswith(b"\r\n"):
             self._link.observer = _StreamObservers(self._observe_stream, self._link.when_delivered)
             self._establish()
+
+    def _observe_stream(self) -> LinkObserver:
+        self._process.sim.trace.marks["stream_opened"] += 1
+        return self._process.watcher.observe_link(self._process, self._to)
 
     def _establish(self) -> None:
         on_done, self._on_done = self._on_done, None
