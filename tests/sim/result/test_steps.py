@@ -146,4 +146,4 @@ def test_trigger_without_its_operation_is_refused():
 def test_node_detects_its_corrupted_log_and_recovers():
     outcome = simulate(step(800, "corrupt", "primary:0001", for_ms=200), ms=2000)
     assert outcome.result.held
-    assert outcome.marks["wal_corrupt"] == 1
+    assert outcome.marks["log_set_aside"] == 1
