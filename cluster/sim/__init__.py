@@ -4,24 +4,24 @@
     outcome = run_scenario(scenario, seed)             # scenario_run.py
 
 Real: `cluster/node/` and everything it imports (Raft core, shard, front), the WAL's format and recovery, and
-RESP between client and node. A little over half of the seeds also run the C extension and the peer message
-codec.
+RESP between client and node. A little over half of the seeds also run the C extension, with the turns of its
+data thread and its disk thread, and the peer message codec.
 
 Simulated: the networks between nodes and to clients, the disk, the clocks, event loop turns, and the engine
 (model/engine.py, which passes the same contract tests as Valkey).
 
-Not covered: gRPC connections, the data and WAL threads, asyncio and Valkey itself. Tests with real processes
-cover those.
+Not covered: gRPC connections, TLS, races between threads within a turn, asyncio and Valkey itself. Tests with
+real processes cover those.
 
 | module | contents |
 |---|---|
 | `kernel` | scheduler, clocks, network, disk, WAL, trace and run configuration |
 | `model` | the model engine |
-| `native` | the native path's sockets and disk thread |
+| `native` | the scheduling of the C extension's threads, and the other ends of their sockets and files |
 | `machine` | machines and their processes, the `Host` of a node, kill points |
 | `cluster` | the machines and the client history of a run |
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
-| `client`, `replica_reader`, `workloads` | clients, their operations and the history format |
+| `client`, `replica_reader`, `impatient_consumer`, `workloads` | clients, their operations and the history format |
 | `faults` | faults, operator actions, and how a seed chooses them |
 | `migration` | live migrations: modelled sources, their links, the operator and the checker |
 | `scenario`, `scenario_run` | runs described by a file |

@@ -483,7 +483,7 @@ class Simulation(SimCluster):
         run.violations, run.replicas_compared = list(self.violations), self._replicas_compared
         result = evaluate(run)
         return Outcome(
-            path="native" if self.config.uses_native_path else "python",
+            path="native" if self.has_run_data_loop else "python",
             seed=self.config.seed,
             subject=self.subject.name,
             result=result,

@@ -41,8 +41,8 @@ MUTANTS = (
     Mutant(
         why="a command is sent before the lane of a blocked client is closed",
         file=THREAD,
-        old="    thread_free_lanes(thread); /* first, so that no command pushes an element to a client that has "
-        "disconnected */\n    if (thread->hangups == thread->hangups_reported) {\n"
+        old="    thread_free_lanes(thread); /* first, so that no command pushes an element to a client "
+        "that has disconnected */\n    if (thread->hangups == thread->hangups_reported) {\n"
         "        for (Lane *lane; (lane = front_flush(&thread->front, now)) != NULL;)\n"
         "            write_lane(thread, lane);\n",
         new="    if (thread->hangups == thread->hangups_reported) {\n"

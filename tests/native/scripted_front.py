@@ -1,4 +1,4 @@
-"""The C front without a thread or a node. A test plays the clients and the engine, byte for byte."""
+"""The C front without a node. A test plays the clients and the engine, byte for byte."""
 
 from collections import defaultdict
 

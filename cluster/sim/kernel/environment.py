@@ -69,6 +69,7 @@ class Environment:
         self.history: list[Op] = []
         self.violations: list[Violation] = []
         self.accepting = False
+        self.has_run_data_loop = False  # a node has run a turn of the C extension's data thread
         self.lulls = 0  # number of active faults that keep clients from starting operations
         # Set when the liveness phase begins. From then on, faults no longer end by themselves.
         self.faults_are_permanent = False

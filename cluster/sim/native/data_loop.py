@@ -30,6 +30,7 @@ class DataLoop(InlineIo):
         self._rng = random.Random(process.rng.getrandbits(64))
         split_percent = process.sim.config.split_percent
         super().__init__(InlineCore(command_bytes_max, process.now_us, self._rng, split_percent), process)
+        self._reported = 0, 0  # the stable index and the commit index that the checkers know
         self.dial = partial(SimDial, process, self.core)
 
     def make_native_path(self, host: NativePathHost) -> NativePath:
@@ -46,17 +47,16 @@ class DataLoop(InlineIo):
         links, tap = SimPeerLinks(process, self.core, deliver), _Tap(process, self.core, engine, node)
         enable_handoff(node, process.wal, links, lambda: tap)
         node.on_effects = tap.receive  # type: ignore[method-assign]  # as if the engine wrote to a socket
-        self._disk_thread = SimDiskThread(process, self.core, self._rng)
-        self._reported = 0, 0
-        self.after_turn.add(self._report_progress)
+        self.after_turn.add(partial(self._report_progress, SimDiskThread(process, self.core, self._rng)))
         return links
 
-    def _report_progress(self) -> None:
+    def _report_progress(self, disk_thread: SimDiskThread) -> None:
         """Show the checkers what C has made durable and committed, before a reply or a message reveals it."""
+        self._process.sim.has_run_data_loop = True
         _, stable, committed = self.core.log_indexes
         if (stable, committed) != self._reported:
             self._reported = stable, committed
-            self._disk_thread.report_durable(stable)
+            disk_thread.report_durable(stable)
             self._process.watcher.on_native_commit(self._process, Index(committed))
 
 

@@ -47,7 +47,7 @@ class SimDiskThread:
             self._begin_batch(position, batch)
         self._disk.begin()
         self._core.disk_turn()
-        self.when_done(partial(self._on_idle))
+        self.when_done(self._on_idle)
 
     def _on_idle(self) -> None:
         self._is_busy = False
