@@ -21,7 +21,8 @@ real processes cover those.
 | `machine` | machines and their processes, the `Host` of a node, kill points |
 | `cluster` | the machines and the client history of a run |
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
-| `client`, `replica_reader`, `impatient_consumer`, `workloads` | clients, their operations and the history format |
+| `client`, `replica_reader`, `impatient_consumer` | clients |
+| `workloads` | their operations and the history format |
 | `faults` | faults, operator actions, and how a seed chooses them |
 | `migration` | live migrations: modelled sources, their links, the operator and the checker |
 | `scenario`, `scenario_run` | runs described by a file |

@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable
 from functools import partial
 
+from azimuth.cluster.front.engine.native_io import Dialed
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.native.inline_core import InlineCore, MemorySocket
 from azimuth.cluster.native.inline_io import InlineIo
@@ -19,7 +20,7 @@ from azimuth.cluster.sim.machine.process_engine import SimEngine
 from azimuth.cluster.sim.native.disk_thread import SimDiskThread
 from azimuth.cluster.sim.native.forwarding import SimDial
 from azimuth.cluster.sim.native.peer_links import OnMessage, SimPeerLinks
-from azimuth.cluster.types import Index, Offset
+from azimuth.cluster.types import Index, NodeId, Offset
 
 
 class DataLoop(InlineIo):
@@ -31,7 +32,9 @@ class DataLoop(InlineIo):
         split_percent = process.sim.config.split_percent
         super().__init__(InlineCore(command_bytes_max, process.now_us, self._rng, split_percent), process)
         self._reported = 0, 0  # the stable index and the commit index that the checkers know
-        self.dial = partial(SimDial, process, self.core)
+
+    def dial(self, node: NodeId, request: bytes, on_done: Callable[[Dialed | None], None]) -> None:
+        SimDial(self._process, self.core, node, request, on_done)
 
     def make_native_path(self, host: NativePathHost) -> NativePath:
         return NativePath(self, host)
