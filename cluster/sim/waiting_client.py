@@ -1,7 +1,10 @@
-"""A client that sends WAIT to a primary, and checks the reply against the replicas' engines.
+"""A client that sends WAIT and ROLE to a primary, and checks that the replies cover all committed writes.
 
-If WAIT returns n, then n replicas have applied everything that the primary had committed when WAIT was sent.
-So at most the other replicas may serve older data. The workloads' clients do the writing.
+If WAIT returns n, then n replicas have applied everything that the shard had committed when WAIT was sent.
+So at most the other replicas may serve older data. The offset that ROLE returns covers the same writes. The
+workloads' clients do the writing.
+
+The committed offset comes from the safety checker, because the node's own view lags during a log handoff.
 """
 
 import random
@@ -18,6 +21,7 @@ from azimuth.cluster.sim.workloads.history import STALE_READ, Op, Violation
 
 PAUSE_US = 100_000
 TIMEOUTS_MS = (1, 30, 300)
+ROLE_SHARE = 0.3
 
 
 def check_wait(sim: SimCluster, primary: Machine, offset: int, count: int) -> Violation | None:
@@ -38,6 +42,15 @@ def check_wait(sim: SimCluster, primary: Machine, offset: int, count: int) -> Vi
     return Violation(STALE_READ, primary.id, text)
 
 
+def check_role(primary: Machine, offset: int, reply: object) -> Violation | None:
+    """Check that the reply of `primary` to ROLE covers the stream up to `offset`."""
+    match reply:
+        case [b"master", int(reported), _] if reported < offset:
+            text = f"ROLE returned offset {reported}, but {offset} was committed before"
+            return Violation(STALE_READ, primary.id, text)
+    return None
+
+
 def _is_stale(machine: Machine, offset: int) -> bool:
     node = machine.node
     if not isinstance(node, AzimuthNode) or node.replica.serving is not Serving.REPLICA:
@@ -51,14 +64,14 @@ def _is_stale(machine: Machine, offset: int) -> bool:
 
 
 class WaitingClient:
-    """A client that sends one WAIT after another, each on a new connection to a random shard's primary."""
+    """A client that sends one WAIT or ROLE after another, each on a new connection to a random primary."""
 
     def __init__(self, sim: SimCluster) -> None:
         self.sim = sim
         self.number = -1
         self._rng = random.Random(f"waiting client {sim.config.seed}")
         self._connection: Connection | None = None
-        self._offset = 0  # committed when the WAIT was sent
+        self._offset = 0  # committed when the command was sent
 
     def start(self) -> None:
         sim, rng = self.sim, self._rng
@@ -69,9 +82,14 @@ class WaitingClient:
         if primary is None or not isinstance(primary.node, AzimuthNode):
             sim.world.after(PAUSE_US, self.start)
             return
-        self._offset = primary.node.replica.commit_offset
+        assert sim.safety is not None, "the subject is Azimuth"
+        known = sim.safety.shards[shard]
+        is_deposed = primary.node.raft.term < known.term_max  # it cannot know its successor's commits
+        self._offset = primary.node.replica.commit_offset if is_deposed else known.effects_bytes
         words = [b"WAIT", b"%d" % rng.randint(0, sim.config.replicas), b"%d" % rng.choice(TIMEOUTS_MS)]
-        op = Op(-1, self.number, "", "WAIT", "", None, sim.world.now)
+        if rng.random() < ROLE_SHARE:
+            words = [b"ROLE"]
+        op = Op(-1, self.number, "", words[0].decode(), "", None, sim.world.now)
         self._connection = Connection(self, primary)
         self._connection.send(Pending(op, shard, pack(words), 1))
         sim.world.after(sim.config.op_timeout_us, partial(self.on_closed, self._connection))
@@ -82,10 +100,14 @@ class WaitingClient:
     def check_outgoing_reply(self, machine: Machine, pending: Pending, reply: object) -> None:
         """Check the reply at the instant the primary sends it. A node that has become a follower of a plain
         cluster only passes the reply on."""
-        if isinstance(reply, int) and machine.node is not None and machine.node.leads:
+        if machine.node is None or not machine.node.leads:
+            return
+        if isinstance(reply, int):
             violation = check_wait(self.sim, machine, self._offset, reply)
-            if violation is not None:
-                self.sim.violate(violation)
+        else:
+            violation = check_role(machine, self._offset, reply)
+        if violation is not None:
+            self.sim.violate(violation)
 
     def on_reply(self, pending: Pending, reply: object) -> None:
         if self._connection is not None:

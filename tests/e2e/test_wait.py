@@ -56,8 +56,18 @@ def check_stopped_engine_is_not_counted(cluster, writes_at, replica):
         assert writer.call("WAIT", 2, 0) == 2
 
 
+def check_role_covers_writes(cluster):
+    """Check that the primary's offset in ROLE has grown after each acknowledged write."""
+    with closing(Connection(cluster.address(cluster.primary()))) as writer:
+        for _ in range(50):
+            before = writer.call("ROLE")[1]
+            writer.call("INCR", "n")
+            assert writer.call("ROLE")[1] > before
+
+
 def test_replica_read_after_wait_is_never_stale(data_path, make_cluster):
     cluster = make_cluster(shards=1)
+    check_role_covers_writes(cluster)
     replicas = replicas_of(cluster)
     check_reads_after_wait(cluster, cluster.primary(), replicas, rounds=300)
     check_stopped_engine_is_not_counted(cluster, cluster.primary(), replicas[0])

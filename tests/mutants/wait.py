@@ -6,7 +6,22 @@ SIM = "tests/sim/test_wait.py::"
 RANDOM = SIM + "test_no_counted_replica_is_stale_under_all_faults[0]"
 APPLIED = "cluster/node/applied_indexes.py"
 COUNTING = "cluster/node/clients/replica_offsets.py"
+ON_NODES = "tests/e2e/test_wait.py::test_replica_read_after_wait_is_never_stale[native]"
 MUTANTS = (
+    Mutant(
+        why="a missing refresh: a client's command sees the commit index of the last tick",
+        file="cluster/front/session/session.py",
+        old="            fetch_progress()\n",
+        new="            pass\n",
+        test=ON_NODES,
+    ),
+    Mutant(
+        why="ROLE omits acknowledged writes that the node has not applied yet",
+        file=COUNTING,
+        old="offset=self._committed_offset(raft.commit_index),",
+        new="offset=stream.offset,",
+        test=ON_NODES,
+    ),
     Mutant(
         why="WAIT counts replicas that have only logged the write",
         file=COUNTING,

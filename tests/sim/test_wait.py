@@ -8,8 +8,9 @@ import pytest
 from azimuth.cluster.raft.messages import AppendEntries
 from azimuth.cluster.sim import waiting_client
 from azimuth.cluster.sim.faults import swarm
+from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.simulation import Simulation
-from azimuth.cluster.sim.waiting_client import check_wait
+from azimuth.cluster.sim.waiting_client import check_role, check_wait
 from tests.sim.regressions.stage import MS, SECOND, Stage
 from tests.support.seeds import seeds
 
@@ -33,6 +34,17 @@ def test_no_counted_replica_is_stale_under_all_faults(seed, monkeypatch):
     config = replace(swarm.draw_config(seed), replica_readers=1, engine_lag_us=20 * MS)
     assert Simulation(config).run().violations == []
     assert any(counts) or seed >= 1, "the quick seed must count a replica"
+
+
+def test_wait_and_role_cover_the_writes_that_the_native_path_has_acknowledged(monkeypatch):
+    offsets = []
+    monkeypatch.setattr(
+        waiting_client, "check_role", lambda *args: offsets.append(args[1]) or check_role(*args)
+    )
+    writes = (WorkloadConfig("counter", 2, 200.0, 2),)
+    config = SimConfig(1, native=True, shards=1, workloads=writes, duration_us=SECOND, replica_readers=1)
+    assert Simulation(config).run().violations == []
+    assert any(offsets)
 
 
 @BOTH_PATHS

@@ -9,7 +9,9 @@ from azimuth.cluster.front.commands.wait import Wanted, wanted
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.types import Index
+from azimuth.cluster.raft.messages import EntryKind
+from azimuth.cluster.shard.stream import decode_header
+from azimuth.cluster.types import Index, Offset
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +53,24 @@ class Replicas:
                 ReplicaInfo(
                     *node.client_address,
                     "send_bulk" if node.id in filled else "online",
-                    stream.offset_at(matched[node.id]),
+                    self._committed_offset(matched[node.id]),
                 )
                 for node in context.shard.nodes
                 if node.id in live and not node.journal_only
             )
             + tuple(self._psync_clients()),
-            offset=stream.offset,
+            offset=self._committed_offset(raft.commit_index),
         )
+
+    def _committed_offset(self, index: Index) -> Offset:
+        """Return the replication offset after the last committed entry up to `index`. The native path
+        acknowledges writes before the node has applied their entries, so those are read from the log."""
+        raft, stream = self._context.raft, self._context.replica.stream
+        for unapplied in map(Index, range(min(index, raft.commit_index), stream.index, -1)):
+            entry = raft.entries(unapplied, unapplied, 1)[0]
+            if entry.kind is EntryKind.EFFECTS:
+                return decode_header(entry.payload)[2]
+        return stream.offset_at(index)
 
     def reply_now(self, words: list[bytes]) -> bytes:
         """Return the reply to a WAIT or WAITAOF that may not block. Raises Err for invalid arguments."""
