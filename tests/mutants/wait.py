@@ -6,21 +6,21 @@ SIM = "tests/sim/test_wait.py::"
 RANDOM = SIM + "test_no_counted_replica_is_stale_under_all_faults[0]"
 APPLIED = "cluster/node/applied_indexes.py"
 COUNTING = "cluster/node/clients/replica_offsets.py"
-ON_NODES = "tests/e2e/test_wait.py::test_replica_read_after_wait_is_never_stale[native]"
+LAGGING = SIM + "test_wait_and_role_cover_the_writes_that_the_native_path_has_acknowledged"
 MUTANTS = (
     Mutant(
         why="a missing refresh: a client's command sees the commit index of the last tick",
         file="cluster/front/session/session.py",
         old="            fetch_progress()\n",
         new="            pass\n",
-        test=ON_NODES,
+        test=LAGGING,
     ),
     Mutant(
         why="ROLE omits acknowledged writes that the node has not applied yet",
         file=COUNTING,
         old="offset=self._committed_offset(raft.commit_index),",
         new="offset=stream.offset,",
-        test=ON_NODES,
+        test=LAGGING,
     ),
     Mutant(
         why="WAIT counts replicas that have only logged the write",
