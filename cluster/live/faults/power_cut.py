@@ -33,6 +33,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 from pathlib import Path
+from typing import Any
 
 import msgpack
 
@@ -389,6 +390,16 @@ class Lost:
             if file.size[0] != file.size[1]:
                 parts.append(f"{name}: {file.size[0]} bytes long, now {file.size[1]}")
         return "; ".join(parts) or "everything had been synced"
+
+
+class NothingSurvives(random.Random):
+    """A random generator that makes `lose_unsynced` revert every unsynced change."""
+
+    def choice(self, seq: Any) -> Any:
+        return seq[0]
+
+    def randint(self, a: int, b: int) -> int:
+        return a
 
 
 def lose_unsynced(data: Path, rng: random.Random, wait_s: float = 10.0) -> Lost:

@@ -15,6 +15,7 @@ regions, and no shim without disk or clock faults. `FaultTools.words` describes 
 As in the simulator, each method that injects a fault returns a function that undoes only that fault.
 """
 
+import itertools
 import json
 import random
 import signal
@@ -46,6 +47,7 @@ from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults.engine_clock import compile_library
 from azimuth.cluster.live.faults.links import Links, ProxyLinks
 from azimuth.cluster.live.faults.netns import CLIENTS, NetnsLinks, NetnsNetwork, remove_leftovers
+from azimuth.cluster.live.faults.power_cut import NothingSurvives
 from azimuth.cluster.live.faults.power_cut import lose_unsynced as lose_unsynced_of
 from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.shim_control import ShimControl
@@ -236,6 +238,7 @@ class LiveCluster:
         self._configs: dict[NodeId, Path] = {}
         self._extra: list[str] = []
         self.seed = seed
+        self._power_cuts = itertools.count(seed)  # every second one loses all unsynced data
         self._ports = ports
         self.launcher = LiveLauncher(directory, argv_of=self._argv)
         self._supervisor = copy(self.launcher)
@@ -442,9 +445,11 @@ class LiveCluster:
         self.down.update(nodes)
         self.launcher.strike(nodes)
         if lose_unsynced:
+            # A missing sync shows only if a cut loses all copies, which independent draws rarely do.
+            chance = NothingSurvives() if next(self._power_cuts) % 2 else self.chance
             for node in nodes:
                 if node in self._controls:
-                    lose_unsynced_of(self.launcher.node_directory(node), self.chance)
+                    lose_unsynced_of(self.launcher.node_directory(node), chance)
         return lambda: self.start(nodes)
 
     def start(self, nodes: Sequence[NodeId]) -> None:

@@ -18,14 +18,20 @@ import pytest
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
 from azimuth.cluster.live.faults import power_cut
-from azimuth.cluster.live.faults.power_cut import SECTOR_BYTES, SIDE_NAME, Lost, lose_unsynced, read_record
+from azimuth.cluster.live.faults.power_cut import (
+    SECTOR_BYTES,
+    SIDE_NAME,
+    Lost,
+    NothingSurvives,
+    lose_unsynced,
+    read_record,
+)
 from azimuth.cluster.live.faults.shim import Shim, ShimControl
 from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
 from azimuth.cluster.runtime.system.directory import RealDirectory
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.writer import WalWriter
 from tests.live.faults.shim_processes import ShimRuns, data_directory, listing, made, sync, write
-from tests.live.faults.worst_case import NothingSurvives
 from tests.support.waiting import DEADLINE_S
 
 SEEDS = range(40)

@@ -24,12 +24,12 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, UpOptions, free_base_port, plan
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.live.faults import shim_control
+from azimuth.cluster.live.faults.power_cut import NothingSurvives
 from azimuth.cluster.live.faults.shim import READS, WRITES, Shim, ShimControl, lose_unsynced
 from azimuth.cluster.live.faults.tmpfs import SmallDisk, can_mount, leftovers
 from azimuth.cluster.types import NodeId
 from tests.e2e.raw import Client, Connection, InDoubtError, NotSentError
 from tests.live.faults.shim_processes import listing
-from tests.live.faults.worst_case import NothingSurvives
 from tests.support.checked_load import LISTS, CheckedLoad, list_keys
 from tests.support.running_cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
