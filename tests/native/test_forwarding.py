@@ -4,7 +4,7 @@ import pytest
 
 from azimuth.cluster import native
 from tests.native.native_world import NativePlainWorld, fallbacks, pipeline, replies
-from tests.support.node_world import Client, Member, text_code
+from tests.support.node_world import Client, Member, connection_of, text_code
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
@@ -224,8 +224,8 @@ def test_lost_watch_is_recorded_at_once(world, leader, client) -> None:
 
 def test_new_leader_does_not_run_a_command_ahead_of_one_at_the_former_leader(world, leader, follower, client):
     (at_leader,) = leader.node.clients.sessions.values()
-    delayed, receive = [], at_leader.receive
-    at_leader.receive = delayed.append
+    delayed, receive = [], connection_of(at_leader).receive
+    connection_of(at_leader).receive = delayed.append
     pipeline(client, "RPUSH q first")
     leader.node.transfer(follower.id)
     world.run_until(lambda: follower.node.is_primary)
@@ -240,8 +240,7 @@ def test_new_leader_does_not_run_a_command_ahead_of_one_at_the_former_leader(wor
 def test_no_further_command_is_sent_to_a_leader_that_has_gone_silent(world, leader, follower, client):
     (at_leader,) = leader.node.clients.sessions.values()
     received = []
-    native_path = leader.node.clients.native_path
-    native_path.core.socket(native_path.clients[at_leader.native_id]._socket).put = received.append
+    connection_of(at_leader).receive = received.append
     pipeline(client, "RPUSH q first")
     world.run_until(lambda: bool(received))
     world.crash(next(one for one in world.followers() if one is not follower).id)  # no election can succeed

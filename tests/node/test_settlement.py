@@ -12,7 +12,7 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.model.replies import Refused
 from tests.node.plain_world import SECOND, PlainWorld
-from tests.support.node_world import Client, Member, World, text, text_code
+from tests.support.node_world import Client, Member, World, connection_of, text, text_code, transport_of
 
 KEY = b"0123456789abcdef"
 # From before a command leaves its follower until after its reply is back.
@@ -52,7 +52,7 @@ def await_replies(world: PlainWorld, client: Client, count: int) -> list:
 def commit_without_reply(world: PlainWorld, primary: Member, client: Client, *commands: tuple) -> None:
     """Let the commands commit while the primary's replies to forwarders are lost."""
     for session in primary.node.clients.sessions.values():
-        session.output._transport.write = lambda data: None
+        transport_of(session).write = lambda data: None
     before = primary.node.replica.commit_offset
     send_all(client, *commands)
     world.run_until(lambda: primary.node.replica.commit_offset > before)
@@ -169,9 +169,9 @@ def test_write_that_is_still_on_its_way_cannot_run_after_it_was_settled():
     world, primary, others = started()
     client = connected(world, others[0])
     (bound,) = primary.node.clients.sessions.values()
-    delayed, receive = [], bound.receive
-    bound.receive = delayed.append
-    bound.output._transport._lane.close = lambda: None  # the primary does not notice the close
+    delayed, receive = [], connection_of(bound).receive
+    connection_of(bound).receive = delayed.append
+    transport_of(bound)._lane.close = lambda: None  # the primary does not notice the close
     client.send("INCR", "n")
     world.run_until(lambda: bool(delayed))
     client.session.lanes.dedicated.leave()
@@ -446,7 +446,7 @@ def test_replies_that_arrive_together_with_the_end_of_the_binding_are_delivered(
     world, primary, others = started()
     client, written = connected(world, others[0]), []
     (bound,) = (one for one in primary.node.clients.sessions.values() if one.pipeline.binding is not None)
-    transport = bound.output._transport
+    transport = transport_of(bound)
     write, transport.write = transport.write, written.append
     send_all(client, ("INCR", "a"), ("SELECT", 1), ("INCR", "a"))
     world.run(50_000)

@@ -5,7 +5,7 @@ import pytest
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, with_shards
 from tests.router.router_world import SECOND, WorldRouter
-from tests.support.node_world import text_code
+from tests.support.node_world import text_code, transport_of
 
 FAULTS = {"crash": "start", "pause": "resume", "isolate": None}
 
@@ -93,7 +93,7 @@ def test_connection_to_an_earlier_term_of_the_same_primary_is_given_up(world, mo
     world.run(SECOND // 10)
     for session in primary.node.clients.sessions.values():
         if session.pipeline.binding is not None:  # as after a power cut, the router gets no sign of its end
-            transport = session.output._transport
+            transport = transport_of(session)
             transport.write = transport.close = transport.abort = lambda *data: None
     with monkeypatch.context() as unnoticed:
         unnoticed.setattr(router.router.routes, "add_report", lambda address, report: None)

@@ -42,6 +42,20 @@ def behind_native_path(owner) -> Acceptor:
     return owner if native_path is None else native_path.io.accept_for(native_path, owner)
 
 
+def connection_of(session):
+    """Return what gets the input of a session's client: the session, or its connection to the native path."""
+    if not session.native_id:
+        return session
+    native_path = session._host.native_path
+    return native_path.core.socket(native_path.clients[session.native_id]._socket).on_data.__self__
+
+
+def transport_of(session):
+    """Return the test's transport that gets the output of a session, and that of C for the same client."""
+    connection = connection_of(session)
+    return (session.output if connection is session else connection)._transport
+
+
 class Client:
     """A client connection to one member. `call` sends a command, and `replies` holds the parsed replies."""
 
