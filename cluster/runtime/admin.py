@@ -31,6 +31,7 @@ from azimuth.cluster.runtime.logs.events import read_events
 from azimuth.cluster.runtime.logs.reader import labels_of, read_files, slow_lines
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
+from azimuth.cluster.runtime.refresh import refresh_in_handler
 from azimuth.cluster.runtime.settings.request import answer_settings
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.shard import acl as users
@@ -69,7 +70,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             await context.abort(
                 grpc.StatusCode.PERMISSION_DENIED, "the certificate does not belong to this cluster"
             )
-        self._process.node.refresh()
+        refresh_in_handler(self._process.node)
 
     async def Status(self, request: admin_pb2.StatusRequest, context: Context) -> admin_pb2.StatusReply:
         await self._admit(context)

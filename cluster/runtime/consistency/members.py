@@ -31,6 +31,7 @@ from azimuth.cluster.runtime.consistency.engine_reads import (
 )
 from azimuth.cluster.runtime.net.admin_proxy import MESSAGE_BYTES_MAX
 from azimuth.cluster.runtime.pb import admin_pb2, admin_pb2_grpc
+from azimuth.cluster.runtime.refresh import refresh_in_handler
 from azimuth.cluster.runtime.security.tls import Identity
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
@@ -82,7 +83,7 @@ async def serve_reads(
 
     def check_role() -> None:
         # A node that is elected must apply its whole log, so the pause may not outlast the term.
-        node.refresh()
+        refresh_in_handler(node)
         if node.raft.term != term or node.replica.serving is not Serving.REPLICA:
             raise ReadFailed(f"it is {node.replica.serving.value}, or the shard has another leader")
 
