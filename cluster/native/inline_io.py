@@ -206,10 +206,10 @@ class InlineConnection:
     def _close(self) -> None:
         if self._is_lost:
             return
-        if self.socket.is_reading:
-            self._transport.close()
+        if not self.socket.is_reading and self.session is not None and self.session.output.is_aborted:
+            self._transport.abort()  # a close would wait for a client that does not read
         else:
-            self._transport.abort()  # it would wait for a client that does not read
+            self._transport.close()  # C has sent all replies, but the transport may still buffer some
 
 
 class InlineClients:

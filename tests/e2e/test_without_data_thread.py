@@ -34,6 +34,10 @@ def test_commands_run_in_c_at_the_primary_and_at_a_follower(make_cluster, monkey
         assert client.call("SET", "large", LARGE) == b"OK" and client.call("GET", "large") == LARGE
         assert client.call("WATCH", "k") == client.call("MULTI") == b"OK"
         assert client.call("ECHO", "in Python") == b"QUEUED" and client.call("EXEC") == [b"in Python"]
+        last = Connection(cluster.address(node))
+        for command in [("GET", "large")] * 4 + [("QUIT",)]:
+            last.send(*command)
+        assert [last.read() == LARGE for _ in range(4)] == [True] * 4 and last.read() == b"OK"
         blocked = consumer.get_connection()
         blocked.send_command("BLPOP", "jobs", 0)
         wait_until(

@@ -36,6 +36,7 @@ class Output:
         self.bytes_out = 0
         self.unread_bytes = 0  # written since the backpressure began
         self.is_backpressured = False
+        self.is_aborted = False
         self.overflowed = False  # the client was disconnected for not reading push messages
         self._socket = transport if isinstance(transport, SocketTransport) else None
         self._transport = transport
@@ -80,4 +81,5 @@ class Output:
 
     def abort(self) -> None:
         """Close the connection at once, and discard buffered output."""
+        self.is_aborted = True
         self._transport.abort()

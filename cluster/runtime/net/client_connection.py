@@ -8,6 +8,7 @@ from azimuth.cluster.errors import (
 )
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.front.session.output import SendProgress, SocketTransport
+from azimuth.cluster.front.session.timeouts import CLOSE_S
 from azimuth.cluster.runtime.net.listener import cork
 
 WRITE_HIGH_WATER = 1 << 20
@@ -70,8 +71,18 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
         return self._session is not None and not encrypted and bool(self._session.end_of_input())
 
     def close(self) -> None:
-        if self._transport is not None:
+        if self._transport is not None and not self._transport.is_closing():
             self._transport.close()
+            self._abort_unless_read(self._transport)
+
+    def _abort_unless_read(self, transport: asyncio.Transport, unsent_before: int = -1) -> None:
+        """Abort the closing connection if its client reads none of the remaining output for CLOSE_S. The
+        session cannot do that, because it ends when the native path has passed all output on."""
+        unsent = transport.get_write_buffer_size()
+        if unsent == unsent_before:
+            transport.abort()
+        elif unsent:
+            asyncio.get_running_loop().call_later(CLOSE_S, self._abort_unless_read, transport, unsent)
 
     def abort(self) -> None:
         if self._transport is not None:
