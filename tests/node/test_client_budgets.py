@@ -215,6 +215,7 @@ def test_connection_without_a_login_gives_way_on_a_full_node() -> None:
         world.client(member, "127.0.0.1:1")  # the others may be about to log in
     world.run(2 * SECOND)
     world.client(member, "127.0.0.1:1")
+    world.run(0)
     assert [client.closed for client in (user, first, second)] == [False, True, False]
 
 
