@@ -40,9 +40,8 @@ def test_batch_counts_as_durable_only_after_its_sync(encrypted):
 
 
 def test_each_stream_of_a_multiplexed_connection_gets_its_own_replies():
-    outcome = run(
-        replace(BASE, plain=True, avoids_primary=True, split_percent=50.0, workloads=BASE.workloads * 2)
-    )
+    config = replace(BASE, plain=True, avoids_primary=True, split_percent=50.0, leaves_no_doubt=True)
+    outcome = run(replace(config, workloads=(WorkloadConfig("list", 8, 80.0, keys=1),)))
     assert outcome.marks["stream_opened"] > 2
 
 
