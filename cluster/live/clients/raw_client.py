@@ -45,7 +45,7 @@ from azimuth.cluster.sim.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.types import ShardId
 
 # Definite errors from the engine itself: too few replicas, an unwritable disk, no memory, a busy script.
-DEFINITE_LIVE = (*DEFINITE, "NOREPLICAS", "MISCONF", "OOM", "BUSY")
+DEFINITE_LIVE = (*DEFINITE, "NOREPLICAS", "MISCONF", "OOM")
 RECEIVE_BYTES = 1 << 16
 CONNECT_SHARE = 3  # one connection attempt may take at most 1/3 of an operation's timeout
 SPLIT_PERCENT = 50  # share of pipelines that are sent in several pieces

@@ -39,7 +39,7 @@ from azimuth.cluster.sim.workloads.users import READER
 WRONG_REPLY = "wrong_reply"
 WRONG_DATABASE = "wrong_database"
 _UNANSWERED = IN_DOUBT  # a missing reply counts as in doubt
-_ALWAYS_POSSIBLE = {f"-{code}" for code in (*DEFINITE, "INDOUBT", "MOVED", "BUSY", "OOM")}
+_ALWAYS_POSSIBLE = {f"-{code}" for code in (*DEFINITE, "INDOUBT", "MOVED", "OOM")}
 _LOGIN_ERRORS = ("-WRONGPASS", "-NOAUTH")  # from a restarted node that has not yet loaded the users
 
 

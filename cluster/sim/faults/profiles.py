@@ -19,6 +19,7 @@ SHARE = 0.5
 LOADING_SHARE = 0.06  # share of all runs; separate from `SHARE`, so other profiles keep their seeds
 PIPELINES_SHARE = 0.16  # likewise
 SETTLEMENT_SHARE = 0.08  # likewise
+LONG_SCRIPTS_SHARE = 0.03  # likewise
 HUNG_FOLLOWERS_SHARE = 0.04  # share of all runs; drawn first, so every other profile gives up equally many
 BOTH_WAYS, DEAF = 0.5, 0.500001  # amounts of `isolate` that leave clients connected
 FaultProfile = Callable[[random.Random, SimConfig], SimConfig]
@@ -40,8 +41,10 @@ def apply_profile(config: SimConfig) -> SimConfig:
         return replace(add_pipelines(rng, config), plot="pipelines")
     if chance >= 1 - LOADING_SHARE - PIPELINES_SHARE - SETTLEMENT_SHARE:
         return replace(interrupt_forwarding(rng, config), plot="forwarded writes")
-    if chance >= SHARE:
+    if chance >= SHARE + LONG_SCRIPTS_SHARE:
         return config
+    if chance >= SHARE:
+        return replace(add_long_scripts(rng, config), plot="long scripts")
     name = rng.choice(sorted(FAULT_PROFILES))
     return replace(FAULT_PROFILES[name](rng, config), plot=name)
 
@@ -154,6 +157,15 @@ def _dying_engines(rng: random.Random, config: SimConfig) -> SimConfig:
         for at_us in range(400_000, config.duration_us, 300_000)
     ]
     return replace(_with(config, deaths), replica_readers=4, engine_lag_us=50_000)
+
+
+def add_long_scripts(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with faults that repeatedly make a primary's engine answer BUSY right after a write."""
+    faults = [
+        PlannedFault(at_us, "long_script", rng.random(), rng.randint(20_000, 200_000))
+        for at_us in range(rng.randrange(300_000), config.duration_us, 400_000)
+    ]
+    return _with(config, faults)
 
 
 def _slow_disks(rng: random.Random, config: SimConfig) -> SimConfig:

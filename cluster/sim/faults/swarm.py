@@ -454,6 +454,7 @@ FAULTS |= {
         lambda sim, machines, fault: sim.faults.topple(machines[0].shard, int(fault.amount * 200_000)),
     ),
     "tear": (_az, triggered.tear),
+    "long_script": (_leader, triggered.long_script),
     "rot_log": (_victims, triggered.rot_log),
     "lose_snapshots": (_victims, triggered.lose_snapshots),
     "crowd": (_leader, triggered.crowd),

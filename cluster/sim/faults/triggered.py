@@ -18,10 +18,12 @@ from azimuth.cluster.sim.kernel.environment import INVARIANT
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.machine.process_files import BESIDE
 from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.types import Offset
 
 POLL_US = 300
 OFF_US = 10_000  # how long a machine stays off after a power cut
 STARTUP_SYNCS = 8  # about as many as a start needs to replace a corrupt log
+BUSY = b"-BUSY Valkey is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.\r\n"
 
 
 def when(sim: SimCluster, fault: PlannedFault, holds: Callable[[], bool], act: Callable[[], object]) -> None:
@@ -59,6 +61,37 @@ def tear(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> U
         sim.world.after(OFF_US, undo)
 
     when(sim, fault, lambda: any(is_busy(machine) for machine in machines if machine.alive), strike)
+    return nothing
+
+
+def long_script(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFault) -> Undo:
+    """Make a primary's engine answer BUSY from its next write until the fault's duration has passed.
+
+    Valkey does so if it starts another client's long script between two reads from a connection. It then
+    refuses the ROLE behind the write, so the node has a reply without an offset.
+    """
+    engine = None if machines[0].node is None else machines[0].node.engine
+    if engine is None or not engine.is_primary:
+        return nothing
+    service, until = engine.service, sim.world.now + fault.duration_us
+
+    def is_over() -> bool:
+        is_healed = not sim.accepting or sim.faults_are_permanent
+        return is_healed or sim.world.now >= until or engine.service != service
+
+    def poll() -> None:
+        if is_over():
+            engine.busy_reply = b""
+        else:
+            sim.world.after(POLL_US, poll)
+
+    def begin(end: Offset, effects: bytes) -> None:
+        if not engine.busy_reply and not is_over():
+            sim.trace.marks["long_script"] += 1
+            engine.busy_reply = BUSY
+            poll()
+
+    engine.on_executed.add(begin)
     return nothing
 
 

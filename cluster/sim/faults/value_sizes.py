@@ -9,6 +9,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import Final
 
+from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX
 from azimuth.cluster.sim.kernel.config import SimConfig, WorkloadConfig
 from azimuth.cluster.sim.workloads.kinds import APPENDING_KINDS, UNSIZED_KINDS
 from azimuth.cluster.sim.workloads.values import ValueSizes
@@ -17,6 +18,8 @@ CHUNKS_MAX: Final = 80  # per transfer of a snapshot with all sized values
 READ_BYTES_MAX: Final = 200 << 20  # per run, if every operation of a workload returned all its sized values
 REPLICA_READ_BYTES_MAX: Final = 20_000  # readers of replicas send hundreds of reads a second
 VALUES_PER_COMMAND_MAX: Final = 4  # in a transaction, which has the size limit of a command
+LARGE_REPLIES_SHARE: Final = 0.25  # of the runs that interrupt forwarded writes and have no other sizes
+LARGE_REPLIES_MAX: Final = 4  # per run
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +51,8 @@ def draw_value_sizes(config: SimConfig) -> SimConfig:
     shares = [each.share for each in SIZE_CLASSES]
     (size_class,) = rng.choices((*SIZE_CLASSES, None), (*shares, 1 - sum(shares)))
     candidates = [work for work in config.workloads if work.kind not in UNSIZED_KINDS]
+    if size_class is None and config.plot == "forwarded writes" and rng.random() < LARGE_REPLIES_SHARE:
+        return add_large_replies(rng, config)
     if size_class is None or not candidates:
         return config
     choices = tuple(size for limit in size_class.limits_bytes for size in _sizes_near(rng, limit))
@@ -58,6 +63,14 @@ def draw_value_sizes(config: SimConfig) -> SimConfig:
     else:  # `effects` does not check replies
         candidates = [work for work in candidates if work.kind != "effects"] or candidates
     return _with_sizes(rng, config, rng.choice(candidates), choices, size_class.count)
+
+
+def add_large_replies(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a workload in which the replies to a few writes are about as large as a completion
+    record may be, or larger."""
+    chain = WorkloadConfig("chain", clients=1, ops_per_second=20.0, keys=1)  # a write returns the last value
+    config = replace(config, workloads=(*config.workloads, chain))
+    return _with_sizes(rng, config, chain, _sizes_near(rng, RECORDED_REPLY_BYTES_MAX), LARGE_REPLIES_MAX)
 
 
 def _sizes_near(rng: random.Random, limit: int) -> tuple[int, int]:

@@ -3,8 +3,12 @@
 If a record came later, a failover between the two entries would make the forwarder send the write again. If
 it came earlier, the forwarder could acknowledge a write that was lost. A history shows this only if a fault
 hits that moment, so the log itself is checked. The check covers pushes to lists and blocking pops.
+
+A write without any record would be sent again too. So every unique value of a numbered command must be
+committed behind a record of that command, even if the record only says that the outcome is in doubt.
 """
 
+import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
 
@@ -17,6 +21,7 @@ from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.model.parser import cut_whole
 
 Effect = tuple[str, bytes]  # "push" or "pop", and the value's token
+_TOKEN = re.compile(rb"v[0-9]+(?=:|\Z)")
 
 
 class CompletionRecords:
@@ -29,24 +34,43 @@ class CompletionRecords:
         self._lists: defaultdict[bytes, deque[bytes]] = defaultdict(deque)  # as committed; by key
         self._expected: list[Effect] = []  # in the next entry with effects, if it is of `_term`
         self._term = 0
+        self._recorded: set[CommandId] = set()  # in `_term`
+        # The numbered commands that were sent with a value, by its token, until the value is committed
+        self._senders: dict[bytes, set[CommandId]] = {}
 
     def on_sent(self, command: CommandId, block: Sequence[Sequence[bytes]]) -> None:
         """Record a numbered command. `block` is that command, or all commands of its transaction."""
         self._commands[command] = block
+        for token in _tokens_in(block):
+            self._senders.setdefault(token, set()).add(command)
+
+    def on_sent_without_number(self, block: Sequence[Sequence[bytes]]) -> None:
+        """Stop expecting records for the values in `block`, which may have been sent with a number before."""
+        for token in _tokens_in(block):
+            self._senders.pop(token, None)
 
     def on_committed(self, entry: Entry) -> None:
-        """Check the next committed entry. Raises AssertionError if it lacks the effects of a record."""
+        """Check the next committed entry. Raises AssertionError if it lacks the effects of a record, or has
+        the effects of a numbered command without a record."""
         if entry.term != self._term:
             self._term, self._expected = entry.term, []
+            self._recorded.clear()
         if entry.kind is EntryKind.RECORD:
             envelope = decode_envelope(entry.payload)
             for command, outcome in decode_records(
                 envelope.body if envelope and envelope.tag == TAG else b""
             ):
+                self._recorded.add(command)
                 if isinstance(outcome, bytes):
                     self._expected += _effects_shown(self._commands.get(command, ()), outcome)
         elif entry.kind is EntryKind.EFFECTS:
-            effects = self._apply(entry.payload[HEADER_BYTES:])
+            commands = [args for args, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ()]
+            for token in _tokens_in(commands):
+                senders = self._senders.pop(token, None)
+                assert senders is None or senders & self._recorded, (
+                    f"the write of {token.decode()} is in entry {entry.index}, behind no record (21)"
+                )
+            effects = self._apply(commands)
             for action, value in self._expected:
                 assert (action, value) in effects, (
                     f"the {action} of {value.decode()} is not in entry {entry.index}, behind its record (21)"
@@ -54,10 +78,10 @@ class CompletionRecords:
             self._marks["settlement_effects_checked"] += len(self._expected)
             self._expected = []
 
-    def _apply(self, stream: bytes) -> list[Effect]:
+    def _apply(self, commands: Sequence[Sequence[bytes]]) -> list[Effect]:
         """Apply replicated commands to the lists, and return their pushes and pops."""
         effects: list[Effect] = []
-        for (name, *args), _ in cut_whole(stream) or ():
+        for name, *args in commands:
             if name.upper() == b"RPUSH":
                 self._lists[args[0]] += map(_value_in, args[1:])
                 effects += [("push", _value_in(word)) for word in args[1:]]
@@ -76,6 +100,11 @@ def _effects_shown(block: Sequence[Sequence[bytes]], encoded_reply: bytes) -> li
     if [args[0] for args in block] == [b"BLPOP"]:
         return [("pop", _value_in(reply[1]))]
     return [("push", _value_in(args[-1])) for args in block if args[0] in (b"RPUSH", b"EVAL", b"EVALSHA")]
+
+
+def _tokens_in(commands: Sequence[Sequence[bytes]]) -> list[bytes]:
+    """Return the tokens of the unique values among the arguments of `commands`."""
+    return [match[0] for args in commands for word in args[2:] if (match := _TOKEN.match(word))]
 
 
 def _value_in(word: bytes) -> bytes:

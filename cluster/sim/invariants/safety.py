@@ -167,7 +167,11 @@ class Safety(Watcher):
             # budget, so the fault is made detectable. But the WAL itself must detect a single flipped bit
             # anywhere before the last batch.
             one_bit = process.machine.disk.flips == process.machine.disk.damages == 1
-            is_reset = wal.last_index == wal.first_index - 1
+            # A snapshot that contradicts the log replaces it, perhaps before the checker has seen that write.
+            mark = wal.snapshot
+            is_reset = (
+                mark is not None and mark.index > 0 and disk.terms[mark.index - 1 : mark.index] != [mark.term]
+            )
             assert not one_bit or is_reset or wal.last_index >= disk.before_last, (
                 f"{process.id}: a bit had flipped in its log, and all behind that was cut off"
             )

@@ -321,6 +321,8 @@ class _ObservedLink(LinkObserver):
             self._check.records.on_sent(CommandId(self._key, self._number), block)
             self._numbered[self._number] = self._world.now, self._is_watching or name == b"BLPOP"
             self._number = 0
+        elif not self._transaction:
+            self._check.records.on_sent_without_number(block)
         self._is_watching = name == b"WATCH" or (self._is_watching and name not in (b"EXEC", b"UNWATCH"))
 
     def _on_greeting(self, name: bytes, args: list[bytes]) -> None:

@@ -14,8 +14,6 @@ from azimuth.cluster.sim.model.scripts import SCRIPTS
 def _ping(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if len(argv) > 2:
         raise wrong_arity(b"ping")
-    if engine.busy_reply:
-        raise Refused(engine.busy_reply[1:-2].decode())
     return argv[1] if len(argv) == 2 else Status(b"PONG")
 
 
@@ -36,8 +34,6 @@ def _auth(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 
 def _acl(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
-    if engine.busy_reply:
-        raise Refused(engine.busy_reply[1:-2].decode())
     match argv[1].lower():
         case b"setuser":
             engine.users.set(argv[2], argv[3:])

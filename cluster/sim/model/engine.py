@@ -97,7 +97,6 @@ class ModelEngine:
         self.events = events
         self.run_id = "0" * 40  # all model engines scan in the same order
         self.splits_script_errors = False
-        self.busy_reply = b""  # the model runs no long scripts, but a test can set a BUSY reply
         self.parameters: dict[bytes, bytes] = {}
         self.import_mode = False
         # Gets the effects of each command or transaction and the offset after them, for checkers
@@ -119,6 +118,7 @@ class ModelEngine:
 
     def _start_over(self) -> None:
         """Reset all state, as for a new process."""
+        self.busy_reply = b""  # the model runs no long scripts, but a fault or a test can set a BUSY reply
         self.users = Users()
         self.scripts: dict[bytes, bytes] = {}
         self._feed: Feed | None = None  # the newest connection to the feed
@@ -556,7 +556,8 @@ class ModelEngine:
         except Refused as refused:
             if name == b"exec":
                 lane.leave_multi()
-                return Refused(f"EXECABORT Transaction discarded because of: {str(refused)[4:]}")
+                reason = str(refused).removeprefix("ERR ")
+                return Refused(f"EXECABORT Transaction discarded because of: {reason}")
             lane.abort = lane.queued is not None
             return refused
         if lane.queued is not None and name not in NOT_QUEUED:

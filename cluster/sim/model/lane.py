@@ -168,6 +168,8 @@ class ModelLane:
             raise Refused(f"NOPERM {denial}")
         if b"write" in data.FLAGS[name] and not leads:
             raise Refused("READONLY You can't write against a read only replica.")
+        if self._engine.busy_reply and b"allow_busy" not in data.FLAGS[full]:
+            raise Refused(self._engine.busy_reply[1:-2].decode())
 
 
 def full_name(argv: Sequence[bytes]) -> bytes:

@@ -13,7 +13,7 @@ from azimuth.cluster.types import ShardId
 # Retry policy shared by simulated and real clients.
 REDIRECTS_MAX = 8
 RETRY_US = 30_000
-DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MASTERDOWN", "NOSCRIPT")
+DEFINITE = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "READONLY", "EXECABORT", "MASTERDOWN", "NOSCRIPT", "BUSY")
 
 
 @dataclass(frozen=True, slots=True)
