@@ -30,7 +30,7 @@ def fallback_reason(
     one after a handoff gets the handoff's reason."""
     if native_path is None:
         return FallbackReason.DISABLED
-    handoff = native_path.core.take_handoff_reason(session.native.client_id)
+    handoff = native_path.core.take_handoff_reason(session.native_id) if session.native_id else ""
     if table is not None and _is_control(table, command):
         return FallbackReason.CONTROL
     if handoff:
