@@ -56,7 +56,7 @@ def test_wait_returns_after_slow_engines_have_applied_the_write_and_waitaof_befo
         stage.go(SECOND)
         for _ in range(5):
             stage.acked(stage.set())
-            offset = stage.replica(primary).commit_offset
+            offset = stage.sim.safety.shards[primary.shard].effects_bytes
             assert ask(stage, primary, "WAITAOF", "1", "2", "0") == b"*2\r\n:1\r\n:2\r\n"
             assert check_wait(stage.sim, primary, offset, 1) is not None
             assert ask(stage, primary, "WAIT", "0", "0") == b":0\r\n"
