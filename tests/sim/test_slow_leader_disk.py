@@ -19,6 +19,7 @@ def commit_ahead_of_the_disk(stage):
     stage.sim.faults.disk_slow([primary], 150 * MS)
     for _ in range(3):
         stage.acked(stage.rpush(primary))
+    primary.process.guarded(stage.node(primary).inner.refresh)
     assert (raft.stable_index, raft.commit_index) == (stable_index, stable_index + 3)
     assert (raft.reclaim is not None) == stage.sim.config.native
     return primary
