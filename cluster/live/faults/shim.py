@@ -7,8 +7,8 @@ that to the user. It is controlled through `DIR/shim` (`shim_control.py`) and ke
 changes in `DIR/shim.unsynced` (`power_cut.py`).
 
 The shim replaces no call. Unless a full disk refuses it, each write and each sync reaches the kernel once,
-with the node's own arguments. A change counts as durable only because of a flag or a sync that the node
-passed.
+with the node's own arguments, except that every third `pwritev` of a node is cut short, as the kernel may
+do. A change counts as durable only because of a flag or a sync that the node passed.
 
 **Files** under DIR are affected, except the engine and admin socket directories, text logs, and the shim's
 own files:
@@ -65,6 +65,7 @@ __all__ = ["Lost", "Shim", "ShimControl", "lose_unsynced", "main"]
 
 NOT_WATCHED = frozenset({"admin", "engine", "snapshot-engine", "node.log", CONTROL_NAME, SIDE_NAME})
 TEXT_LOGS = ".jsonl"  # event and audit logs, on which no data depends
+SHORT_WRITE_EVERY = 3  # calls of pwritev
 STALL_STEP_S = 0.005  # polling interval, because a stall may be ended early
 
 # Functions of `os` that the WAL may call: those that the shim patches, and those that change nothing.
@@ -95,12 +96,13 @@ class Shim:
     """A layer that injects disk and clock faults into a node by patching functions of `os` and `time` in the
     node's process. Install it before the node runs."""
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, *, short_write_every: int = 0) -> None:
         """Prepare fault injection for the node whose data directory is `data`.
 
         Two files in that directory are opened or created: a log of unsynced changes, and a control file
-        through which tests set faults. Raises ConfigError if the control file is unusable or another node
-        uses `data`. Raises OSError if the real disk is full.
+        through which tests set faults. With `short_write_every`, one in that many calls of `pwritev` writes
+        only half. Raises ConfigError if the control file is unusable or another node uses `data`. Raises
+        OSError if the real disk is full.
         """
         self._data = os.path.abspath(data)
         data.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -114,6 +116,8 @@ class Shim:
         self._real: dict[str, Callable[..., Any]] = {}
         self._undo: list[Callable[[], None]] = []
         self._last_boottime_ns = 0
+        self._short_write_every = short_write_every  # 0: never
+        self._vector_writes = 0
 
     # -- installing and uninstalling -----------------------------------------------------------------------
 
@@ -278,6 +282,11 @@ class Shim:
         return self.observe_write(fd, offset, _bytes_of([data]), 0, call)
 
     def _pwritev(self, fd: int, buffers: Sequence[Any], offset: int, flags: int = 0) -> int:
+        self._vector_writes += 1
+        every = self._short_write_every
+        if every and self._vector_writes % every == 0 and fd in self._open_files:
+            data = b"".join(buffers)
+            buffers = [data[: (len(data) + 1) // 2]]
         call = partial(self._real["pwritev"], fd, buffers, offset, flags)
         return self.observe_write(fd, offset, _bytes_of(buffers), flags, call)
 
@@ -524,7 +533,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     stderr = Stderr()
     try:
-        shim = Shim(data)
+        shim = Shim(data, short_write_every=SHORT_WRITE_EVERY)
     except ConfigError as error:
         stderr.write(f"azimuth: {error}\n")
         return EXIT_USAGE
