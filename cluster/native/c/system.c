@@ -22,7 +22,7 @@ static inline bool is_unsupported(int error) {
 
 /* -- the operating system's calls ---------------------------------------------------------------------------- */
 
-static inline int unavailable(void) {
+__attribute__((unused)) static int unavailable(void) {
     errno = ENOSYS;
     return -1;
 }

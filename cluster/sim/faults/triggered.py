@@ -16,6 +16,7 @@ from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.kernel.disk import PLENTY_BYTES, SimFile
 from azimuth.cluster.sim.kernel.environment import INVARIANT
 from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.machine.process_engine import SimEngine
 from azimuth.cluster.sim.machine.process_files import BESIDE
 from azimuth.cluster.sim.workloads.history import Violation
 from azimuth.cluster.types import Offset
@@ -71,7 +72,7 @@ def long_script(sim: SimCluster, machines: Sequence[Machine], fault: PlannedFaul
     refuses the ROLE behind the write, so the node has a reply without an offset.
     """
     engine = None if machines[0].node is None else machines[0].node.engine
-    if engine is None or not engine.is_primary:
+    if not isinstance(engine, SimEngine) or not engine.is_primary:
         return nothing
     service, until = engine.service, sim.world.now + fault.duration_us
 
