@@ -13,7 +13,7 @@ from azimuth.cluster import native
 pytestmark = pytest.mark.skipif(native.core is None, reason="the native path is not built")
 
 SETUP = """
-import resource, socket, sys
+import glob, resource, socket, sys
 from azimuth.cluster import native
 from azimuth.cluster.native.binding import ffi, lib
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -50,6 +50,9 @@ def run(program: str) -> subprocess.CompletedProcess[bytes]:
 def test_failed_allocation_ends_the_process_before_a_later_reply_is_sent() -> None:
     done = run("""
         core.start()
+        # A thread allocates its thread-local data when it first runs, so wait until both threads sleep.
+        while sum(") S " not in open(path).read() for path in glob.glob("/proc/self/task/*/stat")) > 1:
+            pass
         ours, theirs = socket.socketpair()
         client, large = core.adopt(ours.detach()), bytes(256 << 20)
         size = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()
