@@ -111,8 +111,11 @@ static void send_replies(DataThread *thread, Client *client) {
         note(thread, client);
         client_has_events(&thread->front, client); /* its commands may resume */
     }
-    if (client->closing && !has_unsent(client))
+    if (client->closing && !client->lost && !has_unsent(client)) {
         lose_client(thread, client);
+        wire_end(&client->wire); /* shut down right after the last reply; Python closes the socket later */
+        sys()->shutdown(client->wire.socket, SHUT_WR);
+    }
 }
 
 static void receive(DataThread *thread, Client *client) {
@@ -455,14 +458,9 @@ void thread_write(DataThread *thread, Client *client, const char *data, size_t s
 void thread_finish(DataThread *thread, Client *client, bool at_once) {
     client->closing = client->python_notified = true;
     client->holder = HANDED_OFF; /* accept no more commands */
-    if (at_once) {
+    if (at_once)
         lose_client(thread, client);
-    } else {
+    else
         send_replies(thread, client);
-        if (client->lost) { /* shut down right after the last reply; Python closes the socket later */
-            wire_end(&client->wire);
-            sys()->shutdown(client->wire.socket, SHUT_WR);
-        }
-    }
     update_interest(thread, client);
 }
