@@ -77,6 +77,13 @@ SWEPT_PER_TURN_MAX = 512
 # many bytes.
 UNBLOCK_BYTES_PER_SESSION = 2048
 INFO_BYTES_PER_SESSION = 512
+# Frequent commands that change nothing of which the native path has a copy. Deriving that copy anew would
+# take a quarter of their time.
+LEAVE_THE_NODE_UNCHANGED = frozenset(
+    {"auth", "echo", "hello", "info", "ping", "readonly", "readwrite", "role", "select", "time"}
+    | {f"client|{name}" for name in ("capa", "getname", "id", "info", "list", "setinfo", "setname")}
+    | {f"cluster|{name}" for name in ("info", "keyslot", "myid", "nodes", "shards", "slots")}
+)
 
 
 class Clients(Part):
@@ -825,7 +832,8 @@ class Clients(Part):
             self.info.answered.failed[spec.full_name] += 1
             raise
         finally:
-            self.publish_state()  # before the reply leaves, because the command may have revoked something
+            if spec.full_name not in LEAVE_THE_NODE_UNCHANGED:
+                self.publish_state()  # before the reply leaves, because it may have revoked something
             if not spec.name.startswith("azimuth."):
                 self.info.answered.add(spec.full_name, self.now_us() - began_us)
 
