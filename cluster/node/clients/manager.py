@@ -80,7 +80,7 @@ INFO_BYTES_PER_SESSION = 512
 # Frequent commands that change nothing of which the native path has a copy. Deriving that copy anew would
 # take a quarter of their time.
 LEAVE_THE_NODE_UNCHANGED = frozenset(
-    {"auth", "echo", "hello", "info", "ping", "readonly", "readwrite", "role", "select", "time"}
+    {"auth", "echo", "hello", "ping", "readonly", "readwrite", "role", "select"}
     | {f"client|{name}" for name in ("capa", "getname", "id", "info", "list", "setinfo", "setname")}
     | {f"cluster|{name}" for name in ("info", "keyslot", "myid", "nodes", "shards", "slots")}
 )
