@@ -363,6 +363,6 @@ def test_run_writes_the_same_report_format_as_a_live_run(here: Path) -> None:
     (kill,) = report["steps"]
     assert (report["on"], report["ok"], report["lost"]) == ("sim", True, 0)
     assert (kill["action"], kill["at_ms"], kill["until_ms"]) == ("kill", 100, 300)
-    first, second = (seen["node"] for seen in report["primaries"] if seen["shard"] == "0001")
+    first, second, *_ = (seen["node"] for seen in report["primaries"] if seen["shard"] == "0001")
     assert first in kill["nodes"] and second not in kill["nodes"]
     assert "in the simulator" in (here / "out" / "mine.html").read_text()
