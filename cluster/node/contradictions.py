@@ -1,8 +1,9 @@
 """Refuses the Raft messages that no correct member could have sent, so that they cannot stop the node.
 
 Such a message comes from another shard, from a second leader of a term or from an impossible term, or it
-contradicts a committed entry. Its sender has a bug, runs on the wrong data, or is no node at all. The message
-changes nothing. It is logged, and `azimuth status` reports it while such messages keep coming.
+contradicts a committed entry or holds a malformed record. Its sender has a bug, runs on the wrong data, or is
+no node at all. The message changes nothing. It is logged, and `azimuth status` reports it while such messages
+keep coming.
 
 A member that forges plausible votes or entries cannot be recognized. Only TLS keeps such a sender out.
 """
@@ -10,7 +11,8 @@ A member that forges plausible votes or entries cannot be recognized. Only TLS k
 from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
-from azimuth.cluster.raft import Contradiction, Message
+from azimuth.cluster.node.stored_formats import is_malformed
+from azimuth.cluster.raft import AppendEntries, Contradiction, Message
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId
 
@@ -36,6 +38,8 @@ class Contradictions:
                 raise Contradiction("it belongs to another shard")
             if message.term > context.raft.term + TERMS_AHEAD_MAX:
                 raise Contradiction("its term is too far ahead")
+            if isinstance(message, AppendEntries) and any(map(is_malformed, message.entries)):
+                raise Contradiction("it holds a malformed record")
             context.raft.step(sender, message, now_us)
         except Contradiction as error:
             if not context.settings.contains_client_errors:

@@ -2,9 +2,10 @@
 
 A starting node calls these checks before it changes any file, and only for data whose checksum is valid. They
 look at nothing but format versions and tags. The decoders validate the rest when the data are used.
+`is_malformed` runs those decoders early, for entries that arrive from a peer.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgpack
@@ -27,6 +28,26 @@ _RECORDS: Final[Mapping[EntryKind, tuple[str, int]]] = {
     EntryKind.CONTROL: ("users", acl.FORMAT_VERSION),
     EntryKind.SLOTS: ("slots", slot_ownership.FORMAT_VERSION),
 }
+# The decoder of each kind of entry whose payload stops the node if it is committed and cannot be decoded.
+_DECODERS: Final[Mapping[EntryKind, Callable[[bytes], object]]] = {
+    EntryKind.CONTROL: acl.decode,
+    EntryKind.SLOTS: slot_ownership.decode_record,
+}
+
+
+def is_malformed(entry: Entry) -> bool:
+    """Return whether `entry` holds a record of users or slots that cannot be decoded, although its format is
+    not that of a newer release."""
+    if (decode := _DECODERS.get(entry.kind)) is None:
+        return False
+    try:
+        check_entry(entry)
+        decode(entry.payload)
+    except NewerFormat:
+        return False
+    except ValueError:
+        return True
+    return False
 
 
 def check_entry(entry: Entry) -> None:

@@ -36,11 +36,28 @@ def forged(case: str, leader: str, other: str, term: int):
             leader,
             AppendEntries(term + 1, 0, 0, (Entry(1, term + 1, EntryKind.NOOP, b""),), 0, 1),
         ),
+        "malformed users": (
+            leader,
+            AppendEntries(term, 99, term, (Entry(100, term, EntryKind.CONTROL, b"\x93\x01"),), 0, 1),
+        ),
+        "malformed slots": (
+            leader,
+            AppendEntries(term, 99, term, (Entry(100, term, EntryKind.SLOTS, b"text"),), 0, 1),
+        ),
     }[case]
 
 
 @pytest.mark.parametrize(
-    "case", ["second leader", "other shard", "last term", "committed predecessor", "committed entry"]
+    "case",
+    [
+        "second leader",
+        "other shard",
+        "last term",
+        "committed predecessor",
+        "committed entry",
+        "malformed users",
+        "malformed slots",
+    ],
 )
 def test_impossible_raft_message_is_refused_and_reported(case) -> None:
     world = World()
