@@ -105,7 +105,7 @@ class LogOutline:
 
     def first_segment_above(self, index: int) -> int | None:
         """Return the oldest segment that holds an entry after `index`, or None if there is no such entry."""
-        if index >= self.last_index:
+        if index >= self.last_index or not self._segments:
             return None
         return self._segments[max(0, bisect_right(self._segment_starts, index + 1) - 1)]
 

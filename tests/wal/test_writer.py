@@ -522,3 +522,10 @@ def test_handoff_never_lets_the_native_path_zero_written_records() -> None:
     place = writer.hand_off()
     assert place is not None
     assert place.zeroed >= place.position
+
+
+def test_empty_log_needs_no_segment_for_an_index_before_its_start() -> None:
+    """A compaction may still be under way when the leader's snapshot replaces the log."""
+    positions = LogPositions()
+    positions.reset(10, 2)
+    assert positions.first_segment_above(4) is None
