@@ -205,6 +205,17 @@ static bool is_special(const Front *front, Slice text) {
     return text.size > farewell.size && text.data[0] == '-' && memcmp(text.data, farewell.data, farewell.size) == 0;
 }
 
+/* Return the size of the incomplete line at the end of `text` if it may become a special reply, or else 0. */
+static size_t incomplete_special_size(const Front *front, Slice text) {
+    Slice farewell = buffer_slice(&front->upstreams.farewell);
+    size_t size = 0, size_max = farewell.size + strlen(RETURNED);
+    while (size < text.size && size <= size_max && text.data[text.size - size - 1] != '\n')
+        size++;
+    if (size == 0 || size > size_max || farewell.size == 0)
+        return 0;
+    return memcmp(text.data + text.size - size, farewell.data, size < farewell.size ? size : farewell.size) == 0 ? size : 0;
+}
+
 void forward_on_replies(Front *front, Upstream *upstream) {
     Lane *lane = &upstream->lane;
     while (lane->replies.left < lane->replies.queued) {
@@ -228,8 +239,11 @@ void forward_on_replies(Front *front, Upstream *upstream) {
         lane->received_before += reply->size;
         pop_reply(lane);
     }
-    if (buffer_size(&lane->received) > 0) /* the replies to Python's commands, or a farewell */
-        upstream_pass_to_python(front, upstream, buffer_size(&lane->received));
+    /* The rest are replies to Python's commands, or a special reply. That arrives unasked, so it is passed on only
+       whole. Otherwise its end would be taken for the reply to a command that is sent in between. */
+    size_t size = buffer_size(&lane->received) - incomplete_special_size(front, buffer_slice(&lane->received));
+    if (size > 0)
+        upstream_pass_to_python(front, upstream, size);
 }
 
 /* -- lost connections ------------------------------------------------------------------------------------ */
