@@ -182,6 +182,14 @@ class AdminClient:
         """Return the data digest of each of `nodes` that answers and has an engine."""
         return self._ask_all(nodes, lambda stub: stub.Digest, admin_pb2.DigestRequest(), timeout_s)
 
+    def scripts_and_indexes(self, node: NodeId, timeout_s: float = 30.0) -> admin_pb2.ScriptsAndIndexesReply:
+        """Return the cached scripts and the index definitions of the primary `node`. Raises Unreachable."""
+        request = admin_pb2.ScriptsAndIndexesRequest()
+        reply: admin_pb2.ScriptsAndIndexesReply = self._ask(
+            node, lambda stub: stub.ScriptsAndIndexes, request, timeout_s
+        )
+        return reply
+
     def isolate(self, node: NodeId, azs: Sequence[str], timeout_s: float = 2.0) -> None:
         """Cut the links between `node` and the nodes in `azs`, and heal its other links. Raises
         Unreachable."""

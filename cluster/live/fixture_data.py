@@ -1,7 +1,7 @@
-"""Saves the keys and function libraries of the pytest plugin's cluster before a test, and restores them.
+"""Saves the data and settings of the pytest plugin's cluster before a test, and restores them afterwards.
 
-A flush would also delete what fixtures of a wider scope have loaded, and the search indexes. So only the keys
-that differ are deleted or written.
+The data are keys, function libraries, cached scripts and index definitions. A flush would also delete what
+fixtures of a wider scope have loaded, so only what differs is deleted or written.
 """
 
 from collections.abc import Callable
@@ -12,9 +12,14 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from azimuth.cluster.control.admin_client import Unreachable
 from azimuth.cluster.control.local.launcher import Launcher, LaunchError
+from azimuth.cluster.control.settings import change_settings, read_settings
+from azimuth.cluster.front.search.definitions import Definitions, decode_definitions
+from azimuth.cluster.front.search.replies import as_map
 from azimuth.cluster.live.app.traffic import UNAVAILABLE
 from azimuth.cluster.live.fixture_cluster import FLUSH_TIMEOUT_S, REDIS_ERRORS, AzimuthCluster, wait_until
+from azimuth.cluster.shard.settings import Changes, Values
 from azimuth.cluster.types import NodeId
 
 SCAN_COUNT: Final = 1000
@@ -27,55 +32,105 @@ class Value(NamedTuple):
     expires_ms: int  # 0 if it never expires
 
 
+class Primary(NamedTuple):
+    """A shard's primary, and what it reports about itself."""
+
+    shard: str
+    connect: Connect
+    scripts: frozenset[bytes]
+    indexes: Definitions
+
+
+class SavedShard(NamedTuple):
+    databases: dict[int, dict[bytes, Value]]
+    functions: bytes  # of FUNCTION DUMP
+    scripts: frozenset[bytes]
+    indexes: Definitions
+
+
 class SavedData:
-    """The data of a cluster at the time when this object was created."""
+    """The data and settings of a cluster at the time when this object was created."""
 
     def __init__(self, cluster: AzimuthCluster) -> None:
         self._cluster = cluster
-        self._databases: dict[str, dict[int, dict[bytes, Value]]] = {}  # by shard
-        self._functions: dict[str, bytes] = {}
+        self._settings = read_settings(Launcher(cluster.directory)).values
+        self._shards: dict[str, SavedShard] = {}
         self._on_each_primary(self._save, "saved")
 
     def restore(self) -> None:
-        """Undo all changes since the data was saved. Raises LaunchError if a shard refuses that."""
+        """Undo all changes since the data was saved. Raises AzimuthError if the cluster refuses that."""
+        launcher = Launcher(self._cluster.directory)
+        if read_settings(launcher).values != self._settings:  # first, because a memory limit refuses writes
+            change_settings(launcher, self._changed_settings)
         self._on_each_primary(self._restore, "restored")
 
-    def _save(self, shard: str, connect: Connect) -> None:
-        with connect(0) as client:
-            self._functions[shard] = client.function_dump()
-            numbers = databases_of(client)
-        self._databases[shard] = {}
-        for number in numbers:
-            with connect(number) as client:
-                self._databases[shard][number] = values_of(client)
+    def _changed_settings(self, values: Values) -> Changes:
+        """Return the saved value of each setting that has another one in `values`."""
+        saved = self._settings
+        return {name: saved.get(name) for name in {*saved, *values} if saved.get(name) != values.get(name)}
 
-    def _restore(self, shard: str, connect: Connect) -> None:
-        saved = self._databases[shard]
-        with connect(0) as client:
-            if client.function_dump() != self._functions[shard]:
-                client.function_restore(self._functions[shard], "FLUSH")
-            numbers = databases_of(client) | saved.keys()
+    def _save(self, primary: Primary) -> None:
+        with primary.connect(0) as client:
+            functions, numbers = client.function_dump(), databases_of(client)
+        databases = {}
         for number in numbers:
-            with connect(number) as client:
-                write_differences(client, saved.get(number, {}))
+            with primary.connect(number) as client:
+                databases[number] = values_of(client)
+        self._shards[primary.shard] = SavedShard(databases, functions, primary.scripts, primary.indexes)
 
-    def _on_each_primary(self, action: Callable[[str, Connect], None], outcome: str) -> None:
+    def _restore(self, primary: Primary) -> None:
+        saved = self._shards[primary.shard]
+        with primary.connect(0) as client:
+            if client.function_dump() != saved.functions:
+                client.function_restore(saved.functions, "FLUSH")
+            if primary.scripts != saved.scripts:
+                client.script_flush()
+                for text in saved.scripts:
+                    client.script_load(text)
+            restore_indexes(client, primary.indexes, saved.indexes)
+            numbers = databases_of(client) | saved.databases.keys()
+        for number in numbers:
+            with primary.connect(number) as client:
+                write_differences(client, saved.databases.get(number, {}))
+
+    def _on_each_primary(self, action: Callable[[Primary], None], outcome: str) -> None:
         """Call `action` for each shard, and retry it while that shard is unavailable."""
+        launcher = Launcher(self._cluster.directory)
 
         def attempt(shard: str) -> bool:
-            node = Launcher(self._cluster.directory).node(NodeId(self._cluster.primary(shard)))
+            node = launcher.node(NodeId(self._cluster.primary(shard)))
             options: dict[str, Any] = {"socket_timeout": FLUSH_TIMEOUT_S, "retry": Retry(NoBackoff(), 0)}
+            connect = partial(redis.Redis, node.host, node.port, **options)
             try:
-                action(shard, lambda number: redis.Redis(node.host, node.port, number, **options))
-            except REDIS_ERRORS as error:
-                if type(error) is redis.ResponseError and UNAVAILABLE.isdisjoint(str(error).split()):
+                found = admin.scripts_and_indexes(node.id)
+                if not found.error:
+                    indexes = decode_definitions(found.indexes) if found.indexes else Definitions()
+                    action(Primary(shard, connect, frozenset(found.scripts), indexes))
+            except (Unreachable, *REDIS_ERRORS) as error:
+                is_refusal = type(error) in (Unreachable, redis.ResponseError)
+                if is_refusal and UNAVAILABLE.isdisjoint(str(error).split()):
                     text = f"the data of shard {shard} cannot be {outcome}; use --azimuth-keep-data: {error}"
                     raise LaunchError(text) from error
                 return False
-            return True
+            return not found.error
 
-        for shard in self._cluster.shards:
-            wait_until(partial(attempt, shard), f"the data of shard {shard} is {outcome}")
+        with launcher.admin() as admin:
+            for shard in self._cluster.shards:
+                wait_until(partial(attempt, shard), f"the data of shard {shard} is {outcome}")
+
+
+def restore_indexes(client: Any, found: Definitions, wanted: Definitions) -> None:
+    """Change the index definitions of all shards from `found` to `wanted`, and wait until the changed indexes
+    contain the existing keys."""
+
+    def is_filled(name: bytes) -> bool:
+        return not int(as_map(client.execute_command("FT.INFO", name))[b"indexing"])
+
+    changes = list(found.changes_to(wanted))
+    for change in changes:
+        client.execute_command(*change.words)
+    for name in wanted.indexes if changes else ():
+        wait_until(partial(is_filled, name), f"the index {name!r} is filled")
 
 
 def databases_of(client: Any) -> set[int]:

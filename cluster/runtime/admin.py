@@ -164,6 +164,28 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             if spec.full_name in counted
         }
 
+    async def ScriptsAndIndexes(
+        self, request: admin_pb2.ScriptsAndIndexesRequest, context: Context
+    ) -> admin_pb2.ScriptsAndIndexesReply:
+        await self._admit(context)
+        node, make_reply = self._process.node, admin_pb2.ScriptsAndIndexesReply
+        if node.replica.serving is not Serving.PRIMARY:
+            return make_reply(error=f"this node is {node.replica.serving.value}")
+        scripts = node.script_cache.texts()
+        if not node.search.definitions.are_recorded:
+            return make_reply(scripts=scripts)
+
+        def read(on_reply: Callable[[admin_pb2.ScriptsAndIndexesReply], None]) -> None:
+            node.search.definitions.read(
+                lambda found: on_reply(make_reply(scripts=scripts, indexes=found.encode())),
+                lambda error: on_reply(make_reply(error=error.decode(errors="replace"))),
+            )
+
+        try:
+            return await _answer(read, INFO_S)
+        except TimeoutError:
+            return make_reply(error="the engine did not answer")
+
     async def Digest(self, request: admin_pb2.DigestRequest, context: Context) -> admin_pb2.DigestReply:
         await self._admit(context)
         replica = self._process.node.replica

@@ -19,6 +19,7 @@ import pytest
 
 from azimuth.cluster.live import plugin
 from tests.live.inner_pytest import CONFTEST, DEADLINE_S, assert_nothing_left, directories, processes_of, run
+from tests.support.modules import SEARCH, needs_modules
 from tests.support.waiting import wait_until
 
 pytest_plugins = ["pytester"]
@@ -164,14 +165,21 @@ class TestWithACluster:
         ]
         assert_nothing_left(pytester.path)
 
-    @pytest.mark.parametrize("option", ["--azimuth-shards=2", "--azimuth-plain"])
+    @needs_modules
+    @pytest.mark.parametrize(
+        "option",
+        [
+            pytest.param("--azimuth-shards=2", marks=pytest.mark.feature("use/testing-your-app")),
+            "--azimuth-plain",
+        ],
+    )
     def test_each_test_finds_only_the_data_of_its_fixtures(
         self, pytester: pytest.Pytester, option: str
     ) -> None:
         pytester.makepyfile(CHANGES_DATA)
         error = "error::azimuth.cluster.live.plugin.FaultNotVerified"
-        result = run(pytester, "--azimuth", option, "-W", error)
-        result.assert_outcomes(passed=6, errors=1)
+        result = run(pytester, "--azimuth", option, f"--azimuth-module={SEARCH}", "-W", error)
+        result.assert_outcomes(passed=9, errors=1)
         result.stdout.fnmatch_lines(['E *FaultNotVerified: not verified: *; aim it with of="KEY"*'])
 
     def test_data_stays_on_request(self, pytester: pytest.Pytester) -> None:
@@ -377,7 +385,10 @@ def test_last(azimuth_cluster):
 """
 
 CHANGES_DATA = """
+from hashlib import sha1
+
 import pytest
+import redis
 
 LIBRARY = "#!lua name=mine\\nredis.register_function('one', function() return 1 end)"
 LATER_MS = 4_000_000_000_000
@@ -388,6 +399,31 @@ def db(azimuth_cluster):
     db.rpush("a", "loaded")
     db.set("b", "loaded", pxat=LATER_MS)
     return db
+
+@pytest.fixture(scope="module")
+def node(azimuth_cluster, db):
+    node = redis.Redis(*azimuth_cluster.addresses[0])
+    node.execute_command("FT.CREATE kept PREFIX 1 doc: SCHEMA name TEXT")
+    node.config_set("slowlog-max-len", 7)
+    db.hset("doc:1", "name", "loaded")
+    db.script_load("return 1")
+    return node
+
+@pytest.mark.parametrize("ending", ["drop", "flush", "nothing"])
+def test_changes_scripts_indexes_and_settings(azimuth_cluster, db, node, ending):
+    assert db.script_exists(sha1(b"return 1").hexdigest(), sha1(b"return 2").hexdigest()) == [True, False]
+    assert node.ft("kept").search("loaded").total == 1
+    assert node.config_get("slowlog-max-len") == {"slowlog-max-len": "7"}
+    assert node.config_get("maxmemory-policy") == {"maxmemory-policy": "noeviction"}
+    node.execute_command("FT.CREATE added SCHEMA name TEXT")
+    node.execute_command("FT.ALTER kept SCHEMA ADD age NUMERIC")
+    node.config_set("slowlog-max-len", 8, "maxmemory-policy", "allkeys-lru")
+    if ending == "drop":
+        node.execute_command("FT.DROPINDEX kept")
+        db.script_flush()
+    if ending == "flush":
+        azimuth_cluster.flush()
+    db.script_load("return 2")
 
 @pytest.fixture(scope="module")
 def late(db):

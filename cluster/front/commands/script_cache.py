@@ -81,6 +81,11 @@ class ScriptCache:
         entry = self._entry(digest)
         return None if entry is None else entry.script
 
+    def texts(self) -> list[bytes]:
+        """Return the texts of all cached scripts."""
+        pools = self._loaded, self._evaluated
+        return [entry.script.text for pool in pools for entry in pool.entries.values()]
+
     def add(self, text: bytes, *, is_loaded: bool) -> None:
         """Store a script that this node is sending to its engine."""
         digest = digest_of(text)

@@ -44,6 +44,11 @@ class ClusterDefinitions(Sequencer):
         self._stamps = first_number
         self._is_reviewing = self._reviews_again = False
 
+    @property
+    def are_recorded(self) -> bool:
+        """True if the engine has a search module from which `read` can get the definitions."""
+        return self._host.can_record_definitions()
+
     def new_stamp(self) -> bytes:
         """Return a stamp (`Index.stamp`) that no earlier change has had."""
         self._stamps += 1

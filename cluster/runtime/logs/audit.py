@@ -27,7 +27,18 @@ if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 
 READS: Final = frozenset(
-    {"Status", "EngineInfo", "Digest", "Slots", "Layout", "Events", "Logs", "Check", "ReadAtOffset"}
+    {
+        "Status",
+        "EngineInfo",
+        "Digest",
+        "Slots",
+        "Layout",
+        "Events",
+        "Logs",
+        "Check",
+        "ReadAtOffset",
+        "ScriptsAndIndexes",
+    }
 )
 CAN_ASK: Final = frozenset({"Access", "Keys", "Settings", "Source"})  # read-only if the request is empty
 BY, ACT = "azimuth-by-bin", "azimuth-act"  # gRPC metadata keys

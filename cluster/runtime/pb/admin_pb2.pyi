@@ -132,6 +132,20 @@ class EngineInfoReply(_message.Message):
     host: _containers.ScalarMap[str, float]
     def __init__(self, info: _Optional[bytes] = ..., categories: _Optional[_Mapping[str, str]] = ..., host: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
+class ScriptsAndIndexesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ScriptsAndIndexesReply(_message.Message):
+    __slots__ = ("scripts", "indexes", "error")
+    SCRIPTS_FIELD_NUMBER: _ClassVar[int]
+    INDEXES_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    scripts: _containers.RepeatedScalarFieldContainer[bytes]
+    indexes: bytes
+    error: str
+    def __init__(self, scripts: _Optional[_Iterable[bytes]] = ..., indexes: _Optional[bytes] = ..., error: _Optional[str] = ...) -> None: ...
+
 class DigestRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -44,6 +44,11 @@ class AdminStub:
                 request_serializer=admin__pb2.EngineInfoRequest.SerializeToString,
                 response_deserializer=admin__pb2.EngineInfoReply.FromString,
                 _registered_method=True)
+        self.ScriptsAndIndexes = channel.unary_unary(
+                '/azimuth.admin.Admin/ScriptsAndIndexes',
+                request_serializer=admin__pb2.ScriptsAndIndexesRequest.SerializeToString,
+                response_deserializer=admin__pb2.ScriptsAndIndexesReply.FromString,
+                _registered_method=True)
         self.Digest = channel.unary_unary(
                 '/azimuth.admin.Admin/Digest',
                 request_serializer=admin__pb2.DigestRequest.SerializeToString,
@@ -161,6 +166,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def EngineInfo(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ScriptsAndIndexes(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -304,6 +315,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.EngineInfo,
                     request_deserializer=admin__pb2.EngineInfoRequest.FromString,
                     response_serializer=admin__pb2.EngineInfoReply.SerializeToString,
+            ),
+            'ScriptsAndIndexes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ScriptsAndIndexes,
+                    request_deserializer=admin__pb2.ScriptsAndIndexesRequest.FromString,
+                    response_serializer=admin__pb2.ScriptsAndIndexesReply.SerializeToString,
             ),
             'Digest': grpc.unary_unary_rpc_method_handler(
                     servicer.Digest,
@@ -465,6 +481,33 @@ class Admin:
             '/azimuth.admin.Admin/EngineInfo',
             admin__pb2.EngineInfoRequest.SerializeToString,
             admin__pb2.EngineInfoReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ScriptsAndIndexes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/azimuth.admin.Admin/ScriptsAndIndexes',
+            admin__pb2.ScriptsAndIndexesRequest.SerializeToString,
+            admin__pb2.ScriptsAndIndexesReply.FromString,
             options,
             channel_credentials,
             insecure,
