@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import StrEnum
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.engine.protocol import Lane
@@ -28,11 +29,28 @@ class RouterHost(Protocol):
         ...
 
 
+class PipelineOrder(StrEnum):
+    """The order that a router keeps among one client's commands for a sharded cluster."""
+
+    TOTAL = "total"  # a command runs after all earlier ones
+    SLOT = "slot"  # a command runs after the earlier ones for its slot
+
+
+class CrossSlotMode(StrEnum):
+    """The requests with keys in several slots that a router splits into one part for each slot."""
+
+    REFUSE = "refuse"  # none
+    SPLIT = "split"  # MGET, MSET, DEL, UNLINK, EXISTS and TOUCH
+    SPLIT_TRANSACTIONS = "split-transactions"  # also transactions without WATCH
+
+
 @dataclass(frozen=True, slots=True)
 class RouterSettings:
     seeds: tuple[Address, ...]  # client ports of nodes, from which the router learns the others
     address: Address = ("127.0.0.1", 6379)  # where the router listens
     primary_wait_us: int = PRIMARY_WAIT_US  # how long a command waits for its shard to get a primary
+    pipeline_order: PipelineOrder = PipelineOrder.TOTAL
+    cross_slot: CrossSlotMode = CrossSlotMode.SPLIT
     sessions_max: int = 10_000
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX
