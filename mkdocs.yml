@@ -66,6 +66,9 @@ nav:
       - reference/scenario-files.md
       - reference/scenario-runs.md
       - reference/program-tests.md
+      - reference/property-tests.md
+      - reference/limits.md
+      - reference/rewritten-commands.md
       - reference/module-limits.md
       - reference/commands.md
       - reference/differences.md
@@ -76,6 +79,7 @@ nav:
       - reference/plain.md
       - reference/modules.md
       - reference/service-api.md
+      - reference/console.md
       - reference/operations.md
       - reference/settings.md
       - reference/hosts.md

@@ -100,7 +100,7 @@ def value_of(engine: Connection, key: bytes) -> object:
 
 
 def _stream(reply: list, *, counts_reads: bool) -> object:
-    """Leave out what docs/use/determinism.md exempts: idle consumers, deliveries, and lag on Redis 7.0."""
+    """Leave out what the engine does not replicate: idle consumers, deliveries, and lag on Redis 7.0."""
     stream = _fields(reply)
     del stream[b"radix-tree-keys"], stream[b"radix-tree-nodes"]
     groups = [_fields(group) for group in stream.pop(b"groups")]

@@ -34,7 +34,7 @@ MODULES = """
 With the [modules](../use/modules.md) loaded, these are ordinary commands. They work in transactions and
 scripts, and the reads work on replicas. The keys of `JSON.MGET`, `JSON.MSET` and `CMS.MERGE` must be in one
 slot. redis-py's `json()`, `bf()`, `cf()` and `cms()` are tested. A few forms are
-[rewritten](../use/determinism.md#json-and-filters).
+[rewritten](rewritten-commands.md#json-and-filters).
 
 {ordinary}
 
