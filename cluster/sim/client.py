@@ -29,6 +29,7 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults.splitting import split_at_random
 from azimuth.cluster.sim.invariants.settlement import SettlementCheck
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
+from azimuth.cluster.sim.machine.router import ROUTER
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.sim.subjects import ClientSession
 from azimuth.cluster.sim.workloads.base import DEFINITE, REDIRECTS_MAX, RETRY_US, Request, Workload
@@ -94,10 +95,10 @@ class Connection:
     """
 
     def __init__(self, client: Caller, machine: Machine, settlement: SettlementCheck | None = None) -> None:
-        """Connect to `machine`. `settlement` checks the errors and disconnects that the node causes."""
+        """Connect to `machine`. `settlement` checks the errors and disconnects that a forwarder causes."""
         self._client = client
         self._sim = client.sim
-        self._settlement = settlement
+        self._settlement = settlement if self._sim.setup.plain or machine.id == ROUTER else None
         self._address = f"client-{client.number}"
         self.machine = machine
         self.process: SimProcess | None = machine.process
@@ -323,7 +324,7 @@ class SimClient:
         self._delay_us = sim.config.client_delay_us
         self._presumed_primary: dict[ShardId, NodeId] = {}
         self._connections: dict[NodeId, Connection] = {}
-        self.router: Machine | None = None  # if set, it gets all operations except subscriptions
+        self.router: Machine | None = None  # if set, it gets all operations that a router supports
         self.outstanding = 0
         self.timeout_us = sim.config.op_timeout_us
         self.restless = sim.config.restless
@@ -338,7 +339,8 @@ class SimClient:
         self.outstanding += 1
         if op.command == LISTEN:
             node = self._presumed_primary.get(shard) or self._any_node(shard)
-            Listener(self, self.sim.machines[node], pending)
+            is_refused = op.workload == "message" and not self.sim.setup.plain  # SSUBSCRIBE, by a router
+            Listener(self, (None if is_refused else self.router) or self.sim.machines[node], pending)
             return
         self.sim.world.after(self.timeout_us, partial(self._timed_out, pending))
         self._attempt(pending)
@@ -380,7 +382,7 @@ class SimClient:
             return
         text = pending.moved or str(reply)
         code = text.split(" ", 1)[0]
-        if code == "MOVED":
+        if code == "MOVED" and self.router is None:
             self._follow(pending, text)
         elif code == "INDOUBT":
             self._finish(pending, Result.DOUBT)
@@ -396,6 +398,8 @@ class SimClient:
     def _on_pipeline_reply(self, pending: Pending, reply: object) -> None:
         pending.received.append(reply)
         if isinstance(reply, hiredis.ReplyError) and str(reply).startswith("MOVED"):
+            if self.router is not None:
+                self.sim.on_unexpected_error(pending.op, str(reply))
             pending.moved = str(reply)
             if node := self.sim.node_at.get(pending.moved.rsplit(" ", 1)[1]):
                 self._presumed_primary[pending.shard] = node
@@ -471,7 +475,9 @@ class SimClient:
         assert process is not None
         values = self.sim.workload_of(pending.op).values_shown(pending.op, reply)
         key = "" if pending.op.workload == "broadcast" else pending.op.key
-        if self.sim.setup.plain and not (machine.node is not None and machine.node.serves):
+        if machine.id == ROUTER:
+            violation = self.sim.safety.on_shown(None, machine.id, values, (pending.op.number,))
+        elif self.sim.setup.plain and not (machine.node is not None and machine.node.serves):
             violation = self.sim.safety.on_shown(machine.shard, machine.id, values, (pending.op.number,))
         else:
             violation = self.sim.safety.on_reply(process, pending.came_us, values, pending.op.number, key)

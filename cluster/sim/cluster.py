@@ -88,8 +88,6 @@ class SimCluster(Environment):
         machine = self._make_machine(self.all_specs[0])
         machine.id = ROUTER
         process = machine.process = RouterProcess(machine)
-        if self.settlement is not None:
-            self.settlement.has_router = True
         return process
 
     def _deliver(self, sender: NodeId, to: NodeId, message: object) -> None:

@@ -337,7 +337,7 @@ class Simulation(SimCluster):
             driver.stop()
 
     def _converge(self) -> None:
-        if self.config.leaves_no_doubt or self.config.plain:  # outstanding operations must get their replies
+        if self.config.leaves_no_doubt or self.settlement is not None:  # operations must get their replies
             self.go(self.config.op_timeout_us, lambda: not any(driver.busy for driver in self.drivers))
         if not self.go(CONVERGE_US, self._settled):
             self._fail_liveness(f"replicas did not converge: {self._positions()}")

@@ -16,6 +16,7 @@ from azimuth.cluster.sim.faults import profiles, resharding, restore, triggered
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start
 from azimuth.cluster.sim.faults.replace_node import replace_one
+from azimuth.cluster.sim.faults.routers import draw_router
 from azimuth.cluster.sim.faults.timeouts import draw_timeouts
 from azimuth.cluster.sim.faults.value_sizes import draw_value_sizes
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig, is_native
@@ -34,7 +35,7 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
     config = draw_archive(draw_migration(draw_first_start(profiles.apply_profile(_draw_mix(seed)))))
-    return draw_value_sizes(draw_timeouts(config))
+    return draw_value_sizes(draw_timeouts(draw_router(config)))
 
 
 def _draw_mix(seed: int) -> SimConfig:

@@ -11,6 +11,7 @@ committed behind a record of that command, even if the record only says that the
 import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import hiredis
 
@@ -19,22 +20,30 @@ from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.ledger import TAG, CommandId, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.model.parser import cut_whole
+from azimuth.cluster.types import ShardId
 
 Effect = tuple[str, bytes]  # "push" or "pop", and the value's token
 _TOKEN = re.compile(rb"v[0-9]+(?=:|\Z)")
 
 
+@dataclass(slots=True)
+class _Term:
+    """The records that one shard has committed in its latest term."""
+
+    number: int
+    recorded: set[CommandId] = field(default_factory=set)
+    expected: list[Effect] = field(default_factory=list)  # in the term's next entry with effects
+
+
 class CompletionRecords:
-    """The numbered commands of a plain cluster, and the check of their committed records."""
+    """The numbered commands of all forwarders, and the check of their committed records."""
 
     def __init__(self, marks: Counter[str]) -> None:
         """Start with an empty log. The checked effects are counted in `marks`."""
         self._marks = marks
         self._commands: dict[CommandId, Sequence[Sequence[bytes]]] = {}
         self._lists: defaultdict[bytes, deque[bytes]] = defaultdict(deque)  # as committed; by key
-        self._expected: list[Effect] = []  # in the next entry with effects, if it is of `_term`
-        self._term = 0
-        self._recorded: set[CommandId] = set()  # in `_term`
+        self._terms: dict[ShardId, _Term] = {}
         # The numbered commands that were sent with a value, by its token, until the value is committed
         self._senders: dict[bytes, set[CommandId]] = {}
 
@@ -49,34 +58,34 @@ class CompletionRecords:
         for token in _tokens_in(block):
             self._senders.pop(token, None)
 
-    def on_committed(self, entry: Entry) -> None:
-        """Check the next committed entry. Raises AssertionError if it lacks the effects of a record, or has
-        the effects of a numbered command without a record."""
-        if entry.term != self._term:
-            self._term, self._expected = entry.term, []
-            self._recorded.clear()
+    def on_committed(self, shard: ShardId, entry: Entry) -> None:
+        """Check the next committed entry of `shard`. Raises AssertionError if it lacks the effects of a
+        record, or has the effects of a numbered command without a record."""
+        term = self._terms.get(shard)
+        if term is None or term.number != entry.term:
+            term = self._terms[shard] = _Term(entry.term)
         if entry.kind is EntryKind.RECORD:
             envelope = decode_envelope(entry.payload)
             for command, outcome in decode_records(
                 envelope.body if envelope and envelope.tag == TAG else b""
             ):
-                self._recorded.add(command)
+                term.recorded.add(command)
                 if isinstance(outcome, bytes):
-                    self._expected += _effects_shown(self._commands.get(command, ()), outcome)
+                    term.expected += _effects_shown(self._commands.get(command, ()), outcome)
         elif entry.kind is EntryKind.EFFECTS:
             commands = [args for args, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ()]
             for token in _tokens_in(commands):
                 senders = self._senders.pop(token, None)
-                assert senders is None or senders & self._recorded, (
+                assert senders is None or senders & term.recorded, (
                     f"the write of {token.decode()} is in entry {entry.index}, behind no record (21)"
                 )
             effects = self._apply(commands)
-            for action, value in self._expected:
+            for action, value in term.expected:
                 assert (action, value) in effects, (
                     f"the {action} of {value.decode()} is not in entry {entry.index}, behind its record (21)"
                 )
-            self._marks["settlement_effects_checked"] += len(self._expected)
-            self._expected = []
+            self._marks["settlement_effects_checked"] += len(term.expected)
+            term.expected = []
 
     def _apply(self, commands: Sequence[Sequence[bytes]]) -> list[Effect]:
         """Apply replicated commands to the lists, and return their pushes and pops."""

@@ -137,7 +137,7 @@ class Safety(Watcher):
         self._machines = machines
         self._owners = owners
         self._sim = sim
-        self.settlement = SettlementCheck(sim, machines) if sim.config.plain else None
+        self.settlement = SettlementCheck(sim, machines) if sim.config.plain or sim.config.router else None
         self._views: dict[NodeId, _View] = {}
         nodes = sim.all_specs
         self._disks: dict[NodeId, _Disk] = {node.id: _Disk() for node in nodes}
@@ -273,7 +273,7 @@ class Safety(Watcher):
                 shard.forked.check(process.id, snapshot, shard.log)
 
     def observe_link(self, process: SimProcess, leader: NodeId) -> LinkObserver:
-        assert self.settlement is not None, "only the nodes of a plain cluster forward commands"
+        assert self.settlement is not None, "only routers and the nodes of a plain cluster forward commands"
         return self.settlement.observe_link(process, leader)
 
     def on_forked(self, process: SimProcess) -> None:
@@ -619,7 +619,7 @@ class Safety(Watcher):
         elif entry.kind is EntryKind.SLOTS:
             self._owners.on_committed(process.spec.shard, entry.payload)
         if self.settlement is not None:
-            self.settlement.records.on_committed(entry)
+            self.settlement.records.on_committed(process.spec.shard, entry)
 
     def _on_serving(self, process: SimProcess, serving: Serving, view: _View) -> None:
         raft = self._raft(process)
@@ -687,12 +687,13 @@ class Safety(Watcher):
         return self.on_shown(process.spec.shard, node, values, (number,))
 
     def on_shown(
-        self, shard: ShardId, node: NodeId, values: Sequence[str], ops: tuple[int, ...]
+        self, shard: ShardId | None, node: NodeId, values: Sequence[str], ops: tuple[int, ...]
     ) -> Violation | None:
-        """Return a violation if a reply of any node reveals a value that is not committed (invariant 8)."""
-        known = self.shards[shard].values
+        """Return a violation if a reply of any node reveals a value that is not committed (invariant 8).
+        A `shard` of None stands for all shards."""
+        shards = list(self.shards.values()) if shard is None else [self.shards[shard]]
         for value in values:
-            if value.encode() not in known:
+            if not any(value.encode() in one.values for one in shards):
                 text = f"{node} revealed {value} before it was committed"
                 return Violation(UNCOMMITTED_REPLY, value, text, ops)
         return None

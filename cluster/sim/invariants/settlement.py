@@ -1,4 +1,4 @@
-"""Invariant 20: a client of a plain cluster does not notice a failover if its node or router survives.
+"""Invariant 20: a client does not notice a failover if its router, or its node in a plain cluster, survives.
 
 The node must not disconnect such a client, give it an error for an outage, or leave it without a reply,
 unless a `Limit` has applied since the client sent its command. The check does not ask the node for its
@@ -86,7 +86,6 @@ class SettlementCheck:
         self.records = CompletionRecords(sim.trace.marks)
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
-        self.has_router = False
         self._machines = machines
         self._applied_us: dict[tuple[NodeId, str, Limit], int] = {}  # the last time, by node and client
         self._lost_us: dict[tuple[NodeId, str], list[int]] = {}  # the ends of connections that had commands
@@ -132,12 +131,14 @@ class SettlementCheck:
     def _sample(self) -> None:
         now_us = self.sim.world.now
         primaries = [machine for machine in self._machines.values() if self._sample_progress(machine)]
-        for machine in self._machines.values():
+        for machine in self._machines.values() if self.sim.config.plain else ():
             self._sample_pause(machine)
             if not any(self._reaches(machine, primary) for primary in primaries):
                 self._unreachable_us[machine.id] = now_us
         self._polled_from_us |= dict.fromkeys(self.sim.client_cut, now_us + SILENCE_US + RECONNECT_US)
-        if self.has_router and not any(map(self._is_known_to_router, primaries)):
+        # A client's commands wait for its earlier ones, so one shard without a primary can delay them all.
+        reached = {primary.shard for primary in primaries if self._is_known_to_router(primary)}
+        if self.sim.config.router and len(reached) < self.sim.config.shards:
             self._unreachable_us[ROUTER] = now_us
         self.sim.world.after(SAMPLE_US, self._sample)
 
@@ -154,7 +155,7 @@ class SettlementCheck:
         terms = {
             machine.id: machine.node.raft.term
             for machine in self._machines.values()
-            if isinstance(machine.node, AzimuthNode)
+            if machine.shard == primary.shard and isinstance(machine.node, AzimuthNode)
         }
         is_polled = self.sim.world.now >= self._polled_from_us.get(primary.id, 0)
         return is_polled and terms[primary.id] == max(terms.values())

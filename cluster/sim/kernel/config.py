@@ -70,7 +70,8 @@ class SimConfig:
     ops_max: int | None = None  # clients stop after this number of operations
     users: bool = False  # the cluster has users, and clients log in
     plain: bool = False  # a plain cluster: one shard, and followers forward commands to the leader
-    router: bool = False  # the workloads' clients connect through a router; only with `plain`
+    router: bool = False  # the workloads' clients connect through a router
+    load_balancer: bool = False  # the router's only seed leads each new connection to any running node
     old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # Network, disks and clocks
@@ -154,7 +155,7 @@ class SimConfig:
             "path": "native" if self.uses_native_path else "Python",
             "users": self.users,
             "plain": self.plain,
-            **({"router": True} if self.router else {}),
+            **({"router": "behind a load balancer" if self.load_balancer else True} if self.router else {}),
             "election_timeout_ms": f"{self.raft.election_timeout_min_ms}-{self.raft.election_timeout_max_ms}",
             "tick_ms": self.raft.tick_ms,
             "workloads": {work.kind: work.summary() for work in self.workloads},

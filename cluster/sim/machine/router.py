@@ -1,10 +1,13 @@
 """A router (cluster/router/) on the machine of the simulated clients. No fault hits this machine."""
 
+import random
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from azimuth.cluster.front.commands.routes import Address
+from azimuth.cluster.front.engine.native_io import Dial, Dialed
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
@@ -15,6 +18,7 @@ from azimuth.cluster.sim.subjects.azimuth import make_data_loop
 from azimuth.cluster.types import NodeId
 
 ROUTER = NodeId("router")
+LOAD_BALANCER: Address = ("load-balancer", 6379)
 
 
 class _Host:
@@ -24,11 +28,21 @@ class _Host:
         self.now_us, self.call_soon, self.call_later = process.now_us, process.call_soon, process.call_later
         self._process = process
         self._node_at = {node.client_address: node.id for node in process.sim.all_specs}
+        self._rng = random.Random(f"load balancer {process.sim.config.seed}")
+
+    def choose_node(self, address: Address) -> NodeId:
+        """Return the node that a new connection to `address` reaches."""
+        if address != LOAD_BALANCER:
+            return self._node_at[address]
+        self._process.sim.trace.marks["load_balancer_used"] += 1
+        machines = self._process.machine.peers
+        members = [node for nodes in self._process.sim.serving_nodes.values() for node in nodes]
+        return self._rng.choice([node for node in members if machines[node].node is not None] or members)
 
     def connect(
         self, address: Address, on_data: Callable[[bytes], None], on_closed: Callable[[], None]
     ) -> FrontLink:
-        return FrontLink(self._process, self._node_at[address], on_data, on_closed)
+        return FrontLink(self._process, self.choose_node(address), on_data, on_closed)
 
 
 class RouterProcess(SimProcess):
@@ -37,10 +51,12 @@ class RouterProcess(SimProcess):
     def __init__(self, machine: Machine) -> None:
         super().__init__(machine)
         config = self.sim.config
-        settings = RouterSettings(tuple(node.client_address for node in self.sim.topology.nodes))
+        addresses = tuple(node.client_address for node in self.sim.topology.nodes)
+        settings = RouterSettings((LOAD_BALANCER,) if config.load_balancer else addresses)
         if config.command_bytes_max:
             settings = replace(settings, command_bytes_max=config.command_bytes_max)
-        self.router = Router(_Host(self), settings, self.rng, self.log)
+        self._host = _Host(self)
+        self.router = Router(self._host, settings, self.rng, self.log)
         self._clients: Acceptor[Any] = self.router
         if config.has_extension:
             self._use_data_loop(settings.command_bytes_max)
@@ -52,7 +68,13 @@ class RouterProcess(SimProcess):
         assert native_path is not None
         self._clients = data_loop.accept_for(native_path, self.router)
         if self.rng.random() < 0.75:  # otherwise Python does the I/O, as with TLS to the nodes
-            native_path.upstreams.enable_sockets(data_loop.dial)
+            native_path.upstreams.enable_sockets(partial(self._dial, data_loop.dial))
+
+    def _dial(
+        self, dial: Dial, node: NodeId, request: bytes, on_done: Callable[[Dialed | None], None]
+    ) -> None:
+        """Call `dial` for the node that answers at the router's address of `node`."""
+        dial(self._host.choose_node(self.router.routes.address_of(node)), request, on_done)
 
     def connect(self, transport: ClientTransport, address: str) -> ClientSession:
         session: ClientSession = self._clients.open_session(transport, address)

@@ -1,0 +1,77 @@
+"""Draw the random runs in which the clients use a router.
+
+A router's polls cost CPU time, so these runs are short. Their faults are frequent and hit primaries, and
+their commits are slow, so that most faults find commands in flight.
+"""
+
+import random
+from dataclasses import replace
+from typing import Final
+
+from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+
+PLOT: Final = "router"
+SHARE: Final = 0.25  # of the runs of these profiles, which are the most frequent ones:
+REPLACED_PROFILES: Final = ("", "pipelines")
+DURATION_US: Final = 2_000_000
+PLAIN_SHARE: Final = 0.25  # the profile "forwarded writes" also has plain clusters with a router
+OP_TIMEOUTS_US: Final = (300_000, 8_000_000, 8_000_000)  # the first ends during most failovers
+_LEADER_FAULTS: Final = ("kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links")
+_KINDS: Final = ("counter", "list", "register", "queue", "script", "transaction", "bank")
+
+
+def draw_router(config: SimConfig) -> SimConfig:
+    """Return `config`, for some seeds changed to a run with a router."""
+    rng = random.Random(f"router {config.seed}")
+    if config.plot not in REPLACED_PROFILES or config.sources or rng.random() >= SHARE:
+        return config
+    return add_router(rng, config)
+
+
+def add_router(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a router, with workloads for it, and with faults of primaries and slot moves.
+
+    Half of the runs keep their other faults.
+    """
+    is_plain = rng.random() < PLAIN_SHARE
+    faults = _draw_failovers(rng) + ([] if is_plain else _draw_moves(rng))
+    if rng.random() < 0.5:
+        faults += [fault for fault in config.faults if fault.at_us < DURATION_US]
+    kinds = ("pipeline", "broadcast", *rng.sample(_KINDS, 2))
+    return replace(
+        config,
+        plot=PLOT,
+        router=True,
+        plain=is_plain,
+        shards=1 if is_plain else rng.choice((2, 2, 3)),
+        azs=config.azs[:3],
+        replicas=2,
+        victim=config.victim % 3,
+        spare_azs=tuple(az for az in config.spare_azs if az in config.azs[:3]),
+        users=rng.random() < 0.5,
+        duration_us=DURATION_US,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_us)),
+        workloads=tuple(WorkloadConfig(kind, 2, 30.0, keys=1, depth=rng.choice((1, 4))) for kind in kinds),
+        op_timeout_us=rng.choice(OP_TIMEOUTS_US),
+        unavailable_wait_us=1_000_000,
+        sync_max_us=rng.choice((2_000, 20_000, 40_000)),
+        replica_readers=0,
+        followers=0,
+        silence_us=0,
+    )
+
+
+def _draw_failovers(rng: random.Random) -> list[PlannedFault]:
+    faults = []
+    for at_us in range(rng.randrange(100_000, 300_000), DURATION_US, 500_000):
+        kind = rng.choice(_LEADER_FAULTS)
+        leader = rng.uniform(0.0, 0.5) if kind == "engine_kill" else rng.uniform(0.5, 0.75)
+        faults.append(PlannedFault(at_us, kind, leader, rng.randint(100_000, 500_000), rng.random()))
+    return faults
+
+
+def _draw_moves(rng: random.Random) -> list[PlannedFault]:
+    return [
+        PlannedFault(rng.randrange(DURATION_US), "move_slots", rng.random(), 1_000_000, rng.random())
+        for _ in range(rng.choice((0, 2, 4)))
+    ]
