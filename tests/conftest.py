@@ -25,7 +25,7 @@ pytest_plugins = ["tests.support.cpu_report", "tests.support.selection"]
 # All waiting times, also those of processes that tests start, are multiplied by this. It is measured once a
 # run: workers of xdist inherit it. The least is for two workers that each run a cluster.
 os.environ.setdefault(VARIABLE, f"{max(3.0, measured()):.1f}")
-# Tests start some thousand processes. Where this is set, each would compile the sources anew.
+# Tests start some thousand processes. Where this is set, each would compile the sources again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 # The objects of a test are collected once, after it. Only a test that keeps very many starts the collector.
 gc.set_threshold(1_000_000, 5, 20)

@@ -189,7 +189,7 @@ class FaultCluster(AzimuthCluster):
         self.start_az(az)  # other faults may still last; the outermost block waits for the cluster
 
     def reset(self) -> None:
-        """Also correct the nodes' clocks, and begin the random choices of targets anew."""
+        """Also correct the nodes' clocks, and restart the random choices of targets."""
         self._scene.chance.seed(1)
         self._live.correct_wall_clocks()
         super().reset()

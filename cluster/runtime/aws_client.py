@@ -19,7 +19,7 @@ _creating = threading.Lock()  # the sessions share one loader
 
 
 class AwsClient:
-    """A stand-in for a boto3 client, with the same methods. It creates the client anew before a call if an
+    """A stand-in for a boto3 client, with the same methods. It creates the client again before a call if an
     AWS configuration file has changed, or if the last call was refused or could not be signed."""
 
     def __init__(

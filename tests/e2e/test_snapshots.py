@@ -154,7 +154,7 @@ def test_a_follower_that_was_left_behind_gets_a_snapshot_while_the_shard_serves(
     with CheckedLoad.to(cluster.addresses) as load:
         load.wait_for_progress()
         cluster.launcher.start([away])
-        wait_until(lambda: bool(cluster.events(away, "began_anew")), "it begins anew from a snapshot")
+        wait_until(lambda: bool(cluster.events(away, "began_anew")), "it begins again from a snapshot")
         load.wait_for_progress()
     assert not load.in_doubt, "the shard served all the time"
     load.verify()

@@ -70,7 +70,7 @@ MUTANTS = (
         test=regression(19),
     ),
     Mutant(
-        why="each newer snapshot that is offered begins the transfer anew",
+        why="each newer snapshot that is offered begins the transfer again",
         file="cluster/shard/snapshot/transfer.py",
         old="            if same or self._checking or (self._source == leader and not silent):",
         new="            if same or self._checking:",

@@ -77,7 +77,7 @@ SWEPT_PER_TURN_MAX = 512
 # many bytes.
 UNBLOCK_BYTES_PER_SESSION = 2048
 INFO_BYTES_PER_SESSION = 512
-# Frequent commands that change nothing of which the native path has a copy. Deriving that copy anew would
+# Frequent commands that change nothing of which the native path has a copy. Deriving that copy again would
 # take a quarter of their time.
 LEAVE_THE_NODE_UNCHANGED = frozenset(
     {"auth", "echo", "hello", "ping", "readonly", "readwrite", "role", "select"}
