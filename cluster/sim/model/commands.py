@@ -71,6 +71,7 @@ llen; 2; readonly fast; 1 1 1; @read @list @fast; ; RO
 lpop; -2; write fast; 1 1 1; @write @list @fast; ; RW access delete
 lpush; -3; write denyoom fast; 1 1 1; @write @list @fast; ; RW insert
 lrange; 4; readonly; 1 1 1; @read @list @slow; ; RO access
+mget; -2; readonly fast; 1 -1 1; @read @string @fast; req:multi_shard; RO access
 monitor; 1; admin noscript loading stale; 0 0 0; @admin @slow @dangerous; ;
 mset; -3; write denyoom; 1 -1 2; @write @string @slow; req:multi_shard,resp:all_ok; OW update
 multi; 1; noscript loading stale fast no_multi allow_busy; 0 0 0; @fast @transaction; ;
@@ -108,6 +109,7 @@ strlen; 2; readonly fast; 1 1 1; @read @string @fast; ; RO
 subscribe; -2; pubsub noscript loading stale; 0 0 0; @pubsub @slow; ;
 sunsubscribe; -1; pubsub noscript loading stale; 1 -1 1; @pubsub @slow; ; not_key
 sync; 1; admin noscript no_async_loading no_multi; 0 0 0; @admin @slow @dangerous; ;
+touch; -2; readonly fast; 1 -1 1; @keyspace @read @fast; req:multi_shard,resp:agg_sum; RO
 ttl; 2; readonly fast; 1 1 1; @keyspace @read @fast; nondeterministic_output; RO access
 type; 2; readonly fast; 1 1 1; @keyspace @read @fast; ; RO
 unlink; -2; write fast; 1 -1 1; @keyspace @write @fast; req:multi_shard,resp:agg_sum; RM delete

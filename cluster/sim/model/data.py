@@ -64,6 +64,10 @@ def _get(db: Keyspace, argv: Sequence[bytes]) -> Reply:
     return db.typed(argv[1], bytes)
 
 
+def _mget(db: Keyspace, argv: Sequence[bytes]) -> Reply:
+    return [value if isinstance(value, bytes) else None for value in map(db.find, argv[1:])]
+
+
 def _set_options(words: Sequence[bytes]) -> tuple[frozenset[bytes], bytes, bytes]:
     """Parse SET's options into (flags among NX XX GET KEEPTTL, expiry unit or b"", raw expiry value)."""
     flags: set[bytes] = set()
@@ -420,6 +424,7 @@ HANDLERS: dict[bytes, Handler] = {
     b"get": _get,
     b"set": _set,
     b"setnx": _setnx,
+    b"mget": _mget,
     b"mset": _mset,
     b"getset": _getset,
     b"getdel": _getdel,
@@ -432,6 +437,7 @@ HANDLERS: dict[bytes, Handler] = {
     b"del": _delete,
     b"unlink": _delete,
     b"exists": _exists,
+    b"touch": _exists,
     b"expire": _expire,
     b"pexpire": _expire,
     b"expireat": _expire,
