@@ -7,8 +7,9 @@ from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.front.commands.script_cache import ScriptCache
+from azimuth.cluster.front.engine.identity import Check, NodeIdentity
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
-from azimuth.cluster.node.features import PeerFeatures
+from azimuth.cluster.node.features import Feature, PeerFeatures
 from azimuth.cluster.node.host import Host, NodeSettings
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import RaftNode
@@ -126,6 +127,14 @@ class NodeContext(ABC):
         during a planned failover."""
         serves = self.is_primary and self.replica.draining_to is None
         return self.raft.term if serves and self.raft.is_leader else None
+
+    def identity_of(self, member: NodeId) -> NodeIdentity:
+        """Return the identity of a member of this node's shard, which may be this node."""
+        if self.features.has(member, Feature.IDENTITY):
+            check = Check.EXPECT
+        else:
+            check = Check.REPORT if self.features.has(member, Feature.COMPLETIONS) else Check.NONE
+        return NodeIdentity(self.topology.cluster_id, self.spec.shard, member, check)
 
     def primary_of(self, shard: ShardId) -> NodeId | None:
         """Return the last known leader of `shard`, or None."""

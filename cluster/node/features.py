@@ -33,6 +33,7 @@ class Feature(StrEnum):
     HEALTH = "health"  # health/monitor.py
     DISK = "disk"  # disk_guard.py
     COMPLETIONS = "completions"  # shard/ledger.py
+    IDENTITY = "identity"  # front/engine/identity.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 
 

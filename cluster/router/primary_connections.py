@@ -114,6 +114,7 @@ class PrimaryConnections:
             pause,
             self.farewell,
             partial(login_commands, session),
+            self._routes.identity_of,
         )
 
     def open_link(self, session: Session, shard: ShardId, guest: Guest, on_lost: Callable[[], None]) -> Link:

@@ -9,6 +9,7 @@ shard executes it.
 """
 
 from azimuth.cluster.front.commands.routes import Address, Layout, NodeReport
+from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.settlement.resumption import Primary
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
@@ -24,6 +25,7 @@ class RoutingTable:
         self.shards_seen = 0  # the sum of the numbers of shards of all earlier layouts
         self.announced: dict[NodeId, Address] = {}  # the last known members
         self._reached_at: dict[NodeId, Address] = {}
+        self._identities: dict[NodeId, NodeIdentity] = {}
         self._commit_indexes: dict[ShardId, int] = {}
         self._epoch = -1  # of the slots
         self._owners: list[ShardId] = []
@@ -40,6 +42,10 @@ class RoutingTable:
         """Return the address at which `node` has last reported. Raises KeyError if it never has."""
         return self._reached_at[node]
 
+    def identity_of(self, node: NodeId) -> NodeIdentity:
+        """Return the identity that `node` has last reported. Raises KeyError if it never has."""
+        return self._identities[node]
+
     def add_report(self, address: Address, report: NodeReport) -> None:
         """Record the report of the node at `address`. Without a layout, its previous layout still holds."""
         if report.layout is None:
@@ -49,6 +55,7 @@ class RoutingTable:
             self._update_members()
             self._update_slots(report.layout)
         self._reached_at[report.node] = address
+        self._identities[report.node] = NodeIdentity.of(report)
         self._update_primary(report.shard)
 
     def remove_report(self, address: Address) -> None:

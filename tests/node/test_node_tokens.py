@@ -5,6 +5,7 @@ import random
 import pytest
 
 from azimuth.cluster.front.engine.forwarding import LeaderFront
+from azimuth.cluster.front.engine.identity import Check, NodeIdentity
 from azimuth.cluster.front.engine.node_tokens import NodeTokens, legacy_token
 from azimuth.cluster.node import legacy
 from azimuth.cluster.types import NodeId
@@ -125,7 +126,8 @@ def test_farewell_is_recognized_however_it_is_split(seed: int) -> None:
         callbacks.append(on_data)
         return guest
 
-    LeaderFront(NEW, connect, guest, lambda: [b"hello"], list, farewell, list).open_lane(
+    old = NodeIdentity("cluster", check=Check.NONE)
+    LeaderFront(NEW, connect, guest, lambda: [b"hello"], list, farewell, list, lambda node: old).open_lane(
         received.append, list
     )
     stream, rng = b"+OK\r\n:1\r\n" + farewell + b"-INDOUBT\r\n", random.Random(seed)

@@ -46,6 +46,10 @@ class NodeReport(NamedTuple):
     is_primary: bool  # it serves in `term`, and no planned failover has begun
     commit_index: int
     layout: Layout | None  # None if the router already has it
+    # A node of release 0.4.0 does not send the following fields.
+    checks_identity: bool = False  # it knows AZIMUTH.EXPECT (front/engine/identity.py)
+    command_bytes_max: int | None = None
+    client_memory_bytes_max: int | None = None
 
 
 def layout_of(shard_map: ShardMap) -> Layout:
@@ -77,7 +81,7 @@ def decode_report(text: bytes) -> NodeReport:
                 {shard: [(low, high) for low, high in ranges] for shard, ranges in layout["slots"].items()},
                 {node: (host, port) for node, (host, port) in layout["addresses"].items()},
             )
-        return NodeReport(*(fields[name] for name in NodeReport._fields))
+        return NodeReport(**{name: fields[name] for name in NodeReport._fields if name in fields})
     except (AttributeError, KeyError, TypeError) as error:
         raise ValueError(f"not a reply to {ROUTES.decode()}: {error!r}") from None
 

@@ -32,6 +32,7 @@ from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS
 from azimuth.cluster.front.commands.tracking_redirect import redirect_at
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarded import is_data_command
+from azimuth.cluster.front.engine.identity import CONFIRMED, EXPECT, Check, WrongNode
 from azimuth.cluster.front.engine.lane import ReplyTo
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.engine.users import OnReply
@@ -166,6 +167,8 @@ class Dispatcher:
 
     def _pass_to_handler(self, command: Command) -> None:
         host = self._host
+        if self._pipeline.commands.parsed == 1 and self._maybe_confirm_identity(command.args):
+            return
         if host.table is None:  # the engine has not reported its commands yet
             self._pipeline.wait_for_primary(command)
             return
@@ -229,6 +232,20 @@ class Dispatcher:
                 raise Err(spec.refusal)
             case _:
                 assert_never(disposition)
+
+    def _maybe_confirm_identity(self, args: list[bytes]) -> bool:
+        """Answer a connection's first command if it is AZIMUTH.EXPECT, and return whether it is. Closes the
+        connection if the command names another node."""
+        own = self._host.server_state.identity
+        if own is None or own.check is not Check.EXPECT or len(args) != 4 or args[0].upper() != EXPECT:
+            return False
+        if mismatch := own.mismatch(args[1:]):
+            self._replies.add_reply(WrongNode(mismatch).resp())
+            self._pipeline.close_when_drained()
+        else:
+            self._pipeline.commands.parsed -= 1  # AZIMUTH.CLIENT must be the first command but for a login
+            self._replies.add_reply(CONFIRMED)
+        return True
 
     def _maybe_wait_for_users(self, command: Command) -> bool:
         """Hold the command of a client that has not logged in, if this node has just started and does not

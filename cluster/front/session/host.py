@@ -20,6 +20,7 @@ from azimuth.cluster.front.commands.sentinel import SentinelView
 from azimuth.cluster.front.commands.tracking_redirect import Listener
 from azimuth.cluster.front.engine.client_errors import ClientErrors
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
 from azimuth.cluster.front.engine.native_path import NativePath
@@ -366,6 +367,7 @@ class SharedServerState:
     sentinel_view: Callable[[], SentinelView] | None = None  # None: the node is not a Sentinel
     search: SearchService | None = None
     settlement: Settlement | None = None  # None in a router
+    identity: NodeIdentity | None = None  # None in a router
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
     is_leader: Callable[[], bool]  # in Raft, whether or not the engine serves

@@ -117,8 +117,10 @@ class Settler:
     def open_lane(self, node: NodeId, resumption: Resumption) -> ForwardingLane:
         """Open a resumption's temporary connection. It needs the client's login, but not its identity."""
         lost, key = resumption.loss.lane, self.new_key()
-        login = lost.front.login
-        front = LeaderFront(node, self._connect, resumption, login, lambda: None, farewell_for(key), login)
+        login, identify = lost.front.login, lost.front.identify
+        front = LeaderFront(
+            node, self._connect, resumption, login, lambda: None, farewell_for(key), login, identify
+        )
         return ForwardingLane(
             front,
             self,

@@ -145,6 +145,7 @@ class Passing:
             self._pause_forwarding,
             self._tokens.farewell(token),
             lambda: login_commands(session),
+            self._context.identity_of,
         )
 
     def renew_unbound_lanes(self, now_us: int, *, can_bind: bool) -> None:

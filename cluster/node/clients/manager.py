@@ -186,6 +186,7 @@ class Clients(Part):
             count_fallback=self._count_fallback,
             search=search,
             settlement=settlement,
+            identity=context.identity_of(context.node_id),
             authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             is_leader=lambda: context.raft.is_leader,

@@ -3,6 +3,7 @@
 from azimuth.cluster.front.commands.routes import Layout, NodeReport, layout_of
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
 
 
 class RouteReports:
@@ -26,6 +27,9 @@ class RouteReports:
             is_primary=context.served_term() is not None,
             commit_index=context.raft.commit_index,
             layout=None if layout.id.encode() == known_layout_id else layout,
+            checks_identity=context.features.has(context.node_id, Feature.IDENTITY),
+            command_bytes_max=context.settings.command_bytes_max,
+            client_memory_bytes_max=context.settings.client_memory_bytes_max,
         )
 
     def _layout(self) -> Layout:
