@@ -81,6 +81,12 @@ nav:
       - reference/service-api.md
       - reference/console.md
       - reference/operations.md
+      - reference/upgrade.md
+      - reference/resources.md
+      - reference/memory.md
+      - reference/snapshots.md
+      - reference/recovery.md
+      - reference/logs.md
       - reference/settings.md
       - reference/hosts.md
       - reference/data-directory.md

@@ -1,4 +1,4 @@
-"""Checks that the manual describes the current product: only the upgrade page names earlier releases."""
+"""Checks that the manual describes the current product: only the upgrade pages name earlier releases."""
 
 import re
 from pathlib import Path
@@ -30,7 +30,7 @@ def test_old_releases_are_distinguished_from_other_numbers(text, found):
     assert old_releases(text) == found
 
 
-def test_only_the_upgrade_page_names_old_releases():
+def test_only_the_upgrade_pages_name_old_releases():
     pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *ROOT.glob("docs/**/*.md")]
     naming = [page for page in pages if old_releases(page.read_text(encoding="utf-8"))]
-    assert naming == [ROOT / "docs/operate/upgrade.md"]
+    assert sorted(naming) == [ROOT / "docs/operate/upgrade.md", ROOT / "docs/reference/upgrade.md"]
