@@ -291,6 +291,7 @@ class _ObservedLink(LinkObserver):
         self._numbered: dict[int, tuple[int, bool]] = {}
         self._keys_read: set[bytes] = set()
         self._ended_in_term = self._may_be_unbound = False
+        self._is_open_at_leader = True
 
     def on_request(self, data: bytes) -> None:
         self._commands.feed(data)
@@ -368,7 +369,7 @@ class _ObservedLink(LinkObserver):
         self._has_ended = True
 
     def on_closed_at_leader(self) -> None:
-        node = self._leader.node
+        node, self._is_open_at_leader = self._leader.node, False
         self._ended_in_term |= isinstance(node, AzimuthNode) and node.serves and node.raft.term == self._term
 
     def _on_outcomes(self, query: Query, reply: object) -> None:
@@ -385,6 +386,8 @@ class _ObservedLink(LinkObserver):
         lost, node = self._check.links[query.key], self._leader.node
         assert isinstance(node, AzimuthNode)
         sent_us, has_own_lane = lost._numbered.get(number, (self._world.now, False))
+        if lost._is_open_at_leader and lost._leader is self._leader:
+            lost.on_closed_at_leader()  # the query has closed it, but a stream's end is sent after the answer
         if has_own_lane and lost._ended_in_term:
             return Limit.BROKEN_LINK
         if node.raft.first_index > query.since + 1:
