@@ -266,3 +266,13 @@ def test_farewell_that_arrives_in_pieces_is_no_reply() -> None:
     """A client's command is forwarded between two pieces of the message with which a former leader returns
     it."""
     assert Simulation(swarm.draw_config(12310529)).run().violations == []
+
+
+@pytest.mark.skipif(native.core is None, reason="only the native path multiplexes its connections")
+def test_stream_that_only_the_settlement_closes_counts_as_a_broken_link() -> None:
+    """The primary notices the reset late, so it answers the query before it reports the stream's end."""
+    faults = [PlannedFault(at_ms * MS, "reset_links", LEADER, 350 * MS, 0.9) for at_ms in (200, 350, 500)]
+    workloads = (WorkloadConfig("queue", 6, 100.0, keys=3),)
+    outcome = Simulation(busy_followers(*faults, is_native=True, workloads=workloads)).run()
+    assert outcome.violations == []
+    assert outcome.marks["limit_broken_link"]
