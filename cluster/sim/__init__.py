@@ -22,6 +22,7 @@ real processes cover those.
 | `cluster` | the machines and the client history of a run |
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
 | `client`, `replica_reader`, `impatient_consumer` | clients |
+| `forwarder_checks` | clients that check what a router or a follower promises to one connection |
 | `workloads` | their operations and the history format |
 | `faults` | faults, operator actions, and how a seed chooses them |
 | `migration` | live migrations: modelled sources, their links, the operator and the checker |

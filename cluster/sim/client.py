@@ -268,7 +268,15 @@ class Connection:
         process, session = self.process, self._session
         self._session = None
         if process is not None and process.alive and session is not None:
-            process.at(self._sim.world.now, partial(process.disconnect, session))
+            unanswered = [pending for pending in dict.fromkeys(self.expected) if pending is not None]
+            process.at(self._sim.world.now, partial(self._hang_up, process, session, unanswered))
+
+    def _hang_up(self, process: SimProcess, session: ClientSession, unanswered: list[Pending]) -> None:
+        if self._sim.settlement is not None and unanswered and unanswered[0].came_us:
+            commands = b"".join(pending.data for pending in unanswered)
+            waits_since_us = max(unanswered[0].came_us, self._to_client_us)
+            self._sim.settlement.abandoned.on_client_gone(commands, waits_since_us)
+        process.disconnect(session)
 
 
 class Listener(Connection):

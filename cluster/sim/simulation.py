@@ -24,12 +24,14 @@ from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
 from azimuth.cluster.sim.faults.maintenance import finish_upgrades, upgrade_outdated
+from azimuth.cluster.sim.forwarder_checks import start_forwarder_checks
 from azimuth.cluster.sim.impatient_consumer import ImpatientConsumer
 from azimuth.cluster.sim.invariants.deadlines import (
     PROBE_TIMEOUT_US,
     find_deadline_us,
     install_deadline_us,
     probes_per_second,
+    router_deadline_us,
     serve_deadline_us,
 )
 from azimuth.cluster.sim.kernel.conditions import ForAll
@@ -72,6 +74,7 @@ class Simulation(SimCluster):
         super().__init__(config, subject or AzimuthSubject(), sink)
         self._work_began = self._work_ended = 0
         self._replicas_compared = False
+        self.router: Machine | None = None
         self.drivers: list[Driver] = []
         self.followers: list[SimPsyncClient] = []
         self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
@@ -141,8 +144,9 @@ class Simulation(SimCluster):
         process = self.start_router()
         if not self.go(BOOT_US, lambda: process.router.has_contact):
             self._fail_liveness("the router reached no node although nothing was broken")
+        self.router = process.machine
         for driver in self.drivers:
-            driver.client.router = process.machine
+            driver.client.router = self.router
 
     def _create_users(self) -> None:
         """Create the test users through the first shard's primary, and retry until every node knows them."""
@@ -173,6 +177,7 @@ class Simulation(SimCluster):
             if self.config.impatient_consumer and not self.config.sources:
                 ImpatientConsumer(self).start()
             self.followers = start_followers(self)
+            start_forwarder_checks(self, self.router)
 
     def _safety_phase(self) -> None:
         self.trace.phase("safety")
@@ -264,6 +269,21 @@ class Simulation(SimCluster):
             self._fail_unserved(
                 sorted(set(self.serving_nodes) - set(self.first_ack_after)), "took no write", began
             )
+        if self.router is not None:
+            self._check_router_serves(began)
+
+    def _check_router_serves(self, began: int) -> None:
+        """Check that a new client of the router reaches every shard in time, now that each shard serves."""
+        client = SimClient(self, self._reader_number + 2, random.Random(f"router probe {self.config.seed}"))
+        client.router, client.timeout_us = self.router, PROBE_TIMEOUT_US
+        probe = Driver(client, self._probe_workload(), probes_per_second(self.config), 64, probe=True)
+        probe.start()
+        self.acks_from, self.first_ack_after = self.world.now, {}
+        acked = self.go(router_deadline_us(self.config), self._every_shard_acked)
+        probe.stop()
+        if not acked:
+            missing = sorted(set(self.serving_nodes) - set(self.first_ack_after))
+            self._fail_unserved(missing, "could not be reached through the router", began)
 
     def _votes_for_lossy_nodes(self, healed: Sequence[Machine]) -> set[tuple[NodeId, Term]]:
         """Return the candidate and term of each healed node's current vote for a node behind a lossy link.

@@ -8,7 +8,7 @@ import random
 from dataclasses import replace
 from typing import Final
 
-from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
+from azimuth.cluster.sim.kernel.config import ForwarderCheck, PlannedFault, SimConfig, WorkloadConfig
 
 PLOT: Final = "router"
 SHARE: Final = 0.25  # of the runs of these profiles, which are the most frequent ones:
@@ -16,16 +16,32 @@ REPLACED_PROFILES: Final = ("", "pipelines")
 DURATION_US: Final = 2_000_000
 PLAIN_SHARE: Final = 0.25  # the profile "forwarded writes" also has plain clusters with a router
 OP_TIMEOUTS_US: Final = (300_000, 8_000_000, 8_000_000)  # the first ends during most failovers
-_LEADER_FAULTS: Final = ("kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links")
+CHECKS_PER_RUN: Final = 3
+_CHECKS: Final[tuple[ForwarderCheck, ...]] = ("abandoned", "watch", "keyless", "order")
+_LEADER_FAULTS: Final = (
+    "kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links", "power_cut_all",
+)  # fmt: skip
 _KINDS: Final = ("counter", "list", "register", "queue", "script", "transaction", "bank")
 
 
 def draw_router(config: SimConfig) -> SimConfig:
     """Return `config`, for some seeds changed to a run with a router."""
     rng = random.Random(f"router {config.seed}")
+    if config.router:
+        return _with_options(rng, config)
     if config.plot not in REPLACED_PROFILES or config.sources or rng.random() >= SHARE:
         return config
     return add_router(rng, config)
+
+
+def _with_options(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with random ways for its router to reach the nodes, and with a pipeline order."""
+    return replace(
+        config,
+        load_balancer=rng.random() < 0.6,
+        misrouted_percent=rng.choice((0.0, 0.0, 0.0)),
+        pipeline_order=rng.choice(("total", "slot")),
+    )
 
 
 def add_router(rng: random.Random, config: SimConfig) -> SimConfig:
@@ -39,9 +55,10 @@ def add_router(rng: random.Random, config: SimConfig) -> SimConfig:
         faults += [fault for fault in config.faults if fault.at_us < DURATION_US]
     kinds = ("pipeline", "broadcast", *rng.sample(_KINDS, 2))
     return replace(
-        config,
+        _with_options(rng, config),
         plot=PLOT,
         router=True,
+        forwarder_checks=tuple(rng.sample(_CHECKS, CHECKS_PER_RUN)),
         plain=is_plain,
         shards=1 if is_plain else rng.choice((2, 2, 3)),
         azs=config.azs[:3],
@@ -51,7 +68,7 @@ def add_router(rng: random.Random, config: SimConfig) -> SimConfig:
         users=rng.random() < 0.5,
         duration_us=DURATION_US,
         faults=tuple(sorted(faults, key=lambda fault: fault.at_us)),
-        workloads=tuple(WorkloadConfig(kind, 2, 30.0, keys=1, depth=rng.choice((1, 4))) for kind in kinds),
+        workloads=tuple(WorkloadConfig(kind, 2, 20.0, keys=1, depth=rng.choice((1, 4))) for kind in kinds),
         op_timeout_us=rng.choice(OP_TIMEOUTS_US),
         unavailable_wait_us=1_000_000,
         sync_max_us=rng.choice((2_000, 20_000, 40_000)),

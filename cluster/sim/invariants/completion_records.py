@@ -20,7 +20,7 @@ from azimuth.cluster.shard.envelope import decode_envelope
 from azimuth.cluster.shard.ledger import TAG, CommandId, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.model.parser import cut_whole
-from azimuth.cluster.types import ShardId
+from azimuth.cluster.types import ShardId, Subscribers
 
 Effect = tuple[str, bytes]  # "push" or "pop", and the value's token
 _TOKEN = re.compile(rb"v[0-9]+(?=:|\Z)")
@@ -40,6 +40,7 @@ class CompletionRecords:
 
     def __init__(self, marks: Counter[str]) -> None:
         """Start with an empty log. The checked effects are counted in `marks`."""
+        self.on_value_committed = Subscribers[[str]]()  # with the token of each argument of an effect
         self._marks = marks
         self._commands: dict[CommandId, Sequence[Sequence[bytes]]] = {}
         self._lists: defaultdict[bytes, deque[bytes]] = defaultdict(deque)  # as committed; by key
@@ -50,12 +51,12 @@ class CompletionRecords:
     def on_sent(self, command: CommandId, block: Sequence[Sequence[bytes]]) -> None:
         """Record a numbered command. `block` is that command, or all commands of its transaction."""
         self._commands[command] = block
-        for token in _tokens_in(block):
+        for token in tokens_in(block):
             self._senders.setdefault(token, set()).add(command)
 
     def on_sent_without_number(self, block: Sequence[Sequence[bytes]]) -> None:
         """Stop expecting records for the values in `block`, which may have been sent with a number before."""
-        for token in _tokens_in(block):
+        for token in tokens_in(block):
             self._senders.pop(token, None)
 
     def on_committed(self, shard: ShardId, entry: Entry) -> None:
@@ -74,7 +75,8 @@ class CompletionRecords:
                     term.expected += _effects_shown(self._commands.get(command, ()), outcome)
         elif entry.kind is EntryKind.EFFECTS:
             commands = [args for args, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ()]
-            for token in _tokens_in(commands):
+            for token in tokens_in(commands):
+                self.on_value_committed.notify(token.decode())
                 senders = self._senders.pop(token, None)
                 assert senders is None or senders & term.recorded, (
                     f"the write of {token.decode()} is in entry {entry.index}, behind no record (21)"
@@ -111,7 +113,7 @@ def _effects_shown(block: Sequence[Sequence[bytes]], encoded_reply: bytes) -> li
     return [("push", _value_in(args[-1])) for args in block if args[0] in (b"RPUSH", b"EVAL", b"EVALSHA")]
 
 
-def _tokens_in(commands: Sequence[Sequence[bytes]]) -> list[bytes]:
+def tokens_in(commands: Sequence[Sequence[bytes]]) -> list[bytes]:
     """Return the tokens of the unique values among the arguments of `commands`."""
     return [match[0] for args in commands for word in args[2:] if (match := _TOKEN.match(word))]
 

@@ -3,6 +3,7 @@ delays."""
 
 import math
 
+from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.snapshot.transfer import REFUSE_MAX_US, RETRY_US
 from azimuth.cluster.sim.kernel.config import SimConfig
 
@@ -59,3 +60,11 @@ def find_deadline_us(config: SimConfig) -> int:
     """
     timeout_us = max(config.op_timeout_us, PROBE_TIMEOUT_US)
     return timeout_us + config.unavailable_wait_us + serve_deadline_us(config)
+
+
+def router_deadline_us(config: SimConfig) -> int:
+    """Return the microseconds that a router may take to serve a shard again after the shard has recovered.
+
+    The router must first give up a poll that was lost, and the shard may hold one more election.
+    """
+    return SILENCE_US + RECONNECT_US + serve_deadline_us(config)

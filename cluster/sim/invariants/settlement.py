@@ -10,7 +10,7 @@ failures that a limit explains.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from functools import partial
 from string import digits
@@ -18,12 +18,12 @@ from typing import Any, Final
 
 import hiredis
 
-from azimuth.cluster.front.commands.routes import COMMANDS, ROUTES
 from azimuth.cluster.front.engine.forwarding import INTRODUCTION
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, SETTLE, NoReply, Query, parse_query
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.router.poller import RECONNECT_US, SILENCE_US
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, CommandId
+from azimuth.cluster.sim.invariants.abandoned_commands import AbandonedCommands
 from azimuth.cluster.sim.invariants.completion_records import CompletionRecords
 from azimuth.cluster.sim.kernel.environment import Environment
 from azimuth.cluster.sim.machine.process import LinkObserver, Machine, SimProcess
@@ -33,7 +33,7 @@ from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.sim.workloads.history import Op, Violation
 from azimuth.cluster.sim.workloads.pipelines import PIPELINE
 from azimuth.cluster.sim.workloads.values import abbreviate, size_of
-from azimuth.cluster.types import NodeId
+from azimuth.cluster.types import NodeId, Subscribers
 
 UNSETTLED: Final = "unsettled"
 OUTAGE_ERRORS: Final = ("LOADING", "TRYAGAIN", "CLUSTERDOWN", "READONLY", "MASTERDOWN")  # not executed
@@ -84,6 +84,9 @@ class SettlementCheck:
     def __init__(self, sim: Environment, machines: Mapping[NodeId, Machine]) -> None:
         self.sim = sim
         self.records = CompletionRecords(sim.trace.marks)
+        self.abandoned = AbandonedCommands(sim)
+        # A forwarder sends a client's command to a leader
+        self.on_forwarded = Subscribers[[NodeId, NodeId, Sequence[bytes]]]()
         self.links: dict[bytes, _ObservedLink] = {}  # by the key of their connection
         self.forked_us: dict[tuple[NodeId, int], int] = {}  # the last fork of a primary in a term
         self._machines = machines
@@ -234,13 +237,13 @@ class SettlementCheck:
         if limit is not None:
             self.sim.trace.marks[f"limit_{limit.value}"] += 1
             return
-        waiting = (
-            "was idle"
-            if op is None
-            else f"sent #{op.number} {(self.sim.world.now - op.began_us) // 1000} ms ago"
-        )
+        numbers = () if op is None or op.number < 0 else (op.number,)  # of an operation in the history
+        waiting = "was idle"
+        if op is not None:
+            sent = f"#{op.number}" if numbers else f"a pipeline of the check `{op.workload}`"
+            waiting = f"sent {sent} {(self.sim.world.now - op.began_us) // 1000} ms ago"
         text = f"{node} {what} {address}, which {waiting}, and no limit of the settlement applies"
-        self.sim.violate(Violation(UNSETTLED, node, text, () if op is None else (op.number,)))
+        self.sim.violate(Violation(UNSETTLED, node, text, numbers))
 
     def _limit_since(self, node: NodeId, address: str, since_us: int) -> Limit | None:
         """Return a limit that has applied to a client at or after the time `since_us`, or None."""
@@ -297,9 +300,7 @@ class _ObservedLink(LinkObserver):
         self._commands.feed(data)
         while (args := self._commands.next()) is not None:
             name = args[0].upper()
-            if name in (ROUTES, COMMANDS):  # a router's poll
-                self._awaited.clear()
-            elif not self._key:
+            if not self._key:  # a router's polls never get further
                 self._on_greeting(name, args)
             elif name == SETTLE:
                 query = parse_query(args)
@@ -312,6 +313,7 @@ class _ObservedLink(LinkObserver):
 
     def _on_command(self, name: bytes, args: list[bytes]) -> None:
         self._has_commands = True
+        self._check.on_forwarded.notify(self._forwarder, self._leader.id, args)
         if name in _READS_OF_VALUES or (name, args[-1]) == (b"SET", b"GET"):
             self._keys_read.add(args[1])
         block = [*self._transaction, args]

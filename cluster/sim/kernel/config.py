@@ -15,6 +15,7 @@ from azimuth.cluster.sim.workloads.values import ValueSizes
 from azimuth.cluster.types import Az
 
 BOOT_CLOCK_START_US_MAX = 1_000_000_000
+ForwarderCheck = Literal["abandoned", "blocking_pop", "script", "watch", "keyless", "split", "order"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,9 @@ class SimConfig:
     plain: bool = False  # a plain cluster: one shard, and followers forward commands to the leader
     router: bool = False  # the workloads' clients connect through a router
     load_balancer: bool = False  # the router's only seed leads each new connection to any running node
+    misrouted_percent: float = 0.0  # share of the router's connections to a node that reach another node
+    pipeline_order: Literal["total", "slot"] = "total"  # the router's option
+    forwarder_checks: tuple[ForwarderCheck, ...] = ()  # further clients (sim/forwarder_checks/)
     old_release_percent: float = 0.0  # share of node starts with only the features of release 0.3.0
     command_bytes_max: int = 0  # the limit for one command; 0: the product's default
     # Network, disks and clocks
@@ -156,6 +160,8 @@ class SimConfig:
             "users": self.users,
             "plain": self.plain,
             **({"router": "behind a load balancer" if self.load_balancer else True} if self.router else {}),
+            **({"pipeline_order": self.pipeline_order} if self.router and not self.plain else {}),
+            **({"forwarder_checks": ", ".join(self.forwarder_checks)} if self.forwarder_checks else {}),
             "election_timeout_ms": f"{self.raft.election_timeout_min_ms}-{self.raft.election_timeout_max_ms}",
             "tick_ms": self.raft.tick_ms,
             "workloads": {work.kind: work.summary() for work in self.workloads},

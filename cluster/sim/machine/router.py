@@ -9,7 +9,7 @@ from typing import Any
 from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.engine.native_io import Dial, Dialed
 from azimuth.cluster.front.session.native_client import Acceptor
-from azimuth.cluster.router.host import RouterSettings
+from azimuth.cluster.router.host import PipelineOrder, RouterSettings
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.sim.machine.front_links import FrontLink
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
@@ -31,12 +31,18 @@ class _Host:
         self._rng = random.Random(f"load balancer {process.sim.config.seed}")
 
     def choose_node(self, address: Address) -> NodeId:
-        """Return the node that a new connection to `address` reaches."""
-        if address != LOAD_BALANCER:
+        """Return the node that a new connection to `address` reaches.
+
+        Even a node's own address may lead to another node, as after a pod has got the address of another.
+        """
+        sim, machines = self._process.sim, self._process.machine.peers
+        if address == LOAD_BALANCER:
+            sim.trace.marks["load_balancer_used"] += 1
+        elif self._rng.random() * 100 < sim.config.misrouted_percent:
+            sim.trace.marks["connection_misrouted"] += 1
+        else:
             return self._node_at[address]
-        self._process.sim.trace.marks["load_balancer_used"] += 1
-        machines = self._process.machine.peers
-        members = [node for nodes in self._process.sim.serving_nodes.values() for node in nodes]
+        members = [node for nodes in sim.serving_nodes.values() for node in nodes]
         return self._rng.choice([node for node in members if machines[node].node is not None] or members)
 
     def connect(
@@ -52,7 +58,8 @@ class RouterProcess(SimProcess):
         super().__init__(machine)
         config = self.sim.config
         addresses = tuple(node.client_address for node in self.sim.topology.nodes)
-        settings = RouterSettings((LOAD_BALANCER,) if config.load_balancer else addresses)
+        seeds = (LOAD_BALANCER,) if config.load_balancer else addresses
+        settings = RouterSettings(seeds, pipeline_order=PipelineOrder(config.pipeline_order))
         if config.command_bytes_max:
             settings = replace(settings, command_bytes_max=config.command_bytes_max)
         self._host = _Host(self)

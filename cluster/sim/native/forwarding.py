@@ -16,7 +16,13 @@ _OPEN, _DATA, _CREDIT, _CLOSE = 1, 2, 3, 4
 
 
 class SimDial:
-    """One call of a `Dial`: a `FrontLink` that ends at a socket of the data thread once it is established."""
+    """One attempt to open a connection to a node for the data thread.
+
+    The attempt opens a simulated TCP connection (`FrontLink`). If there is a `request`, it sends that request
+    and waits for a reply of one line. It then attaches the connection to a socket in memory, and calls
+    `on_done` with that socket and the reply. If the connection fails first, or no reply arrives in time, it
+    calls `on_done` with None.
+    """
 
     def __init__(
         self,

@@ -1,0 +1,45 @@
+"""Clients that check what a forwarder promises to one connection, which the history of a run cannot show.
+
+Each check has its own client and keys, and repeats a short dialogue while the faults of the run happen. The
+run's `marks` count the checked results.
+
+| check | promise |
+|---|---|
+| `abandoned` | a command that had to wait is not sent after its client has gone |
+| `blocking_pop` | a blocking command that is sent again keeps the time that it has left |
+| `script` | a connection that stays open keeps its scripts |
+| `watch` | a transaction is not executed after its watched key has changed |
+| `keyless` | a command without keys covers every shard |
+| `split` | each part of a command for several slots runs once, and the reply tells the truth about all |
+| `order` | a pipeline is committed in the configured order, and its replies are in the client's order |
+"""
+
+from typing import Final
+
+from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.forwarder_checks.connection_state import (
+    AbandonedCheck,
+    BlockingPopCheck,
+    ScriptCheck,
+    WatchCheck,
+)
+from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
+from azimuth.cluster.sim.forwarder_checks.several_slots import KeylessCheck, OrderCheck, SplitCheck
+from azimuth.cluster.sim.kernel.config import ForwarderCheck
+from azimuth.cluster.sim.machine.process import Machine
+
+CHECKS: Final[dict[ForwarderCheck, type[DialogueClient]]] = {
+    "abandoned": AbandonedCheck,
+    "blocking_pop": BlockingPopCheck,
+    "script": ScriptCheck,
+    "watch": WatchCheck,
+    "keyless": KeylessCheck,
+    "split": SplitCheck,
+    "order": OrderCheck,
+}
+
+
+def start_forwarder_checks(sim: SimCluster, router: Machine | None) -> None:
+    """Start the checks that the run's configuration names. Without a `router`, they connect to followers."""
+    for number, name in enumerate(sim.config.forwarder_checks, 1):
+        CHECKS[name](sim, number, router).start()

@@ -1,0 +1,131 @@
+"""The checks of commands and pipelines that reach several slots or shards."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.forwarder_checks.dialogue import (
+    IN_DOUBT,
+    Dialogue,
+    DialogueClient,
+    Words,
+    error_code,
+)
+from azimuth.cluster.sim.machine.process import Machine
+from azimuth.cluster.sim.workloads.history import ORDER
+from azimuth.cluster.types import NodeId, Slot
+
+_SLOT_MOVES: Final = ("move_slots", "empty_shard")
+
+
+class KeylessCheck(DialogueClient):
+    """A client that writes a key in each shard, and then lists these keys.
+
+    It stops when slots begin to move. The shards answer one after another, so KEYS may miss a moving key.
+    """
+
+    kind = "keyless"
+
+    def converse(self) -> Dialogue:
+        keys = sorted(f"{{{tag}}}{self.kind}" for tag in self.sim.tags.values())
+        replies = yield [("SET", key, "1") for key in keys]
+        words = ("KEYS", f"*{self.kind}")
+        while not any(map(error_code, replies)) and not self.sim.faults_are_permanent:
+            yield self.rng.randrange(100_000)
+            replies = yield [words]
+            if any(text.startswith(_SLOT_MOVES) for _, text in self.sim.trace.faults):
+                return
+            found = sorted(map(bytes.decode, replies[0])) if isinstance(replies[0], list) else replies[0]
+            self.sim.trace.marks["keyless_checked"] += self.check_reply(words, found, keys)
+
+
+class SplitCheck(DialogueClient):
+    """A client that writes, reads and deletes new keys in several slots, each time with one command.
+
+    A part of the deletion that runs twice, or never, makes its count too small.
+    """
+
+    kind = "split"
+
+    def converse(self) -> Dialogue:
+        stored = {self.new_key(): self.new_value() for _ in range(self.rng.randint(2, 5))}
+        words: Words = ("MSET", *(word for pair in stored.items() for word in pair))
+        (reply,) = yield [words]
+        self.check_write(words, reply, list(stored.values()))
+        if not self.check_reply(words, reply, b"OK"):
+            return
+        yield from self._read(stored)
+        words = (self.rng.choice(("DEL", "UNLINK")), *stored, self.new_key())
+        (reply,) = yield [words]
+        self.sim.trace.marks["split_checked"] += self.check_reply(words, reply, len(stored))
+        if error_code(reply) != IN_DOUBT:
+            yield from self._read(stored if error_code(reply) else dict.fromkeys(stored, ""))
+
+    def _read(self, stored: dict[str, str]) -> Dialogue:
+        """Read the keys of `stored` in random order, one of them twice. An empty value is a missing key."""
+        keys = self.rng.sample(sorted(stored), len(stored))
+        keys += [keys[0], self.new_key()]
+        values = [stored.get(key, "").encode() or None for key in keys]
+        name = self.rng.choice(("MGET", "MGET", "EXISTS", "TOUCH"))
+        (reply,) = yield [(name, *keys)]
+        self.check_reply((name, *keys), reply, values if name == "MGET" else sum(map(bool, values)))
+
+
+class OrderCheck(DialogueClient):
+    """A client that sends pipelines of writes and reads for a few keys in several slots.
+
+    Writes for one slot must be committed in the client's order. With the total order, so must all others.
+    There is one exception, as with any Redis Cluster: a node that has received two commands together may
+    refuse the first, and run the second for another slot.
+    """
+
+    kind = "order"
+
+    def __init__(self, sim: SimCluster, number: int, router: Machine | None) -> None:
+        super().__init__(sim, number, router)
+        self._keys = [self.new_key() for _ in range(5)]
+        self._later: dict[str, list[str]] = {}  # for each value, those that follow it in its pipeline
+        self._slots: dict[str, Slot] = {}
+        self._sent_to: dict[str, list[NodeId]] = {}  # for each value, the node of each attempt
+        self.settlement.on_forwarded.add(self._on_forwarded)
+
+    def converse(self) -> Dialogue:
+        commands: list[Words] = []
+        for key in self.rng.choices(self._keys, k=self.rng.randint(3, 6)):
+            value = self.new_value()
+            self._slots[value], self._sent_to[value] = key_slot(key.encode()), []
+            commands += [("SET", key, value), ("GET", key)][: self.rng.randint(1, 2)]
+        values = [words[2] for words in commands if words[0] == "SET"]
+        self._later |= {value: values[place + 1 :] for place, value in enumerate(values)}
+        replies = yield commands
+        for place, (words, reply) in enumerate(zip(commands, replies, strict=True)):
+            if words[0] == "SET":
+                self.check_reply(words, reply, b"OK")
+                self.check_write(words, reply, words[2:])
+            elif not error_code(replies[place - 1]):
+                self._check_read(words, reply, commands[place - 1][2])
+
+    def _check_read(self, words: Words, reply: object, written: str) -> None:
+        """Check a read that directly follows a write. A write of an earlier connection may still arrive."""
+        shown = reply.decode() if isinstance(reply, bytes) else ""
+        is_late = (
+            shown not in self._later[written] and self.committed.get(shown, -1) > self.committed[written]
+        )
+        if not (is_late and self._slots[shown] == self._slots[written]):
+            self.sim.trace.marks["order_checked"] += self.check_reply(words, reply, written.encode())
+
+    def _on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
+        if args[0] == b"SET" and (nodes := self._sent_to.get(args[2].decode("latin-1"))) is not None:
+            nodes.append(leader)
+
+    def on_committed(self, value: str) -> None:
+        for later in self._later[value]:
+            if later not in self.committed:
+                continue
+            if self._slots[value] != self._slots[later] and not self.sim.config.plain:
+                was_refused = self._sent_to[later][-1] in self._sent_to[value][:-1]
+                if self.sim.config.pipeline_order == "slot" or was_refused:
+                    self.sim.trace.marks["other_slot_committed_first"] += 1
+                    continue
+            self.report(ORDER, f"{value} is committed after {later}, which follows it in its pipeline")

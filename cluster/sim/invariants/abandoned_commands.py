@@ -1,0 +1,49 @@
+"""Invariant 23: a forwarder never sends a command that has had to wait after its client has gone.
+
+The client may have repeated the write elsewhere, or written a newer value. A history cannot show this,
+because the abandoned write is in doubt. So the check reads the forwarder's connections, and recognizes the
+commands by their unique values.
+
+A client may close its sending side right after its commands. These have not waited, and may be sent.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from azimuth.cluster.sim.invariants.completion_records import tokens_in
+from azimuth.cluster.sim.kernel.environment import Environment
+from azimuth.cluster.sim.model.parser import CommandReader
+from azimuth.cluster.sim.workloads.history import Violation
+from azimuth.cluster.types import NodeId
+
+ABANDONED: Final = "abandoned_write"
+WAIT_US_MIN: Final = 300_000  # without a reply; a forwarder's own limit is lower, and its clock may be slow
+NOTICE_TURNS_MAX: Final = 10  # until the data thread and Python have both seen the end, and sent their output
+
+
+class AbandonedCommands:
+    """The values of the commands whose clients have gone."""
+
+    def __init__(self, sim: Environment) -> None:
+        self._sim = sim
+        self._times_us: dict[bytes, tuple[int, int]] = {}  # by token: when the client began to wait, and left
+
+    def on_client_gone(self, unanswered: bytes, waits_since_us: int) -> None:
+        """Record that the end of a connection has reached its forwarder. `unanswered` are commands of that
+        connection, which has waited for a reply since `waits_since_us`."""
+        reader = CommandReader()
+        reader.feed(unanswered)
+        tokens = tokens_in(list(iter(reader.next, None)))
+        self._sim.trace.marks["write_abandoned"] += bool(tokens)
+        self._times_us |= dict.fromkeys(tokens, (waits_since_us, self._sim.world.now))
+
+    def on_forwarded(self, forwarder: NodeId, leader: NodeId, args: Sequence[bytes]) -> None:
+        """Check that `forwarder` may send the command `args` now."""
+        now_us = self._sim.world.now
+        for token in tokens_in([args]) if self._times_us else ():
+            waited_us, late_us = (now_us - at_us for at_us in self._times_us.get(token, (now_us, now_us)))
+            if waited_us >= WAIT_US_MIN and late_us > NOTICE_TURNS_MAX * self._sim.config.turn_us:
+                text = (
+                    f"{forwarder} sends {token.decode()} to {leader}, {late_us} us after its client has gone"
+                )
+                self._sim.violate(Violation(ABANDONED, forwarder, text))
