@@ -12,7 +12,13 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.router.process import RouterTls, run_router
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.routes import Address
-from azimuth.cluster.router.host import PRIMARY_WAIT_US, RouterSettings, format_address
+from azimuth.cluster.router.host import (
+    PRIMARY_WAIT_US,
+    CrossSlotMode,
+    PipelineOrder,
+    RouterSettings,
+    format_address,
+)
 from azimuth.cluster.runtime.config import ClusterConfig, Limits, is_loopback
 from azimuth.cluster.runtime.security.tls import AUTHORITY
 
@@ -56,6 +62,22 @@ def _parse_addresses(context: click.Context, param: click.Parameter, texts: tupl
     help="How long a command waits for a failover. Keep it below the clients' timeout.",
 )
 @click.option(
+    "--pipeline-order",
+    type=click.Choice([order.value for order in PipelineOrder]),
+    default=PipelineOrder.TOTAL.value,
+    show_default=True,
+    help="With shards, run a client's commands one shard at a time (total), or send them to all shards at "
+    "once and keep their order only within each slot (slot), which is much faster.",
+)
+@click.option(
+    "--cross-slot",
+    type=click.Choice([mode.value for mode in CrossSlotMode]),
+    default=CrossSlotMode.SPLIT.value,
+    show_default=True,
+    help="With shards, split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH by slot (split), also transactions "
+    "without WATCH (split-transactions), or reply CROSSSLOT (refuse). What is split is not atomic.",
+)
+@click.option(
     "--sessions-max",
     type=click.IntRange(1),
     help="The limit on client connections.  [default: as for a node]",
@@ -77,6 +99,8 @@ def router(
     certificate: Path | None,
     key: Path | None,
     primary_wait_ms: int,
+    pipeline_order: str,
+    cross_slot: str,
     sessions_max: int | None,
     client_memory_bytes_max: int | None,
     directory: Path,
@@ -97,7 +121,7 @@ def router(
     \b
     Examples:
         azimuth router --port 6379 --dir ~/shop/.azimuth
-        azimuth router 10.0.1.5:7001 10.0.2.5:7001 10.0.3.5:7001 --ca ca.crt
+        azimuth router 10.0.1.5:7001 10.0.2.5:7001 10.0.3.5:7001 --ca ca.crt --pipeline-order slot
     """
     if nodes and context.get_parameter_source("directory") is ParameterSource.COMMANDLINE:
         raise click.UsageError("give either --dir or the nodes' addresses")
@@ -116,6 +140,8 @@ def router(
         seeds=tuple(nodes),
         address=(host, port),
         primary_wait_us=primary_wait_ms * 1000,
+        pipeline_order=PipelineOrder(pipeline_order),
+        cross_slot=CrossSlotMode(cross_slot),
         sessions_max=sessions_max or limits.sessions_max,
         command_bytes_max=limits.command_bytes_max,
         client_memory_bytes_max=client_memory_bytes_max or limits.client_memory_bytes_max,

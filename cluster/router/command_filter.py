@@ -1,7 +1,7 @@
 """The first handler of a router's client's commands, ahead of the session's own dispatcher.
 
 It has each login checked at a node before the session accepts it, and refuses the commands that would not
-work through a router.
+work through a router (see also cross_slot.py and keyless.py).
 """
 
 from typing import Final, Protocol
@@ -14,6 +14,7 @@ from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session.pipeline import Stall
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.state_commands import is_transient
+from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.keyless import check_covers_all_shards
 from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -34,6 +35,7 @@ class FilterHost(Protocol):
     routes: RoutingTable
     logins: AcceptedLogins
     login_checker: LoginChecker
+    cross_slot: CrossSlotPolicy
 
     @property
     def has_all_primaries(self) -> bool: ...
@@ -51,7 +53,6 @@ class CommandFilter:
         self._dispatcher = dispatcher = session.pipeline.handler
         self._login_reply: bytes | None = None  # a node's reply to the login in the held command
         self.on_parsed = dispatcher.on_parsed
-        self.reject = dispatcher.reject
         self.on_wait_timeout = dispatcher.on_wait_timeout
         self.should_close = dispatcher.should_close
 
@@ -67,6 +68,11 @@ class CommandFilter:
         elif command.args[0].lower().startswith(b"azimuth."):
             raise unknown_command(command.args[:1])
         self._dispatcher.dispatch(command)
+
+    def reject(self, error: ReplyError, command: Command | None = None) -> None:
+        if isinstance(error, CrossSlot) and command is not None and self._router.table is not None:
+            self._router.cross_slot.on_refused(self._session, self._router.table.name_of(command.args))
+        self._dispatcher.reject(error, command)
 
     def _is_login_accepted(self, command: Command, arguments: list[bytes]) -> bool:
         """Return True if a node has just accepted the login. Otherwise hold or answer `command`."""
@@ -115,14 +121,10 @@ class CommandFilter:
 
     def _check_for_shards(self, command: Command, spec: CommandSpec) -> None:
         """Raise ReplyError if a command of a sharded cluster needs more than one slot or shard."""
-        watch, transaction = self._session.watch, self._session.transactions.current
         if len(self._router.routes.shards) > 1:
-            check_covers_all_shards(spec, command.args, in_transaction=transaction is not None)
-        if spec.name == "watch" and watch.is_active and spec.slot(command.args) != watch.slot:
-            watch.is_lost = True
-            raise CrossSlot("Watched keys don't hash to the same slot")
-        if spec.name == "exec" and watch.is_active and transaction is not None:
-            transaction.crossed |= transaction.slot not in (None, watch.slot)
+            in_transaction = self._session.transactions.current is not None
+            check_covers_all_shards(spec, command.args, in_transaction=in_transaction)
+        self._router.cross_slot.check(self._session, spec, command.args)
 
 
 def _login_arguments(args: list[bytes]) -> list[bytes]:

@@ -1,4 +1,4 @@
-"""Merges the replies of all shards to one command, in RESP2 or RESP3, into the reply of a single server."""
+"""Merges the replies to the parts of one command, in RESP2 or RESP3, into the reply of a single server."""
 
 import re
 import zlib
@@ -11,6 +11,7 @@ from azimuth.cluster.front.engine.reply_rewriting import change_text
 from azimuth.cluster.front.protocol.resp import encode_array, encode_integer, reply_end
 
 _NOTHING_TO_KILL: Final = b"-NOTBUSY "
+_IN_DOUBT: Final = b"-%b " % InDoubt.code.encode()
 # The fields of INFO that are added up. The others are shown only if all shards agree.
 _ADDITIVE: Final = re.compile(
     rb"used_memory(_rss|_peak|_dataset|_overhead|_lua|_scripts)?|maxmemory|total_(?!system).*"
@@ -25,18 +26,20 @@ _AVERAGES: Final = frozenset({b"avg_ttl", b"usec_per_call"})
 
 
 def merge(
-    replies: Sequence[bytes], merge_successes: Callable[[Sequence[bytes]], bytes], *, has_effects: bool
+    replies: Sequence[bytes], merge_successes: Callable[[Sequence[bytes]], bytes], if_partial: str
 ) -> bytes:
-    """Return the reply for the client. Any shard's error fails the command, and is reported as in doubt if
-    the command `has_effects` and has succeeded on another shard."""
+    """Return the reply for the client. Any part's error fails the command.
+
+    `if_partial` is empty for a command without effects. Any other command gets a part's own error only if no
+    part has run, because that error means "not executed". Otherwise it gets INDOUBT with this text.
+    """
     replies = [reply for reply in replies if not reply.startswith(_NOTHING_TO_KILL)] or replies
     errors = [reply for reply in replies if reply[:1] == b"-"]
     if not errors:
         return merge_successes(replies)
-    if has_effects and len(errors) < len(replies):
-        reason = errors[0][1:-2].decode(errors="replace")
-        return InDoubt(f"The command ran on only some shards; another replied: {reason}").resp()
-    return errors[0]
+    if if_partial and len(errors) < len(replies):
+        return InDoubt(f"{if_partial}: {errors[0][1:-2].decode(errors='replace')}").resp()
+    return next((error for error in errors if error.startswith(_IN_DOUBT)), errors[0])
 
 
 def first(replies: Sequence[bytes]) -> bytes:
@@ -58,21 +61,22 @@ def _combine_integers(replies: Sequence[bytes], combine: Callable[[Iterable[int]
         return encode_integer(combine(int(reply[1:-2]) for reply in replies))
     if head[:1] not in b"*%":
         return head
-    columns = zip(*map(_elements, replies), strict=True)
+    columns = zip(*map(elements, replies), strict=True)
     return head[: head.index(b"\r\n") + 2] + b"".join(_combine_integers(one, combine) for one in columns)
 
 
 def union(replies: Sequence[bytes]) -> bytes:
-    return encode_array(list(dict.fromkeys(element for reply in replies for element in _elements(reply))))
+    return encode_array(list(dict.fromkeys(element for reply in replies for element in elements(reply))))
 
 
-def _elements(reply: bytes) -> list[bytes]:
-    elements, position = [], reply.index(b"\r\n") + 2
+def elements(reply: bytes) -> list[bytes]:
+    """Return the encoded elements of an array or a map."""
+    found, position = [], reply.index(b"\r\n") + 2
     while position < len(reply):
         end = reply_end(reply, position)
-        elements.append(reply[position:end])
+        found.append(reply[position:end])
         position = end
-    return elements
+    return found
 
 
 def any_key(replies: Sequence[bytes]) -> bytes:

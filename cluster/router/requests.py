@@ -8,29 +8,47 @@ from typing import Final
 import hiredis
 
 from azimuth.cluster.errors import ClusterDown, Err
-from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in
+from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, digests_in, text_in
 from azimuth.cluster.front.engine.forwarded import RequestKind
 from azimuth.cluster.front.engine.lane import Queued, Receiver
 from azimuth.cluster.front.engine.native_path import lost_replies
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.protocol.command_sets import HAS_SIDE_EFFECTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
-from azimuth.cluster.front.protocol.resp import Command
+from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 from azimuth.cluster.router import merged_replies
+from azimuth.cluster.router.host import CrossSlotMode
 from azimuth.cluster.router.keyless import ON_ALL_SHARDS, ScanStep
 from azimuth.cluster.router.routing_table import RoutingTable
+from azimuth.cluster.router.splitting import (
+    SPLIT_COMMANDS,
+    Call,
+    SplitCommand,
+    SplitTransaction,
+    can_split_transaction,
+    first_slot,
+)
 from azimuth.cluster.types import ShardId, Slot
 
 # Whole texts, because a script that has written can return an error with any code.
 _NOT_EXECUTED: Final = (ClusterDown("The shard has no serving primary").resp(), lost_replies()[1])
 _AT_REPLICA: Final = b"-READONLY You can't write against a read only replica.\r\n"
+_ONLY_SOME_SHARDS: Final = "The command ran on only some shards; another replied"
+
+
+@dataclass(slots=True, eq=False)
+class Split:
+    """The state that the parts of one split command or transaction share."""
+
+    unchecked_shards: list[ShardId]  # no part is sent until each of these has a usable connection
+    error: bytes = b""  # of the first part that has failed; no part is sent after it
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A command or a transaction on its way to a shard."""
+    """A command or a transaction, or one part of either, on its way to a shard."""
 
     receiver: Receiver | None  # None: it is sent on all open connections, and its replies are discarded
     raw: bytes
@@ -43,7 +61,23 @@ class Request:
     blocks: bool = False
     is_watched: bool = False  # a transaction under WATCH
     scripts: Sequence[tuple[Command, CommandSpec]] = ()  # the commands such as EVAL and SCRIPT LOAD
+    split: Split | None = None  # set if it is the part for one of several slots
     reply: bytes | None = None
+    position: int = 0  # among the client's requests
+    received_us: int = 0
+    losses: int = 0  # how many connections were lost while it was their oldest request
+
+    @property
+    def needs_total_order(self) -> bool:
+        """Whether the request concerns more than the keys of its slot, so that it must not run beside the
+        client's requests for other shards."""
+        is_about_watch = self.name == "watch" or self.is_watched
+        return self.slot is None or is_about_watch or self.kind is RequestKind.UNSETTLED
+
+    @property
+    def has_script_text(self) -> bool:
+        """Whether the request contains a script, which later requests may call by its digest."""
+        return any(text_in(command, spec) is not None for command, spec in self.scripts)
 
     @property
     def digests(self) -> list[bytes]:
@@ -59,10 +93,13 @@ class Request:
 
 
 class _Merger:
-    """The receiver of all shards' replies to one command, which passes the merged reply on."""
+    """The receiver of the replies to all parts of one command, which passes the merged reply on."""
 
-    def __init__(self, receiver: Receiver, count: int, merge: Callable[[Sequence[bytes]], bytes]) -> None:
+    def __init__(
+        self, session: Session, receiver: Receiver, count: int, merge: Callable[[Sequence[bytes]], bytes]
+    ) -> None:
         self.receiver = receiver
+        self._memory = session.memory
         self._count = count
         self._merge = merge
         self._replies: list[bytes] = []
@@ -70,41 +107,94 @@ class _Merger:
     def deliver(self, data: bytes, count: int) -> None:
         self._replies.append(data)
         if len(self._replies) == self._count:
-            self.receiver.deliver(self._merge(self._replies), 1)
+            merged = self._merge(self._replies)
+            self._memory.on_replies_delivered(max(0, sum(map(len, self._replies)) - len(merged)))
+            self.receiver.deliver(merged, 1)
 
 
 class RequestPlanner:
     """The factory for requests."""
 
-    def __init__(self, routes: RoutingTable, table: Callable[[], CommandTable]) -> None:
+    def __init__(
+        self, routes: RoutingTable, table: Callable[[], CommandTable], cross_slot: CrossSlotMode
+    ) -> None:
         self._routes = routes
         self._table = table
+        self._splits_transactions = cross_slot is CrossSlotMode.SPLIT_TRANSACTIONS
 
     def plan(
         self, session: Session, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None
     ) -> list[Request]:
-        """Return the requests for the arguments of `ClientLane.submit_block`. The session must have checked
-        the commands in `raw`."""
+        """Return the requests for the arguments of `ClientLane.submit_block`. The session and the router's
+        `CrossSlotPolicy` must have checked the commands in `raw`."""
         request, table, reader = Request(receiver, raw, skipped, queued), self._table(), hiredis.Reader()
         if isinstance(receiver, Forwarded):
             request.kind, request.blocks = receiver.kind, receiver.blocks
         reader.feed(raw)
-        scripts = []
+        calls: list[Call] = []
         for _ in range(skipped + 1):
             args: list[bytes] = reader.gets()
             spec = table.lookup(args)
+            calls.append((args, spec))
             if request.slot is None:
-                request.slot = spec.slot(args)
-            if spec.full_name in ABOUT_SCRIPTS or spec.full_name == "script|flush":
-                scripts.append((Command(args, b""), spec))
-        request.name, request.scripts = spec.full_name, scripts
+                request.slot = first_slot(spec, args)
+        request.name, request.scripts = spec.full_name, _script_commands(calls)
         if request.name == "exec" and session.watch.is_active:
             request.is_watched, request.slot = True, session.watch.slot
+        elif request.name == "exec" and self._splits_transactions:
+            return self._split_transaction(session, request, receiver, calls)
+        elif request.name in SPLIT_COMMANDS and len(args) > 2:
+            return self._split_command(session, request, receiver, calls)
         elif request.name == "scan":
             self._plan_scan(request, receiver, args)
         elif request.name in ON_ALL_SHARDS:
-            return self._for_all_shards(request, receiver, spec)
+            return self._for_all_shards(session, request, receiver, spec)
         return [request]
+
+    def _split_command(
+        self, session: Session, request: Request, receiver: Receiver, calls: list[Call]
+    ) -> list[Request]:
+        """Return a request for each slot of the last of `calls`. Only CLIENT CACHING can precede it."""
+        *caching, (args, spec) = calls
+        command = SplitCommand(args, spec)
+        if len(command.parts) == 1:
+            return [request]
+        merger = _Merger(session, receiver, len(command.parts), command.merge)
+        parts = {slot: [*caching, (part, spec)] for slot, part in command.parts.items()}
+        return self._parts_of(request, merger, parts)
+
+    def _split_transaction(
+        self, session: Session, request: Request, receiver: Receiver, calls: list[Call]
+    ) -> list[Request]:
+        """Return a transaction for each slot of the transaction in `calls`."""
+        begin = 1 + [spec.name for _, spec in calls].index("multi")
+        if not can_split_transaction(calls[begin:-1]):
+            return [request]
+        transaction = SplitTransaction(calls[begin:-1])
+        if len(transaction.parts) <= 1:
+            return [request]
+        merger = _Merger(session, receiver, len(transaction.parts), transaction.merge)
+        parts = {slot: [*calls[:begin], *part, calls[-1]] for slot, part in transaction.parts.items()}
+        requests = self._parts_of(request, merger, parts)
+        for part, part_calls in zip(requests, parts.values(), strict=True):
+            part.queued, part.scripts = Queued(), _script_commands(part_calls)
+            part.receiver = Rewritten(merger, bytes, part.queued)  # adds the reason to EXECABORT
+        return requests
+
+    def _parts_of(self, whole: Request, merger: _Merger, parts: dict[Slot, list[Call]]) -> list[Request]:
+        split = Split(sorted(set(map(self._routes.owner, parts))))
+        return [
+            Request(
+                merger,
+                b"".join([encode_command(args) for args, _ in calls]),
+                skipped=len(calls) - 1,
+                name=whole.name,
+                slot=slot,
+                kind=whole.kind,
+                split=split,
+            )
+            for slot, calls in parts.items()
+        ]
 
     def _plan_scan(self, request: Request, receiver: Receiver, args: list[bytes]) -> None:
         try:
@@ -115,7 +205,9 @@ class RequestPlanner:
             request.receiver = Rewritten(receiver, step.for_client)
             request.raw, request.skipped, request.shard = step.raw, 0, step.shard  # without CLIENT CACHING
 
-    def _for_all_shards(self, request: Request, receiver: Receiver, spec: CommandSpec) -> list[Request]:
+    def _for_all_shards(
+        self, session: Session, request: Request, receiver: Receiver, spec: CommandSpec
+    ) -> list[Request]:
         shards = self._routes.shards
         if len(shards) == 1:
             if spec.name == "info":
@@ -123,7 +215,17 @@ class RequestPlanner:
             return [request]
         has_effects = spec.is_write or spec.full_name in HAS_SIDE_EFFECTS
         merge = partial(
-            merged_replies.merge, merge_successes=ON_ALL_SHARDS[request.name], has_effects=has_effects
+            merged_replies.merge,
+            merge_successes=ON_ALL_SHARDS[request.name],
+            if_partial=_ONLY_SOME_SHARDS if has_effects else "",
         )
-        merger = _Merger(receiver, len(shards), merge)
+        merger = _Merger(session, receiver, len(shards), merge)
         return [replace(request, receiver=merger, shard=shard) for shard in shards]
+
+
+def _script_commands(calls: Sequence[Call]) -> list[tuple[Command, CommandSpec]]:
+    return [
+        (Command(args, b""), spec)
+        for args, spec in calls
+        if spec.full_name in ABOUT_SCRIPTS or spec.full_name == "script|flush"
+    ]

@@ -30,7 +30,8 @@ from azimuth.cluster.node.clients.pause_detector import PauseDetector
 from azimuth.cluster.node.clients.pending_logins import PendingLogins
 from azimuth.cluster.node.clients.wait_queue import HeldClients
 from azimuth.cluster.router.command_filter import CommandFilter
-from azimuth.cluster.router.host import RouterHost, RouterSettings, format_address
+from azimuth.cluster.router.cross_slot import CrossSlotPolicy
+from azimuth.cluster.router.host import PipelineOrder, RouterHost, RouterSettings, format_address
 from azimuth.cluster.router.keyless import covers_notifications
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
@@ -41,6 +42,7 @@ from azimuth.cluster.router.primary_connections import PrimaryConnections
 from azimuth.cluster.router.requests import RequestPlanner
 from azimuth.cluster.router.routing_lane import NoConnection, RoutingLane, RoutingServices
 from azimuth.cluster.router.routing_table import RoutingTable
+from azimuth.cluster.router.splitting import first_slot
 from azimuth.cluster.router.without_engine import (
     ErrorCounts,
     ForwardedSearch,
@@ -53,6 +55,11 @@ from azimuth.cluster.types import Log, NodeId, ShardId, Slot
 TICK_US: Final = URGENT_POLL_US
 SWEEP_US: Final = 1_000_000
 SWEPT_PER_TURN_MAX: Final = 512
+READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of the memory budget
+_ORDER_HINT: Final = (
+    "a pipeline waits for a commit whenever its shard changes; --pipeline-order slot sends to all shards at "
+    "once, and keeps the order only within each slot"
+)
 _NO_USERS: Final = (
     "other machines can reach this router, and the cluster needs no login: create a user "
     "(`azimuth user create`), or let the router listen on loopback"
@@ -79,6 +86,7 @@ class Router(HostWithoutEngine):
         self.access = _users_named([DEFAULT])
         self.info = ErrorCounts()
         self.monitors = RelayedMonitors()
+        self.cross_slot = CrossSlotPolicy(settings.cross_slot, log)
         self.lanes = self
         self.memory_budget = MemoryBudget(settings.client_memory_bytes_max, host.call_soon, log)
         self._pending_logins = PendingLogins(host.now_us, log)
@@ -100,10 +108,11 @@ class Router(HostWithoutEngine):
             host,
             routes,
             self.connections,
-            RequestPlanner(routes, lambda: cast(CommandTable, self.table)),
+            RequestPlanner(routes, lambda: cast(CommandTable, self.table), settings.cross_slot),
             KnownScripts(host.now_us),
             settings.primary_wait_us,
             self._poll_urgently,
+            settings.pipeline_order,
         )
         self.server_state = SharedServerState(
             logs_all=lambda: False,
@@ -114,6 +123,8 @@ class Router(HostWithoutEngine):
             review_functions=lambda: None,
             is_unavailable=self._is_unavailable,
             routes_to_shards=lambda: self.table is not None and not self._is_plain,
+            slot_of=first_slot,
+            may_read_ahead=self._may_read_ahead,
             search=ForwardedSearch(),
             client_errors=ClientErrors(log, contains=settings.contains_client_errors),
             is_leader=lambda: False,
@@ -195,6 +206,14 @@ class Router(HostWithoutEngine):
         if len(sessions) > SWEPT_PER_TURN_MAX:
             self._host.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
+    def _may_read_ahead(self) -> bool:
+        """Return whether there is memory for more input from clients whose commands wait.
+
+        A client that sends a whole pipeline before it reads times out if the router stops reading for some
+        seconds, and may then repeat the pipeline. A pipeline that changes shards often runs that slowly.
+        """
+        return self.memory_budget.held_bytes < self.memory_budget.bytes_max // READ_AHEAD_SHARE
+
     def _first_user(self) -> str:
         return DEFAULT if self._needs_login is False else ""
 
@@ -258,6 +277,9 @@ class Router(HostWithoutEngine):
     def _on_shards_changed(self) -> None:
         """Disconnect the clients that would silently miss the commands or notifications of a new shard, and
         move the subscriptions of the others."""
+        is_total = self._settings.pipeline_order is PipelineOrder.TOTAL
+        if is_total and len(self._known_shards) <= 1 < len(self.routes.shards):
+            self._log.info("pipeline_order_total", hint=_ORDER_HINT)
         self._known_shards = self.routes.shards
         for session in list(self.sessions.values()):
             held = session.subscriptions

@@ -1,9 +1,13 @@
 """The lane of a router's client in a sharded cluster, which passes each command to its shard's own lane.
 
-1. Commands run in the client's order. So only consecutive commands for one shard are in flight together.
+1. Requests are sent, and their replies delivered, in the client's order. in_flight.py decides which of them
+   may be in flight together.
 2. A command that a node refuses because of a failover or a slot move is sent again. If a later command for
    the same slot has run meanwhile, it fails with TRYAGAIN instead.
 3. A transaction under WATCH runs only on the connection that watches its keys. Otherwise it returns null.
+4. The parts of a split command are sent only once all their shards have a primary, and none is sent after one
+   has failed. So a failure rarely leaves the command half done.
+5. An invalidation never overtakes a reply, which the client would then cache for good.
 
 A shard's lane settles the commands whose connection is lost, except that it leaves reads to this lane. If a
 write stays in doubt, this lane is lost too.
@@ -13,25 +17,30 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from itertools import count
+from operator import attrgetter
 from typing import Final
 
 from azimuth.cluster.engine.protocol import Lane
 from azimuth.cluster.errors import ClusterDown, TryAgain
 from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.forwarded import RequestKind
-from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver
+from azimuth.cluster.front.engine.lane import ClientLane, Queued, Receiver, ReplyTo
+from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
-from azimuth.cluster.router.host import RouterHost
+from azimuth.cluster.router.host import PipelineOrder, RouterHost
+from azimuth.cluster.router.in_flight import InFlight
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.poller import POLL_US
 from azimuth.cluster.router.primary_connections import Link, PrimaryConnections
-from azimuth.cluster.router.requests import Request, RequestPlanner
+from azimuth.cluster.router.requests import Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId, Slot
 
 RETRY_FIRST_US: Final = 2_000  # doubled up to POLL_US
+PART_BYTES: Final = 1 << 10  # the memory of one part of a split command, besides its keys and values
 _REPEATABLE: Final = (RequestKind.READ, RequestKind.REPEATABLE)
 _UNWATCH: Final = encode_command([b"UNWATCH"])
 # Not LOADING, after which redis-py repeats a whole pipeline, including the commands that have run.
@@ -50,6 +59,7 @@ class RoutingServices:
     scripts: KnownScripts
     primary_wait_us: int
     on_waiting: Callable[[], None]  # makes the router poll the nodes more often for a moment
+    order: PipelineOrder
 
 
 class NoConnection:
@@ -65,16 +75,34 @@ class NoConnection:
 class _Attempt:
     """The receiver of a node's reply to one attempt to run a request."""
 
-    __slots__ = ("_on_reply", "queued", "receiver", "request")
+    __slots__ = ("_on_reply", "link", "queued", "receiver", "request", "sent_us")
 
-    def __init__(self, request: Request, on_reply: Callable[["_Attempt", bytes], None]) -> None:
+    def __init__(
+        self, request: Request, link: Link, sent_us: int, on_reply: Callable[["_Attempt", bytes], None]
+    ) -> None:
         self.request = request
+        self.link = link
+        self.sent_us = sent_us
         self.receiver = request.receiver  # lets the lane charge a large reply to the client
         self.queued = None if request.queued is None else Queued()
         self._on_reply = on_reply
 
     def deliver(self, data: bytes, count: int) -> None:
         self._on_reply(self, data)
+
+
+class _Invalidations:
+    """The receiver of the push messages on a client's links. It passes them on behind the replies to the
+    commands in flight, because one of those replies may already wait in the routing lane."""
+
+    only_blocks = False
+
+    def __init__(self, session: Session) -> None:
+        self.receiver = session
+
+    def deliver(self, data: bytes, count: int) -> None:
+        if self.receiver.protocol == 3:  # HELLO 2 may have overtaken the message
+            self.receiver.push(data)
 
 
 class RoutingLane(ClientLane):
@@ -94,16 +122,15 @@ class RoutingLane(ClientLane):
         self._links: dict[ShardId, Link] = {}
         self._requests: deque[Request] = deque()  # all whose replies are not delivered, in the client's order
         self._unsent: deque[Request] = deque()
-        self._active: Link | None = None  # has all requests in flight
-        self._in_flight: deque[Request] = deque()
-        self._read_retries = 0  # since the last reply
+        self._positions = count()
+        self._in_flight = InFlight(services.order, services.routes)
         self._runs_alone = False  # nothing may follow the last request in flight
-        self._refused: list[Request] = []  # to be sent again when nothing is in flight
+        # With the shards that have refused or lost them; to be sent again when nothing is in flight
+        self._refused: dict[Request, ShardId] = {}
         self._refused_by_slot: dict[Slot | None, list[Request]] = {}
         self._watching: Link | None = None  # has the client's watched keys
         self._is_watch_lost = False
-        self._last_sent_us = 0
-        self._waiting_since_us: int | None = None  # since when no request has run
+        self._waiting_since_us: dict[ShardId, int] = {}  # since when no request has run there
         self._retry_us = RETRY_FIRST_US
         self._has_retry_timer = self._is_backing_off = False
 
@@ -119,8 +146,9 @@ class RoutingLane(ClientLane):
     def submit_block(
         self, receiver: Receiver, raw: bytes, skipped: int, queued: Queued | None = None
     ) -> None:
-        for request in self._services.planner.plan(self._session, receiver, raw, skipped, queued):
-            self._add(request)
+        requests = self._services.planner.plan(self._session, receiver, raw, skipped, queued)
+        self._session.replies.command_bytes += PART_BYTES * (len(requests) - 1)  # limits what follows
+        self._add(*requests)
 
     def submit_and_discard(self, raw: bytes) -> None:
         """Queue a command about the connection, such as CLIENT SETNAME, for all open connections."""
@@ -157,7 +185,8 @@ class RoutingLane(ClientLane):
             if request.receiver is not None:
                 request.receiver.deliver(request.reply, 1)
         if not self._requests:
-            self._waiting_since_us, self._retry_us = None, RETRY_FIRST_US
+            self._waiting_since_us.clear()
+            self._retry_us = RETRY_FIRST_US
 
     @property
     def has_ended(self) -> bool:
@@ -173,11 +202,14 @@ class RoutingLane(ClientLane):
 
     # -- sending ---------------------------------------------------------------------------------------------
 
-    def _add(self, request: Request) -> None:
-        self._requests.append(request)
-        if request.reply is None:
-            self._unsent.append(request)
-            self._send_unsent()
+    def _add(self, *requests: Request) -> None:
+        now_us = self._services.host.now_us()
+        for request in requests:
+            request.position, request.received_us = next(self._positions), now_us
+            self._requests.append(request)
+            if request.reply is None:
+                self._unsent.append(request)
+        self._send_unsent()
         if self._requests[0].reply is not None:  # the session does not expect a reply during this call
             self._call_soon(partial(call_for, self._session, self.retry))
 
@@ -191,9 +223,14 @@ class RoutingLane(ClientLane):
         """Send `request`, or answer it if it cannot run. Returns False if it must wait."""
         if request.receiver is None or request.name == "unwatch":
             return self._maybe_send_to_all_links(request)
+        if request.split is not None and request.split.error:
+            request.reply = request.split.error
+            return True
         shard = request.shard or self._services.routes.owner(request.slot)
-        if self._in_flight and (self._active is None or shard != self._active.shard):
+        if not self._in_flight.admits(request, shard):
             return False
+        if request.split is not None and (missing := self._shard_without_link(request.split)) is not None:
+            return self._maybe_time_out(request, missing)
         link = self._link_to(shard)
         if request.is_watched and (self._is_watch_lost or link is None or link is not self._watching):
             if self._in_flight:  # UNWATCH may close their link
@@ -201,17 +238,28 @@ class RoutingLane(ClientLane):
             self._unwatch()
             request.reply = self._null
             return True
-        if link is None or not link.lane.front.reached or link.lane.front.is_former_leader:
-            return not self._in_flight and self._maybe_time_out(request)
+        if link is None or not _is_usable(link):
+            return self._maybe_time_out(request, shard)
         for digest in request.digests:
             self._services.scripts.maybe_load(digest, link.primary, link.lane)
-        attempt = _Attempt(request, self._on_reply)
+        attempt = _Attempt(request, link, self._services.host.now_us(), self._on_reply)
         receiver = Forwarded(attempt, request.kind, blocks=request.blocks)
         link.lane.submit_block(receiver, request.raw, request.skipped, attempt.queued)
-        self._active, self._last_sent_us = link, self._services.host.now_us()
-        self._in_flight.append(request)
+        self._in_flight.add(request, shard)
         self._runs_alone = request.name == "watch" or request.is_watched
         return True
+
+    def _shard_without_link(self, split: Split) -> ShardId | None:
+        """Open the links that a split command needs before it begins. Returns a shard whose link cannot be
+        used yet, or None."""
+        shards = [shard for shard in split.unchecked_shards if shard in self._services.routes.shards]
+        missing = [
+            shard for shard in shards if (link := self._link_to(shard)) is None or not _is_usable(link)
+        ]
+        if missing:
+            return missing[0]
+        split.unchecked_shards = []
+        return None
 
     def _maybe_send_to_all_links(self, request: Request) -> bool:
         if self._in_flight:
@@ -230,20 +278,23 @@ class RoutingLane(ClientLane):
         else:
             link.lane.submit_and_discard(raw)
 
-    def _maybe_time_out(self, request: Request) -> bool:
-        """Fail `request` if it has waited too long for a primary, and return True. Otherwise schedule a
-        retry."""
-        if not self._has_timed_out():
+    def _maybe_time_out(self, request: Request, shard: ShardId) -> bool:
+        """Fail `request` if it has waited too long for the primary of `shard`, and return True. Otherwise
+        arrange a retry."""
+        has_timed_out = self._has_timed_out(request, shard)
+        if self._in_flight:  # each reply causes a retry
+            return False
+        if not has_timed_out:
             self._schedule_retry()
             return False
         self._fail(request, _NO_PRIMARY)
         return True
 
-    def _has_timed_out(self) -> bool:
+    def _has_timed_out(self, request: Request, shard: ShardId) -> bool:
+        """Begin the wait for `shard` unless it has begun, and return whether it is over for `request`."""
         now_us = self._services.host.now_us()
-        if self._waiting_since_us is None:
-            self._waiting_since_us = now_us
-        return now_us - self._waiting_since_us >= self._services.primary_wait_us
+        since_us = max(self._waiting_since_us.setdefault(shard, now_us), request.received_us)
+        return now_us - since_us >= self._services.primary_wait_us
 
     def _schedule_retry(self) -> None:
         if not self._has_retry_timer:
@@ -256,8 +307,17 @@ class RoutingLane(ClientLane):
         self.retry()
 
     def _fail(self, request: Request, error: bytes) -> None:
-        request.reply = error
+        self._answer(request, error)
         self._is_watch_lost |= request.name == "watch"
+
+    def _answer(self, request: Request, reply: bytes) -> None:
+        request.reply = reply
+        if request.split is None:
+            return
+        if reply[:1] == b"-":
+            request.split.error = request.split.error or reply
+        elif len(reply) < GROWTH_BYTES_MIN:  # the link has charged a larger reply
+            self._session.memory.add_arriving_reply(len(reply))
 
     # -- replies ---------------------------------------------------------------------------------------------
 
@@ -265,61 +325,67 @@ class RoutingLane(ClientLane):
         if self.closed:
             return
         request, refusal = attempt.request, b"" if attempt.queued is None else attempt.queued.refusal
-        self._in_flight.popleft()
+        self._in_flight.remove_oldest(attempt.link.shard)
         self._runs_alone &= bool(self._in_flight)
-        self._read_retries = 0
-        is_returned = self._active is not None and reply == self._active.lane.front.returned_reply
+        is_returned = reply == attempt.link.lane.front.returned_reply
         if is_returned or (reply[:1] == b"-" and request.may_be_resent_after(refusal or reply)):
-            self._on_refused(request, refusal or reply)
+            self._on_refused(attempt, refusal or reply)
         else:
-            self._on_executed(request, reply, refusal)
-        if self._refused and not self._in_flight:
-            self._resend_refused()
+            self._on_executed(request, attempt.link, reply, refusal)
+        self._resend_refused()
         self.retry()
 
-    def _on_executed(self, request: Request, reply: bytes, refusal: bytes) -> None:
-        request.reply = reply
+    def _on_executed(self, request: Request, link: Link, reply: bytes, refusal: bytes) -> None:
+        self._answer(request, reply)
         if request.queued is not None:
             request.queued.refusal = refusal
-        self._waiting_since_us, self._retry_us = None, RETRY_FIRST_US
+        self._waiting_since_us.pop(link.shard, None)
+        self._retry_us = RETRY_FIRST_US
         for earlier in self._refused_by_slot.pop(request.slot, ()):
             self._fail(earlier, _OVERTAKEN)
         if request.name == "watch":
-            self._is_watch_lost |= reply != OK or self._watching not in (None, self._active)
-            if self._watching is not None and self._watching is not self._active:
+            self._is_watch_lost |= reply != OK or self._watching not in (None, link)
+            if self._watching is not None and self._watching is not link:
                 self._send_and_discard(self._watching, _UNWATCH)
-            self._watching = self._active
+            self._watching = link
         elif request.is_watched:
             self._watching = None
         if request.scripts and not (refusal or reply).startswith(b"-NOPERM"):
             self._services.scripts.record(request.scripts)
 
-    def _on_refused(self, request: Request, error: bytes) -> None:
-        self._refused.append(request)
+    def _on_refused(self, attempt: _Attempt, error: bytes) -> None:
+        request, shard = attempt.request, attempt.link.shard
+        self._refused[request] = shard
         self._refused_by_slot.setdefault(request.slot, []).append(request)
         if error == _NO_PRIMARY and not request.blocks:  # the node's own wait counts too
-            self._waiting_since_us = self._waiting_since_us or self._last_sent_us
+            self._waiting_since_us.setdefault(shard, attempt.sent_us)
         elif (
             request.blocks
             and not error.startswith(b"-CLUSTERDOWN")
-            and self._services.host.now_us() - self._last_sent_us > POLL_US
+            and self._services.host.now_us() - attempt.sent_us > POLL_US
         ):
-            self._waiting_since_us = None  # the node had accepted the command, so this is a new wait
+            self._waiting_since_us.clear()  # the node had accepted the command, so this is a new wait
 
     def _resend_refused(self) -> None:
-        """Queue the refused requests again, for a new connection: a node remembers a refused WATCH."""
-        refused = [request for request in self._refused if request.reply is None]
-        self._refused, self._refused_by_slot, self._runs_alone = [], {}, False
-        if self._active is not None:
-            self._close_link(self._active)
-        if self._has_timed_out():
-            for request in refused:
-                self._fail(request, _NO_PRIMARY)
+        """Queue the refused requests again if nothing is in flight. They get new connections, because a node
+        remembers a refused WATCH."""
+        if self._in_flight or not self._refused:
             return
-        self._unsent.extendleft(reversed(refused))
-        self._is_backing_off = True
-        self._services.on_waiting()
-        self._schedule_retry()
+        refused, self._refused, self._refused_by_slot, self._runs_alone = self._refused, {}, {}, False
+        for shard in sorted(set(refused.values())):
+            if shard in self._links:
+                self._close_link(self._links[shard])
+        for request in sorted(refused, key=attrgetter("position"), reverse=True):
+            if request.reply is not None:
+                continue
+            if self._has_timed_out(request, refused[request]):
+                self._fail(request, _NO_PRIMARY)
+            else:
+                self._unsent.appendleft(request)
+                self._is_backing_off = True
+        if self._is_backing_off:
+            self._services.on_waiting()
+            self._schedule_retry()
 
     # -- WATCH -----------------------------------------------------------------------------------------------
 
@@ -341,6 +407,7 @@ class RoutingLane(ClientLane):
         if link is None and connections.reachable_primary(shard) is not None:
             on_lost = partial(call_for, session, self._on_link_lost, shard)
             link = self._links[shard] = connections.open_link(session, shard, self, on_lost)
+            link.lane.push_to(_Invalidations(session))
             for raw in filter(None, [*session.tracking.commands, session.lanes.no_touch]):
                 link.lane.submit_and_discard(raw)
         return link
@@ -348,18 +415,15 @@ class RoutingLane(ClientLane):
     def _on_link_lost(self, shard: ShardId) -> None:
         if (link := self._links.get(shard)) is None:
             return
-        if link is not self._active or not self._in_flight:
-            self._close_link(link)
-        elif self._read_retries < READ_RETRIES_MAX and all(
-            one.kind in _REPEATABLE for one in self._in_flight
-        ):
-            self._read_retries += 1
-            self._refused += self._in_flight
-            self._in_flight.clear()
-            self._resend_refused()
-        else:
+        lost = self._in_flight.remove_all(shard)
+        if lost and (lost[0].losses >= READ_RETRIES_MAX or any(one.kind not in _REPEATABLE for one in lost)):
             self._on_lost()
             return
+        if lost:
+            lost[0].losses += 1
+            self._refused |= dict.fromkeys(lost, shard)
+        self._close_link(link)
+        self._resend_refused()
         self.retry()
 
     def _close_link(self, link: Link) -> None:
@@ -369,6 +433,12 @@ class RoutingLane(ClientLane):
             del self._links[link.shard]
         if link is self._watching:
             self._watching, self._is_watch_lost = None, True
-        if link is self._active:
-            self._active = None
-        self._session.tracking.invalidate_all()
+        tracking = self._session.tracking
+        tracking.invalidate_all()
+        if tracking.is_on and any(one.reply or one.split for one in self._requests):
+            again = ReplyTo(lambda _: tracking.invalidate_all(), self._session)  # for the replies that wait
+            self._requests.append(Request(again, b"", reply=b""))
+
+
+def _is_usable(link: Link) -> bool:
+    return link.lane.front.reached and not link.lane.front.is_former_leader

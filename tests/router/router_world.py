@@ -8,7 +8,7 @@ import hiredis
 
 from azimuth.cluster.router.host import RouterSettings
 from azimuth.cluster.router.router import Router
-from azimuth.cluster.types import NullLog
+from azimuth.cluster.types import Log, NullLog
 from tests.support.node_world import Client, FrontLane, World, behind_native_path, inline_path
 
 SECOND = 1_000_000
@@ -17,11 +17,11 @@ SECOND = 1_000_000
 class WorldRouter:
     """A router, and its `RouterHost`. It is told only one node's address."""
 
-    def __init__(self, world: World, **settings) -> None:
+    def __init__(self, world: World, log: Log | None = None, **settings) -> None:
         self.world = world
         self._members = {node.client_address: world.members[node.id] for node in world.topology.nodes}
         seeds = (next(iter(self._members)),)
-        self.router = Router(self, RouterSettings(seeds, **settings), random.Random(1), NullLog())
+        self.router = Router(self, RouterSettings(seeds, **settings), random.Random(1), log or NullLog())
         if world.native:
             self.router.attach_native_path(partial(inline_path, self, world.command_bytes_max))
         self.clients = behind_native_path(self.router)

@@ -55,7 +55,7 @@ def test_command_does_not_run_before_an_earlier_one_for_a_slower_shard(world, ro
 def test_keys_of_different_slots_get_crossslot(router, keys):
     a, b = keys
     client = router.client()
-    assert text_code(client.call("MSET", a, 1, b, 2)) == "CROSSSLOT"
+    assert text_code(client.call("BLPOP", a, b, 1)) == "CROSSSLOT"
     assert text_code(client.pipeline(("MULTI",), ("INCR", a), ("INCR", b), ("EXEC",))[-1]) == "CROSSSLOT"
     assert text_code(client.pipeline(("WATCH", a), ("MULTI",), ("INCR", b), ("EXEC",))[-1]) == "CROSSSLOT"
     replies = client.pipeline(("WATCH", a), ("WATCH", b), ("MULTI",), ("INCR", a), ("EXEC",))

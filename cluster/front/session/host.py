@@ -4,7 +4,7 @@ The node routes commands and knows all clients. A session knows only its own cli
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
@@ -364,6 +364,10 @@ class SharedServerState:
     # Whether this node of a plain cluster has long been without a leader (node/clients/availability.py).
     is_unavailable: Callable[[], bool]
     routes_to_shards: Callable[[], bool]  # whether this is a router of a sharded cluster
+    # Returns the slot that decides on a command's route. A router accepts some keys in several slots.
+    slot_of: Callable[[CommandSpec, Sequence[bytes]], Slot | None] = CommandSpec.slot
+    # Whether there is memory to keep reading from a stalled client. None: its input has a fixed limit.
+    may_read_ahead: Callable[[], bool] | None = None
     sentinel_view: Callable[[], SentinelView] | None = None  # None: the node is not a Sentinel
     search: SearchService | None = None
     settlement: Settlement | None = None  # None in a router

@@ -129,9 +129,10 @@ class Pipeline:
         self._update_reading()
 
     def _update_reading(self) -> None:
-        self.commands.update_reading(
-            is_stalled=self.stall is not None, is_blocked=self.replies.blocked_in is not None
-        )
+        is_stalled, may_read_ahead = self.stall is not None, self._host.server_state.may_read_ahead
+        if is_stalled and may_read_ahead is not None and self._client.user:
+            is_stalled = not may_read_ahead()
+        self.commands.update_reading(is_stalled=is_stalled, is_blocked=self.replies.blocked_in is not None)
 
     @property
     def _is_running(self) -> bool:

@@ -53,7 +53,7 @@ class Sender:
         the command is either held, or answered by the node, such as PUBLISH on a replica.
         """
         host, readonly = self._host, self._client.readonly
-        slot = spec.slot(command.args)
+        slot = host.server_state.slot_of(spec, command.args)
         write = host.server_state.scripts.may_write(command, spec)
         write = write and not (readonly and spec.name in command_sets.MAY_ONLY_READ)
         if host.write_refusal and host.is_primary and spec.name in read_only.ALLOWED:

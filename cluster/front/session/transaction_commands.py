@@ -220,7 +220,7 @@ class TransactionCommands:
         rules = "" if authority is None else authority.rules_of(self._client.user)
         if (bypasses_engine or spec.is_about_index) and transaction.authorized_with is None:
             transaction.authorized_with = rules
-        slot = spec.slot(command.args)
+        slot = host.server_state.slot_of(spec, command.args)
         if slot is not None:
             # Only check that the slot is served here. A serving engine is not needed until EXEC.
             host.route(slot, write=spec.is_write, readonly=self._client.readonly)
