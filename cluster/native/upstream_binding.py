@@ -223,18 +223,18 @@ class UpstreamBinding(Guarded):
     # -- multiplexed connections ---------------------------------------------------------------------------
 
     @locked
-    def add_connection(self, socket: int, tls: object) -> int | None:
-        """Take ownership of a connection to the leader whose handshake is complete, and return its index.
+    def add_connection(self, socket: int, tls: object, is_routers: bool) -> int | None:
+        """Take ownership of a connection to a primary whose handshake is complete, and return its index.
         Returns None, and takes nothing, if there are too many connections."""
-        return self._add_connection(as_wire(socket, tls), tls)
+        return self._add_connection(as_wire(socket, tls), tls, is_routers)
 
     @locked
-    def convert_client(self, client: int, tls: object, reply: bytes) -> int | None:
+    def convert_client(self, client: int, tls: object, reply: bytes, is_routers: bool) -> int | None:
         """Turn a client's connection into a multiplexed connection that accepts streams, send `reply` on it,
         and return its index. The caller must then close the client. Returns None, and changes nothing, if
         there are too many connections."""
         found = lib.client_find(self._front, client)
-        index = self._add_connection(found.wire, tls)
+        index = self._add_connection(found.wire, tls, is_routers)
         if index is not None:
             found.wire.socket, found.wire.tls, found.lost = -1, ffi.NULL, True
             multiplexer = self._proxy.connections[index].multiplexer
@@ -242,14 +242,14 @@ class UpstreamBinding(Guarded):
             append(multiplexer.out, reply)
         return index
 
-    def _add_connection(self, wire: object, tls: object) -> int | None:
+    def _add_connection(self, wire: object, tls: object, is_routers: bool) -> int | None:
         connections = self._proxy.connections
         index = next((index for index in range(len(connections)) if not connections[index].is_open), None)
         if index is None:
             return None
         connection = connections + index
         clear(connection)
-        connection.wire = wire
+        connection.wire, connection.multiplexer.is_routers = wire, is_routers
         connection.is_open = lib.proxy_watch_connection(self._proxy, index)
         if not connection.is_open:
             return None
@@ -268,8 +268,12 @@ class UpstreamBinding(Guarded):
     def is_lost(self, index: int) -> bool:
         return bool(self._proxy.connections[index].is_lost)
 
-    def has_new_streams(self, index: int) -> bool:
-        return size_of(self._proxy.connections[index].multiplexer.opened) > 0
+    def connections_with_news(self) -> list[int]:
+        """Return the connections that are lost or have new streams. This frequent call takes no lock."""
+        found, index = [], -1
+        while (index := lib.proxy_next_for_python(self._proxy, index + 1)) >= 0:
+            found.append(index)
+        return found
 
     @locked
     def accept_stream(self, index: int, client: int) -> bool:

@@ -42,7 +42,7 @@ static Stream *find_stream(const Multiplexer *multiplexer, uint64_t id) {
 /* Grow the table until it has `index`. Returns false if the index is too large. */
 static bool make_room(Multiplexer *multiplexer, uint32_t index) {
     uint32_t before = multiplexer->capacity, capacity = before > 0 ? before : 64;
-    if (index < before || index >= STREAMS_MAX)
+    if (index < before || index >= (multiplexer->is_routers ? ROUTER_STREAMS_MAX : STREAMS_MAX))
         return index < before;
     while (capacity <= index)
         capacity *= 2;
@@ -99,6 +99,8 @@ Stream *multiplexer_accept(Multiplexer *multiplexer) {
         if (stream != NULL && stream->owner != 0) /* the other side has used an id twice */
             stream = NULL;
     }
+    if (buffer_size(&multiplexer->opened) == 0)
+        multiplexer->unaccepted_bytes = 0;
     return stream;
 }
 
@@ -110,6 +112,7 @@ void multiplexer_end(Multiplexer *multiplexer) {
     buffer_free(&multiplexer->input);
     buffer_free(&multiplexer->out);
     buffer_free(&multiplexer->opened);
+    buffer_free(&multiplexer->stalled);
     *multiplexer = (Multiplexer){.broken = true};
 }
 
@@ -118,6 +121,7 @@ void multiplexer_end(Multiplexer *multiplexer) {
 static bool on_data(Stream *stream, const char *payload, size_t size) {
     if (buffer_size(&stream->received) + stream->consumed + size > STREAM_WINDOW_BYTES)
         return false;
+    stream->multiplexer->unaccepted_bytes += stream->owner == 0 ? size : 0;
     stream_notify(stream);
     buffer_append(&stream->received, payload, size);
     return true;
@@ -137,6 +141,7 @@ static bool on_frame(Multiplexer *multiplexer, int kind, uint64_t id, size_t siz
         if (!multiplexer->accepts || add_stream(multiplexer, id) == NULL)
             return false;
         buffer_append(&multiplexer->opened, &id, sizeof id);
+        multiplexer->unaccepted_bytes += NEW_STREAM_BYTES;
         return true;
     case FRAME_DATA:
         return stream == NULL || on_data(stream, payload, size);
@@ -151,9 +156,29 @@ static bool on_frame(Multiplexer *multiplexer, int kind, uint64_t id, size_t siz
     }
 }
 
+static bool is_congested(const Multiplexer *multiplexer) {
+    return multiplexer->accepts && buffer_size(&multiplexer->out) >= UNSENT_BYTES_MAX;
+}
+
+bool multiplexer_is_paused(const Multiplexer *multiplexer) {
+    return is_congested(multiplexer) || multiplexer->unaccepted_bytes >= UNACCEPTED_BYTES_MAX;
+}
+
+static void resume_stalled(Multiplexer *multiplexer) {
+    for (Buffer *ids = &multiplexer->stalled; buffer_size(ids) > 0; buffer_take(ids, sizeof(uint64_t))) {
+        Stream *stream = find_stream(multiplexer, *(uint64_t *)buffer_start(ids));
+        if (stream != NULL) {
+            stream->is_stalled = false;
+            stream_notify(stream);
+        }
+    }
+}
+
 void multiplexer_receive(Multiplexer *multiplexer) {
     Buffer *input = &multiplexer->input;
-    while (!multiplexer->broken && buffer_size(input) >= FRAME_HEADER_BYTES) {
+    if (!is_congested(multiplexer))
+        resume_stalled(multiplexer);
+    while (!multiplexer->broken && !multiplexer_is_paused(multiplexer) && buffer_size(input) >= FRAME_HEADER_BYTES) {
         const char *frame = buffer_start(input);
         size_t size = (size_t)read_little_endian(frame + 8, 3);
         size_t payload_size = frame[11] == FRAME_DATA ? size : 0;
@@ -189,8 +214,13 @@ bool stream_read(Stream *stream, Buffer *buffer, size_t size) {
 }
 
 bool stream_write(Stream *stream, Buffer *out) {
-    while (stream->multiplexer != NULL && stream->credit > 0 && buffer_size(out) > 0) {
+    while (stream->multiplexer != NULL && stream->credit > 0 && !stream->is_stalled && buffer_size(out) > 0) {
         size_t size = smaller(smaller(buffer_size(out), stream->credit), FRAME_PAYLOAD_BYTES_MAX);
+        if (is_congested(stream->multiplexer)) {
+            size = smaller(size, STALLED_STREAM_BYTES);
+            stream->is_stalled = true;
+            buffer_append(&stream->multiplexer->stalled, &stream->id, sizeof stream->id);
+        }
         send_frame(stream->multiplexer, FRAME_DATA, stream->id, size, buffer_start(out));
         buffer_take(out, size);
         stream->credit -= size;

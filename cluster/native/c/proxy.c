@@ -11,8 +11,8 @@ enum {
 /* These bits mark ids in epoll and in `ready`. No client's id has them. */
 static const uint64_t IS_UPSTREAM = (uint64_t)1 << 63, IS_CONNECTION = (uint64_t)1 << 31;
 
-static bool watch(Proxy *proxy, int operation, int socket, uint64_t id, bool awaits_writable) {
-    struct epoll_event event = {.events = EPOLLIN | (awaits_writable ? EPOLLOUT : 0), .data.u64 = id};
+static bool watch(Proxy *proxy, int operation, int socket, uint64_t id, uint32_t events) {
+    struct epoll_event event = {.events = events, .data.u64 = id};
     return sys()->epoll_ctl(proxy->epoll, operation, socket, &event) == 0;
 }
 
@@ -23,7 +23,7 @@ static bool send_and_watch(Proxy *proxy, const Wire *wire, Buffer *out, uint64_t
     if (wire->socket < 0 || *awaits_writable == wire_has_unsent(wire, out))
         return true;
     *awaits_writable = !*awaits_writable;
-    return watch(proxy, EPOLL_CTL_MOD, wire->socket, id, *awaits_writable);
+    return watch(proxy, EPOLL_CTL_MOD, wire->socket, id, EPOLLIN | (*awaits_writable ? EPOLLOUT : 0));
 }
 
 /* -- multiplexed connections ----------------------------------------------------------------------------- */
@@ -34,8 +34,9 @@ bool proxy_watch_connection(Proxy *proxy, int index) {
     int socket = proxy->connections[index].wire.socket;
     uint64_t id = IS_CONNECTION | (uint64_t)index;
     proxy->count = index < proxy->count ? proxy->count : index + 1;
+    proxy->connections[index].interest = EPOLLIN;
     /* The socket is registered already if it was a client's. */
-    return watch(proxy, EPOLL_CTL_MOD, socket, id, false) || watch(proxy, EPOLL_CTL_ADD, socket, id, false);
+    return watch(proxy, EPOLL_CTL_MOD, socket, id, EPOLLIN) || watch(proxy, EPOLL_CTL_ADD, socket, id, EPOLLIN);
 }
 
 void proxy_end_connection(Proxy *proxy, int index) {
@@ -53,15 +54,28 @@ static void read_connection(Proxy *proxy, int index) {
         proxy_end_connection(proxy, index);
 }
 
+/* Send what the socket accepts, and wait for the events that the connection needs next. Returns false on error. */
+static bool flush_connection(Proxy *proxy, int index) {
+    MultiplexedConnection *connection = &proxy->connections[index];
+    Multiplexer *multiplexer = &connection->multiplexer;
+    if (buffer_size(&multiplexer->out) == 0 && connection->interest == EPOLLIN && !multiplexer_is_paused(multiplexer) &&
+        buffer_size(&multiplexer->input) == 0)
+        return true;
+    if (!wire_send(&connection->wire, &multiplexer->out))
+        return false;
+    multiplexer_receive(multiplexer);
+    uint32_t before = connection->interest;
+    connection->interest = (multiplexer_is_paused(multiplexer) ? 0 : EPOLLIN) |
+                           (wire_has_unsent(&connection->wire, &multiplexer->out) ? EPOLLOUT : 0);
+    if (multiplexer->broken || connection->interest == before)
+        return !multiplexer->broken;
+    return watch(proxy, EPOLL_CTL_MOD, connection->wire.socket, IS_CONNECTION | (uint64_t)index, connection->interest);
+}
+
 void proxy_flush_connections(Proxy *proxy) {
-    for (int index = 0; index < proxy->count; index++) {
-        MultiplexedConnection *connection = &proxy->connections[index];
-        Multiplexer *multiplexer = &connection->multiplexer;
-        uint64_t id = IS_CONNECTION | (uint64_t)index;
-        if (is_live(connection) && (multiplexer->broken || !send_and_watch(proxy, &connection->wire, &multiplexer->out, id,
-                                                                           &connection->awaits_writable)))
+    for (int index = 0; index < proxy->count; index++)
+        if (is_live(&proxy->connections[index]) && !flush_connection(proxy, index))
             proxy_end_connection(proxy, index);
-    }
 }
 
 /* -- upstreams ------------------------------------------------------------------------------------------- */
@@ -69,7 +83,7 @@ void proxy_flush_connections(Proxy *proxy) {
 static bool has_wire(const Upstream *upstream) { return upstream->lane.wire.socket >= 0 || upstream->lane.wire.stream; }
 
 bool proxy_attach_socket(Proxy *proxy, Front *front, Upstream *upstream, int socket) {
-    if (!watch(proxy, EPOLL_CTL_ADD, socket, IS_UPSTREAM | upstream->id, false))
+    if (!watch(proxy, EPOLL_CTL_ADD, socket, IS_UPSTREAM | upstream->id, EPOLLIN))
         return false;
     upstream->lane.wire.socket = socket;
     upstream_flush_later(front, upstream);
@@ -173,17 +187,21 @@ void proxy_watch_stream(Stream *stream, uint32_t events) {
 bool proxy_has_work(const Proxy *proxy, const Front *front) {
     for (int index = 0; index < proxy->count; index++) {
         const MultiplexedConnection *connection = &proxy->connections[index];
-        if (buffer_size(&connection->multiplexer.out) > 0 && !connection->awaits_writable)
+        if (buffer_size(&connection->multiplexer.out) > 0 && !(connection->interest & EPOLLOUT))
             return true;
     }
     return buffer_size(&proxy->ready) > 0 || buffer_size(&front->with_events) > 0;
 }
 
-bool proxy_needs_python(const Proxy *proxy, const Front *front) {
-    for (int index = 0; index < proxy->count; index++) {
+int proxy_next_for_python(const Proxy *proxy, int index) {
+    for (; index < proxy->count; index++) {
         const MultiplexedConnection *connection = &proxy->connections[index];
         if (connection->is_open && (connection->is_lost || buffer_size(&connection->multiplexer.opened) > 0))
-            return true;
+            return index;
     }
-    return buffer_size(&front->upstreams.noted) > 0;
+    return -1;
+}
+
+bool proxy_needs_python(const Proxy *proxy, const Front *front) {
+    return proxy_next_for_python(proxy, 0) >= 0 || buffer_size(&front->upstreams.noted) > 0;
 }

@@ -1,9 +1,13 @@
-/* Many byte streams on one connection, without I/O. A follower of a plain cluster opens one stream to the leader for
-   each client. The commands of all its clients then share one system call, and so do their replies.
+/* Many byte streams on one connection, without I/O. A follower of a plain cluster, or a router, opens one stream to a
+   primary for each client. The commands of all its clients then share one system call, and so do their replies.
 
    A stream behaves like a TCP connection: it is ordered, has its own flow control, and either side may close it. A
    side sends at most STREAM_WINDOW_BYTES that the other side has not read yet. So the receiver can always accept what
    arrives, and a stream that nobody reads delays no other stream.
+
+   Anybody may connect as a router, and only the streams log in. So the side that accepts streams limits all memory that
+   it cannot charge to one of them. It pauses while the other side does not read, or opens streams faster than they are
+   accepted. The side that opens streams always reads, so the two never wait for each other.
 
    A frame is a header of 12 bytes in little-endian order (stream id: 8, size: 3, kind: 1), and for DATA the payload.
 
@@ -23,6 +27,11 @@ enum {
     FRAME_PAYLOAD_BYTES_MAX = 64 << 10,
     STREAM_WINDOW_BYTES = 512 << 10,
     STREAMS_MAX = 1 << 20, /* per connection */
+    ROUTER_STREAMS_MAX = 1 << 16,
+    UNSENT_BYTES_MAX = 1 << 20,     /* of frames; beyond it, a stream may add only STALLED_STREAM_BYTES */
+    STALLED_STREAM_BYTES = 4 << 10, /* so that streams with large replies do not starve the others */
+    UNACCEPTED_BYTES_MAX = 1 << 20, /* of new streams and their data */
+    NEW_STREAM_BYTES = 4 << 10,     /* how much a new stream counts */
 };
 
 typedef enum { FRAME_OPEN = 1, FRAME_DATA, FRAME_CREDIT, FRAME_CLOSE } FrameKind;
@@ -35,6 +44,7 @@ typedef struct {
     uint64_t owner;  /* identifies the stream's user in `ready`; 0 until the stream has one */
     Buffer *ready;   /* the queue that receives `owner` when the stream has news: data, credit or its end */
     bool is_queued;  /* `owner` is in `ready`. The user clears this when it takes `owner` out */
+    bool is_stalled; /* it is in the multiplexer's `stalled` */
     Buffer received; /* unread data */
     size_t credit;   /* how many more bytes this side may send */
     size_t consumed; /* bytes that were read, and not yet reported in a CREDIT frame */
@@ -42,16 +52,21 @@ typedef struct {
 
 struct Multiplexer {
     bool accepts; /* the other side opens the streams */
+    bool is_routers; /* a router opens them, at indexes below ROUTER_STREAMS_MAX */
     bool broken;  /* an invalid frame: the connection must be closed */
     Buffer input; /* starts with an incomplete frame */
     Buffer out;   /* frames to send */
     Buffer opened; /* the ids of streams that the other side has opened, until `multiplexer_accept` */
+    size_t unaccepted_bytes; /* grows with these streams, until `opened` is empty */
+    Buffer stalled;          /* the ids of streams that wait until `out` is small again */
     Stream **streams;
     uint32_t capacity, count, next_index, generation;
 };
 
-/* Process the complete frames in `input`. */
+/* Process the complete frames in `input` unless the multiplexer is paused, and let stalled streams continue. Call this
+   also after `out` has shrunk or streams were accepted. */
 void multiplexer_receive(Multiplexer *multiplexer);
+bool multiplexer_is_paused(const Multiplexer *multiplexer); /* whether the connection must not be read now */
 Stream *multiplexer_open(Multiplexer *multiplexer);   /* returns NULL if it is broken or full */
 Stream *multiplexer_accept(Multiplexer *multiplexer); /* returns NULL if no new stream is waiting */
 /* End all streams because the connection is lost, and free the buffers. Data that have arrived can still be read. */

@@ -1,6 +1,6 @@
 /* The data thread's I/O for upstreams (upstream.h) and multiplexed connections (multiplex.h).
 
-   A follower's upstreams are streams of its connection to the leader. At the leader, each such stream is the wire of a
+   A forwarder's upstreams are streams of its connection to a primary. There, each such stream is the wire of a
    client. A subscription upstream to the local engine has its own socket. An upstream without a wire leaves its I/O to
    Python, as for a leader that accepts no multiplexed connection. */
 
@@ -8,12 +8,12 @@
 
 #include "forward.h"
 
-enum { MULTIPLEXED_MAX = 32 };
+enum { MULTIPLEXED_MAX = 256 };
 
 typedef struct {
     bool is_open;
     bool is_lost; /* its streams have ended, and Python must close the wire */
-    bool awaits_writable;
+    uint32_t interest; /* the events registered with epoll */
     Wire wire;
     Multiplexer multiplexer;
 } MultiplexedConnection;
@@ -40,4 +40,6 @@ void proxy_watch_stream(Stream *stream, uint32_t events); /* does for a client's
 void proxy_flush_upstreams(Proxy *proxy, Front *front);
 void proxy_flush_connections(Proxy *proxy);
 bool proxy_has_work(const Proxy *proxy, const Front *front); /* whether the data thread must run another turn */
+/* Return the first connection from `index` on that is lost or has new streams, or -1. */
+int proxy_next_for_python(const Proxy *proxy, int index);
 bool proxy_needs_python(const Proxy *proxy, const Front *front);
