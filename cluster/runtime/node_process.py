@@ -41,6 +41,7 @@ from azimuth.cluster.errors import (
 )
 from azimuth.cluster.front.commands.key_guard import slots_text
 from azimuth.cluster.front.engine.client_errors import ClientErrors
+from azimuth.cluster.front.engine.multiplexing import ROUTERS_MAX
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
 from azimuth.cluster.front.session.host import Transport
@@ -124,6 +125,7 @@ SYNC_MARKER_INTERVAL_US = 500_000
 ADMIN_DIRECTORY = "admin"
 NEVER = 1 << 62  # an unreachable threshold, in bytes or microseconds
 DESCRIPTORS_BESIDE = 250  # for files, administration, the engine and the process itself
+ROUTERS_WITH_FEW_DESCRIPTORS = 16  # their multiplexed connections, which count among those
 DESCRIPTORS_A_PEER = CONNECTIONS_A_PEER + 1
 ENGINE_CLIENTS_BESIDE = 1_000  # the node's shared lanes: one per user, protocol and role
 SERVES = (Serving.PRIMARY, Serving.REPLICA, Serving.JOURNAL)
@@ -293,6 +295,8 @@ class NodeProcess:
         config, node_id = self.config, self.spec.id
 
         beside = DESCRIPTORS_BESIDE + DESCRIPTORS_A_PEER * (len(self.topology.nodes) - 1)
+        fitting = raise_descriptors(config.limits.sessions_max, beside + ROUTERS_MAX)
+        routers_max = ROUTERS_MAX if fitting == config.limits.sessions_max else ROUTERS_WITH_FEW_DESCRIPTORS
         sessions_max = raise_descriptors(config.limits.sessions_max, beside)
         if sessions_max < config.limits.sessions_max:
             self.log.warning("clients_limited", sessions_max=sessions_max, reason="open files (ulimit -Hn)")
@@ -380,8 +384,10 @@ class NodeProcess:
             assert self.engine is not None
             engine = self.engine
             enable_handoff(self.node, self.wal, self.transport, lambda: engine.tap)
+            upstreams, tokens = native_path.upstreams, self.node.clients.tokens
+            upstreams.accept_connections(self.node.identity_of(node_id), tokens, routers_max)
             if config.plain:
-                self._fronts.enable_multiplexing(native_path.upstreams, self.node.clients.tokens)
+                self._fronts.enable_multiplexing(upstreams, self.node.identity_of, tokens)
         self.transport.on_part.add(lambda peer: self.node.raft.extend_election_timeout(peer))
         self.transport.on_unlinked.add(lambda peer: self.node.raft.end_grace(peer))
         self.wal.reader.before_read.add(self.node.grace.expect)

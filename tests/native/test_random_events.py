@@ -1,5 +1,5 @@
-"""The C front keeps its rules under random events. This runs the fuzzer's target, tests/fuzz/native_front.c,
-on seeded inputs, so it needs no libFuzzer."""
+"""The C front keeps its rules under random events. This runs the fuzzers' targets, tests/fuzz/native_front.c
+and native_multiplex.c, on seeded inputs, so it needs no libFuzzer."""
 
 import subprocess
 
@@ -22,9 +22,23 @@ SANITIZE = ("-O1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
     ],
 )
 def test_front_keeps_its_rules(flags, inputs, tmp_path):
-    program = tmp_path / "front"
-    subprocess.run(
-        [COMPILER, *flags, *compiler_arguments("native_front", "random_inputs"), "-o", program], check=True
-    )
+    run_target(compiler_arguments("native_front", "random_inputs"), flags, inputs, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("flags", "inputs"),
+    [
+        pytest.param((), 100, id="quick"),
+        pytest.param(SANITIZE, 5_000, id="sanitized", marks=pytest.mark.nightly),
+    ],
+)
+def test_connection_without_login_cannot_use_up_memory(flags, inputs, tmp_path):
+    arguments = compiler_arguments("native_multiplex", "random_inputs", only={"bytes", "fatal", "multiplex"})
+    run_target(arguments, flags, inputs, tmp_path)
+
+
+def run_target(arguments, flags, inputs, tmp_path):
+    program = tmp_path / "target"
+    subprocess.run([COMPILER, *flags, *arguments, "-o", program], check=True)
     done = subprocess.run([program, "0", str(inputs)], capture_output=True, text=True)
     assert done.returncode == 0, f"{done.stdout.splitlines()[-1]}: {done.stderr[-3_000:]}"

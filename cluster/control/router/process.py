@@ -7,7 +7,7 @@ import signal
 import socket
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -127,6 +127,18 @@ class LoopHost:
             prepare(connection)
         return connection
 
+    async def open_socket_with_tls(self, address: Address) -> tuple[socket.socket, Tls | None]:
+        """Return a connection to a node, after the TLS handshake if the nodes have TLS. Raises OSError."""
+        connection = await self.open_socket(address)
+        if self._context is None:
+            return connection, None
+        with ExitStack() as on_error:
+            on_error.callback(connection.close)
+            tls = Tls(self._context(), address[0])
+            await tls.handshake(connection)
+            on_error.pop_all()
+        return connection, tls
+
     async def _dial(self, link: LaneLink, address: Address) -> None:
         tls: dict[str, Any] = {}
         if self._context is not None:
@@ -186,12 +198,12 @@ def _attach_data_thread(
     """Give the router a native path with a data thread. Returns the function that passes a client's socket
     to it, or None if that is not possible.
 
-    A node accepts a multiplexed connection only from another node, so each client has its own connection to
-    the primary. With TLS, the event loop does the I/O on those.
+    The clients share one multiplexed connection to each primary. If a node refuses that, each client has its
+    own connection, and with TLS the event loop does the I/O on those.
     """
 
-    async def open_socket(node: NodeId) -> tuple[socket.socket, None]:
-        return await host.open_socket(router.routes.address_of(node)), None
+    async def open_socket(node: NodeId) -> tuple[socket.socket, Tls | None]:
+        return await host.open_socket_with_tls(router.routes.address_of(node))
 
     if native.core is None or (tls.certificate is not None and not native.HAS_TLS):
         return None
@@ -203,8 +215,11 @@ def _attach_data_thread(
         log.info("no_client_thread", reason=str(error))
         return None
     assert router.native_path is not None
+    upstreams, dial = router.native_path.upstreams, SocketDialer(open_socket, loop)
     if tls.authority is None:
-        router.native_path.upstreams.enable_sockets(SocketDialer(open_socket, loop))
+        upstreams.enable_sockets(dial)
+    if tls.authority is None or native.HAS_TLS:
+        upstreams.enable_multiplexing(dial, router.routes.identity_of)
     return partial(adopt_socket, router.native_path, router)
 
 

@@ -326,6 +326,7 @@ class NativePath:
 
     def sweep(self) -> None:
         self.core.sweep()
+        self.upstreams.sweep()
         self.close_idle_lanes(at_once=False)
         self.wake()
 

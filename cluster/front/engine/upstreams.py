@@ -150,7 +150,7 @@ class Upstreams:
         self._core = io.core.upstreams
         self._dial_socket: Dial | None = None
         self._open: dict[int, Upstream] = {}
-        self._leader: NodeId | None = None
+        self._primaries: frozenset[NodeId] = frozenset()  # the nodes to which C forwards commands
         self._node_numbers: dict[NodeId, int] = {}  # how C knows the nodes
 
     def enable_sockets(self, dial: Dial) -> None:
@@ -184,10 +184,10 @@ class Upstreams:
     def set_leader(self, leader: NodeId | None, farewell: bytes) -> None:
         """Let C forward new commands only to `leader`, or to no node. `farewell` is the leader's special
         reply that disconnects a client."""
-        if leader != self._leader:
-            self._leader = leader
+        if (primaries := frozenset(filter(None, [leader]))) != self._primaries:
+            self._primaries = primaries
             self._core.set_leader(0 if leader is None else self._number_of(leader), farewell)
-            self._on_leader_changed()
+            self._on_primaries_changed()
 
     def set_commit_index(self, index: int) -> None:
         self._core.set_commit_index(index)
@@ -250,5 +250,5 @@ class Upstreams:
         if dialed is None or not self._maybe_attach(upstream, dialed.socket):
             upstream.end()
 
-    def _on_leader_changed(self) -> None:
-        """Release the resources that were kept for the former leader. There are none here."""
+    def _on_primaries_changed(self) -> None:
+        """Release the resources that were kept for former primaries. There are none here."""

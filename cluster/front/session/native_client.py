@@ -60,15 +60,33 @@ def adopt_client(
     return client.session
 
 
-def _accept_streams(native_path: NativePath, owner: SessionOwner, address: str, connection: int) -> None:
-    """Create a client and a session for some of the new streams of a follower's multiplexed connection."""
-    core = native_path.core
-    for _ in range(STREAMS_A_TURN):
-        number = core.adopt()
-        if not core.upstreams.accept_stream(connection, number):
-            core.close(number)
-            return
-        ThreadClient(native_path, number, owner, address).begin(b"")
+class _StreamSessions:
+    """The `StreamAcceptor` of a forwarder's multiplexed connection from `address`."""
+
+    def __init__(self, native_path: NativePath, owner: SessionOwner, address: str) -> None:
+        self._native_path, self._owner, self._address = native_path, owner, address
+        self._sessions: list[Session] | None = []  # None once one of them has logged in
+
+    def accept_streams(self, connection: int) -> None:
+        """Create a client and a session for some of the connection's new streams."""
+        core = self._native_path.core
+        for _ in range(STREAMS_A_TURN):
+            number = core.adopt()
+            if not core.upstreams.accept_stream(connection, number):
+                core.close(number)
+                return
+            client = ThreadClient(self._native_path, number, self._owner, self._address)
+            client.begin(b"")
+            if self._sessions is not None and client.session is not None:
+                self._sessions.append(client.session)
+
+    def has_seen_login(self) -> bool:
+        """Return whether any stream has logged in. Also releases the sessions that are closed."""
+        if self._sessions is None or any(session.user for session in self._sessions):
+            self._sessions = None
+            return True
+        self._sessions = [session for session in self._sessions if not session.closed]
+        return False
 
 
 class ThreadClient(SocketTransport):
@@ -179,7 +197,7 @@ class ThreadClient(SocketTransport):
         """End the session if its connection becomes a multiplexed one. Returns whether it does."""
         if session.input.bytes_in or self._socket < 0:
             return False
-        accept = partial(_accept_streams, self._native_path, self._owner, self._address)
+        accept = partial(_StreamSessions, self._native_path, self._owner, self._address)
         if not self._native_path.upstreams.maybe_convert(self._number, self._socket, self._tls, accept, data):
             return False
         self.on_event(None, backpressured=False, ended=False, lost=True)

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
 from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.engine.identity import Identify
 from azimuth.cluster.front.engine.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.engine.node_tokens import NodeTokens
 from azimuth.cluster.runtime.net.listener import prepare
@@ -38,10 +39,12 @@ class FrontLinks:
         self._dials: set[asyncio.Task[None]] = set()
         self._upstreams: MultiplexedUpstreams | None = None
 
-    def enable_multiplexing(self, upstreams: MultiplexedUpstreams, tokens: NodeTokens) -> None:
+    def enable_multiplexing(
+        self, upstreams: MultiplexedUpstreams, identify: Identify, tokens: NodeTokens
+    ) -> None:
         """Let the data thread carry the clients' connections to the leader on one multiplexed connection."""
         self._upstreams = upstreams
-        upstreams.enable_multiplexing(tokens, SocketDialer(self._open_socket, self._loop))
+        upstreams.enable_multiplexing(SocketDialer(self._open_socket, self._loop), identify, tokens)
 
     def connect(self, to: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
         link = LaneLink(on_data, on_closed, self._links.setdefault(to, {}))

@@ -74,8 +74,11 @@ class RouterProcess(SimProcess):
         native_path = self.router.native_path
         assert native_path is not None
         self._clients = data_loop.accept_for(native_path, self.router)
-        if self.rng.random() < 0.75:  # otherwise Python does the I/O, as with TLS to the nodes
-            native_path.upstreams.enable_sockets(partial(self._dial, data_loop.dial))
+        dial, draw = partial(self._dial, data_loop.dial), self.rng.random()
+        if draw < 0.85:  # otherwise Python does the I/O, as with TLS to nodes that refuse multiplexing
+            native_path.upstreams.enable_sockets(dial)
+        if draw < 0.7:
+            native_path.upstreams.enable_multiplexing(dial, self.router.routes.identity_of)
 
     def _dial(
         self, dial: Dial, node: NodeId, request: bytes, on_done: Callable[[Dialed | None], None]

@@ -1,5 +1,5 @@
-"""The connections to a leader's client port whose I/O the data thread does: a follower's multiplexed one, and
-a router's socket for each client. The runtime's counterpart is `SocketDialer`."""
+"""The connections to a leader's client port whose I/O the data thread does: a forwarder's multiplexed one,
+and a router's socket for each client. The runtime's counterpart is `SocketDialer`."""
 
 import struct
 from collections.abc import Callable

@@ -156,8 +156,9 @@ class AzimuthNode:
         self._clients = data_loop.accept_for(native_path, node.clients)
         links = data_loop.enable_handoff(node, self._engine, self._deliver)
         process.transmit, self._receive = links.send, links.receive
+        native_path.upstreams.accept_connections(node.identity_of(process.id), node.clients.tokens)
         if process.sim.config.plain:
-            native_path.upstreams.enable_multiplexing(node.clients.tokens, data_loop.dial)
+            native_path.upstreams.enable_multiplexing(data_loop.dial, node.identity_of, node.clients.tokens)
 
     def _deliver(self, sender: NodeId, message: PeerMessage) -> None:
         self.inner.on_peer_messages(sender, (message,))
