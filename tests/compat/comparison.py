@@ -43,7 +43,8 @@ _UNORDERED: Final = re.compile(
 )
 _OF_THIS_SERVER: Final = _names(
     "acl|cat acl|genpass acl|getuser acl|list acl|log acl|users client|id client|info client|list "
-    "cluster|help cluster|info cluster|myid cluster|myshardid cluster|nodes cluster|shards cluster|slots "
+    "cluster|help cluster|info cluster|links cluster|myid cluster|myshardid cluster|nodes cluster|shards "
+    "cluster|slots "
     "command|count command|docs command|info command|list commandlog|get commandlog|len function|dump "
     "function|stats info lastsave latency lolwut memory module|list role slowlog|get slowlog|len wait waitaof"
 )

@@ -151,6 +151,8 @@ def test_cursors_are_marked_as_in_python(table, position):
     marked = front.replies(client)
     assert marked == cursors.for_client(reply, MARK)
     front.sent(front.shared)
-    of_another_engine = cursors.for_client(reply, 2 * MARK)
-    front.send(client, "; ".join(f"SCAN {it.split()[2].decode()}" for it in (marked, of_another_engine)))
-    assert front.sent(front.shared) == encode(f"SCAN {position}; SCAN 0; ROLE")
+    own, foreign = (it.split()[2].decode() for it in (marked, cursors.for_client(reply, 2 * MARK)))
+    front.send(client, f"SCAN {own}; SSCAN {{a}}1 {foreign}")
+    assert front.sent(front.shared) == encode(f"SCAN {position}; SSCAN {{a}}1 0; ROLE")
+    if position:
+        assert sent_by_c(ScriptedFront(table), [b"SCAN", foreign.encode()]) is None

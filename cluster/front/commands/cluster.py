@@ -9,12 +9,13 @@ The formats, including the order of fields, were compared with Valkey 9.1. The r
   engine is reported as the primary, and holds commands back until leadership is transferred.
 * A replica that is **unreachable or loading** is missing from SLOTS. SHARDS shows both states, and NODES
   flags only an unreachable one.
+* LINKS is empty, because there is no cluster bus.
 * `cluster_state` is `fail` while any shard has no leader, which explains CLUSTERDOWN to clients.
 * The config epoch of a shard is its Raft term: it grows with each failover, and clients trust the highest.
 
 A host name appears where Valkey puts the IP address, and in NODES also as the hostname.
 
-COUNTKEYSINSLOT and GETKEYSINSLOT need data; see slot_scan.py. Not supported: LINKS, SLOT-STATS, health of
+COUNTKEYSINSLOT and GETKEYSINSLOT need data; see slot_scan.py. Not supported: SLOT-STATS, health of
 single nodes. Subcommands that change the layout are rejected in `front/protocol/command_table.py`.
 """
 
@@ -48,6 +49,8 @@ HELP: Final = (
     "    Return information about the cluster.",
     "KEYSLOT <key>",
     "    Return the hash slot for <key>.",
+    "LINKS",
+    "    Return the links of the cluster bus, of which there are none.",
     "MYID",
     "    Return the node id.",
     "MYSHARDID",
@@ -236,6 +239,9 @@ class ClusterView:
     def keyslot(self, args: list[bytes]) -> bytes:
         return encode_integer(key_slot(args[2]))
 
+    def links(self, args: list[bytes]) -> bytes:
+        return encode_array([])
+
     def myid(self, args: list[bytes]) -> bytes:
         return encode_bulk(self.redis_id(self.me).encode())
 
@@ -254,6 +260,7 @@ _REPLIES: Final[dict[bytes, Callable[[ClusterView, list[bytes]], bytes]]] = {
     b"slaves": ClusterView.replicas,
     b"info": ClusterView.info,
     b"keyslot": ClusterView.keyslot,
+    b"links": ClusterView.links,
     b"myid": ClusterView.myid,
     b"myshardid": ClusterView.myshardid,
     b"help": ClusterView.help,

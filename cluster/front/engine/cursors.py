@@ -7,15 +7,25 @@ twice, which SCAN always allows.
 
 A marked cursor has 14 digits, so it survives as a number in JavaScript, and in Lua's `tostring` and `cjson`.
 It consists of one digit for the length of the position, as many digits of the mark as fit, and the position.
+
+A client that sends each SCAN to another shard would restart for ever. So in a sharded cluster, the first page
+of a restarted SCAN has a restart cursor, which names the shard. There it means 0, and other shards refuse it.
 """
 
+import zlib
 from typing import Final
 
+from azimuth.cluster.errors import Err
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
 from azimuth.cluster.lua_files import load_lua
+from azimuth.cluster.types import ShardId
 
 CURSOR_AT: Final = {"scan": 1, "hscan": 2, "sscan": 2, "zscan": 2}
 IN_LUA: Final = load_lua(__file__, "cursors.lua")
+_RESTART_CURSORS: Final = range(10**12, 10**12 + (1 << 32))  # 13 digits, so none is a marked cursor
+_OF_ANOTHER_SHARD: Final = Err(
+    "invalid cursor: it belongs to another shard, so scan each shard with its own cursor"
+).resp()
 
 
 def mark_of(run_id: str) -> int:
@@ -35,9 +45,7 @@ def for_engine(args: list[bytes], cursor_at: int, mark: int) -> bytes:
     cursor = args[cursor_at]
     if not mark or (strict_integer(cursor) or 0) <= 0:
         return encode_command(args)
-    place = int(cursor[-1 - int(cursor[:1]) :])
-    place = place if _marked(place, mark) == cursor else 0
-    return encode_command([*args[:cursor_at], b"%d" % place, *args[cursor_at + 1 :]])
+    return encode_command([*args[:cursor_at], b"%d" % _place_of(cursor, mark), *args[cursor_at + 1 :]])
 
 
 def for_client(reply: bytes, mark: int) -> bytes:
@@ -49,6 +57,24 @@ def for_client(reply: bytes, mark: int) -> bytes:
     size, _, rest = rest.partition(b"\r\n")
     place, rest = int(rest[: int(size[1:])]), rest[int(size[1:]) + 2 :]
     return b"*2\r\n" + encode_bulk(_marked(place, mark)) + rest if place else reply
+
+
+def for_client_of_shard(reply: bytes, mark: int, cursor: bytes, shard: ShardId) -> bytes:
+    """Rewrite the reply to a SCAN with `cursor` like `for_client`, at a node of a sharded cluster. If another
+    engine has issued `cursor`, the result has the shard's restart cursor, or is an error."""
+    number, restart = strict_integer(cursor) or 0, _RESTART_CURSORS[zlib.crc32(shard.encode())]
+    if not mark or number <= 0 or number == restart or _place_of(cursor, mark) or reply[:2] != b"*2":
+        return for_client(reply, mark)
+    if number in _RESTART_CURSORS:
+        return _OF_ANOTHER_SHARD
+    _, _, place, keys = reply.split(b"\r\n", 3)
+    return reply if place == b"0" else b"*2\r\n" + encode_bulk(b"%d" % restart) + keys
+
+
+def _place_of(cursor: bytes, mark: int) -> int:
+    """Return the engine's position in a client's positive `cursor`, or 0 if another engine has issued it."""
+    place = int(cursor[-1 - int(cursor[:1]) :])
+    return place if _marked(place, mark) == cursor else 0
 
 
 def _marked(place: int, mark: int) -> bytes:

@@ -73,7 +73,7 @@ LOCAL: Final = _names(
     "psync replconf select sentinel sync wait waitaof "
     "client|capa client|getname client|id client|info client|list client|no-evict client|setinfo "
     "client|setname client|kill client|pause client|reply client|unpause "
-    "cluster|help cluster|info cluster|keyslot cluster|myid "
+    "cluster|help cluster|info cluster|keyslot cluster|links cluster|myid "
     "cluster|myshardid cluster|nodes cluster|replicas cluster|shards cluster|slaves cluster|slots"
 )
 TRANSACTION: Final = _names("discard exec multi unwatch watch")

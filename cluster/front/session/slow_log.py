@@ -32,7 +32,8 @@ LENGTHS: Final = frozenset({"commandlog|len", "slowlog|len"})
 CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # the name of the connection that compares members
 DEFAULT_COUNT: Final = b"10"  # the default count of SLOWLOG GET
 NOTED_MAX: Final = 512
-NOTED_BYTES: Final = 64 << 10  # longer commands are not recorded
+NOTED_BYTES: Final = 64 << 10  # of a longer command, only what the engine logs is recorded
+UNKNOWN_ADDRESS: Final = b"?:0"  # as in Valkey; clients such as Jedis need a host and a port
 ARGS_MAX, ARG_BYTES_MAX = 32, 128  # the engine truncates logged commands to these limits
 
 
@@ -103,15 +104,16 @@ class SlowClients:
         `sent` pairs each reply's recipient with the encoded command."""
         for receiver, raw in sent[-NOTED_MAX:]:
             client = client_of(receiver)
-            if isinstance(client, _NamedClient) and len(raw) <= NOTED_BYTES:
-                self._noted.append(_Noted(raw, client.address.encode(), client.name[:NOTED_BYTES]))
+            if isinstance(client, _NamedClient):
+                noted = raw if len(raw) <= NOTED_BYTES else _shortened(raw)
+                self._noted.append(_Noted(noted, client.address.encode(), client.name[:NOTED_BYTES]))
 
     def rewrite(self, reply: bytes, args: list[bytes]) -> bytes:
         """Rewrite the engine's SLOWLOG or COMMANDLOG reply for a client.
 
         The node's own commands are removed, and each remaining entry gets its client's address and name. An
-        entry is `id, time, µs, arguments, address, name`. The address is empty if the client is no longer
-        known.
+        entry is `id, time, µs, arguments, address, name`. The address is UNKNOWN_ADDRESS if the client is
+        no longer known.
         """
         reader = hiredis.Reader()
         reader.feed(reply)
@@ -141,7 +143,8 @@ class SlowClients:
                 left_us = -1
             shown = encode_array([encode_bulk(arg) for arg in as_typed(without_slots(args))])
             numbers = [encode_integer(each) for each in (number, at, took)]
-            rows.append(encode_array([*numbers, shown, *map(encode_bulk, client)]))
+            address, name = client
+            rows.append(encode_array([*numbers, shown, encode_bulk(address or UNKNOWN_ADDRESS), encode_bulk(name)]))
         return encode_array(rows)
 
     def client_of(self, args: list[bytes]) -> tuple[bytes, bytes]:
@@ -156,6 +159,17 @@ class SlowClients:
 def _find(args: list[bytes], known: list[tuple[list[list[bytes]], _Noted]]) -> tuple[bytes, bytes]:
     found = next((noted for words, noted in known if _is_same(args, words)), None)
     return (b"", b"") if found is None else (found.address, found.name)
+
+
+def _shortened(raw: bytes) -> bytes:
+    """Encode the first command in `raw`, cut off just beyond the limits of the engine's log."""
+    at, words = raw.index(b"\r\n") + 2, []
+    for _ in range(min(int(raw[1 : at - 2]), ARGS_MAX + 1)):
+        start = raw.index(b"\r\n", at) + 2
+        size = int(raw[at + 1 : start - 2])
+        words.append(raw[start : start + min(size, ARG_BYTES_MAX + 1)])
+        at = start + size + 2
+    return encode_command(words)
 
 
 def _words(raw: bytes) -> list[list[bytes]]:

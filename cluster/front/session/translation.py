@@ -31,6 +31,10 @@ def translated(
     elif name in cursors.CURSOR_AT:
         raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)
         rewrite = partial(cursors.for_client, mark=host.engine_mark)
+        if name == "scan" and host.cluster_enabled and (identity := server_state.identity) is not None:
+            rewrite = partial(
+                cursors.for_client_of_shard, mark=host.engine_mark, cursor=args[1], shard=identity.shard
+            )
     elif name in slow_log.LOGS:
         raw, rewrite = slow_log.for_engine(args), partial(host.lanes.slow_clients.rewrite, args=args)
     elif name == "restore":

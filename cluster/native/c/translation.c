@@ -364,6 +364,9 @@ HandoffReason check_translation(Front *front, Request *request) {
     case RULE_KEY_SCAN:
         if (front->policy.cursor_mark[0] == 0 || slice_number(args[cursor_place(request)]) < 0)
             return REASON_ARGUMENTS;
+        /* Python restarts a SCAN, because its cursor may come from another shard. */
+        if (request->spec->rule == RULE_SCAN && slice_number(args[1]) > 0 && cursor_position(front, args[1]) == 0)
+            return REASON_ARGUMENTS;
         return REASON_NONE;
     default:
         return REASON_NONE;

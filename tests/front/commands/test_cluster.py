@@ -136,6 +136,7 @@ def test_info_as_redis_py_reads_it(shard_map: ShardMap, protocol: int) -> None:
 
 def test_ids_and_key_slots(shard_map: ShardMap) -> None:
     assert ask(shard_map, b"MYID") == rid("0001-001").encode()
+    assert ask(shard_map, b"links") == []
     assert ask(shard_map, b"myshardid") == redis_shard_id("c", FIRST).encode()
     assert ask(shard_map, b"KeySlot", b"foo{bar}") == key_slot(b"bar")
     assert all(re.fullmatch("[0-9a-f]{40}", rid(node.id)) for node in shard_map.topology.nodes)

@@ -1,5 +1,7 @@
 """Attribution of the engine's slow log entries to clients."""
 
+from types import SimpleNamespace
+
 import hiredis
 
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_integer
@@ -12,6 +14,16 @@ def test_commands_match_although_the_engine_truncates_them() -> None:
     assert _fits([*many[:31], b"... (9 more arguments)"], many)
     assert not _fits([b"SET", b"k", b"other"], [b"SET", b"k", long])
     assert not _fits([b"GET"], [b"GET", b"k"])
+
+
+def test_large_commands_keep_their_client_and_an_unknown_client_has_an_address() -> None:
+    value, members = b"\r\n" * 50_000, [b"%d" % number for number in range(30_000)]
+    client, clients = SimpleNamespace(address="10.0.0.1:5", name=b"app"), SlowClients()
+    clients.note([(client, hiredis.pack_command(one)) for one in (("SET", "k", value), ("SADD", *members))])
+    logged = [b"SET", b"k", value[:128] + b"..."], [b"SADD", *members[:30], b"..."], [b"GET", b"other"]
+    reader = hiredis.Reader()
+    reader.feed(clients.rewrite(_encode([[0, 0, 9, it, b"", b""] for it in logged]), [b"SLOWLOG", b"GET"]))
+    assert [entry[4] for entry in reader.gets()] == [b"10.0.0.1:5", b"10.0.0.1:5", b"?:0"]
 
 
 def test_transaction_is_split_into_its_commands() -> None:
