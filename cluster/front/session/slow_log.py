@@ -144,7 +144,9 @@ class SlowClients:
             shown = encode_array([encode_bulk(arg) for arg in as_typed(without_slots(args))])
             numbers = [encode_integer(each) for each in (number, at, took)]
             address, name = client
-            rows.append(encode_array([*numbers, shown, encode_bulk(address or UNKNOWN_ADDRESS), encode_bulk(name)]))
+            rows.append(
+                encode_array([*numbers, shown, encode_bulk(address or UNKNOWN_ADDRESS), encode_bulk(name)])
+            )
         return encode_array(rows)
 
     def client_of(self, args: list[bytes]) -> tuple[bytes, bytes]:

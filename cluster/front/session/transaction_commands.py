@@ -56,6 +56,7 @@ from azimuth.cluster.front.session.translation import add_probes, at_this_port
 from azimuth.cluster.front.session.watch import Watch
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
 
+PROBED_COMMANDS: Final = 100  # memory is checked for this many queued commands, and then once in as many
 EXEC_WITHOUT_MULTI: Final = "EXEC without MULTI"
 COMMAND_WORK_BYTES: Final = 128  # encoding one queued command takes as long as copying this many bytes
 _PREVIOUS_ERRORS: Final = "Transaction discarded because of previous errors."
@@ -227,8 +228,9 @@ class TransactionCommands:
         writes = host.server_state.scripts.may_write(command, spec)
         check_disk_space(spec, host.server_state.disk_refusal(), may_write=writes)
         # A pipelining client continues regardless of this reply, so do not delay it for an error that EXEC
-        # will also report.
-        checks_memory = "denyoom" in spec.flags and not self._pipeline.commands.buffered
+        # will also report. A long transaction is checked only at intervals, for the same reason.
+        is_due = len(transaction.queued) < PROBED_COMMANDS or len(transaction.queued) % PROBED_COMMANDS == 0
+        checks_memory = "denyoom" in spec.flags and is_due and not self._pipeline.commands.buffered
         probe = host.server_state.memory_check() if checks_memory else None
         if probe is None and host.may_be_busy and "allow_busy" not in spec.flags:
             probe = host.users.ping_engine
