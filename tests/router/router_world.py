@@ -14,6 +14,14 @@ from tests.support.node_world import Client, FrontLane, World, behind_native_pat
 SECOND = 1_000_000
 
 
+def unreplicated_world() -> World:
+    """Return two shards of one node each. They are quick to simulate, and a paused node keeps its role."""
+    world = World(seed=3, shards=2, replicas=0)
+    for shard in world.topology.shards:
+        world.primary(shard.id)
+    return world
+
+
 class WorldRouter:
     """A router, and its `RouterHost`. It is told only one node's address."""
 

@@ -1,0 +1,189 @@
+"""The order in which a router runs one client's commands for several shards, and large pipelines."""
+
+import hashlib
+from contextlib import contextmanager
+
+import pytest
+
+from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
+from azimuth.cluster.router.host import PipelineOrder
+from azimuth.cluster.sim.model.scripts import SCRIPTS
+from tests.node.sharded_world import FIRST, SECOND_SHARD, key_of, move
+from tests.router.router_world import SECOND, WorldRouter, unreplicated_world
+from tests.support.logs import EventLog
+from tests.support.node_world import World
+
+TOTAL, SLOT = PipelineOrder.TOTAL, PipelineOrder.SLOT
+MOMENT = SECOND // 20
+
+
+@pytest.fixture
+def world():
+    return unreplicated_world()
+
+
+@pytest.fixture
+def keys(world):
+    """Return a key of each shard."""
+    return key_of(world, FIRST), key_of(world, SECOND_SHARD)
+
+
+@contextmanager
+def paused(world, shard):
+    """Keep the only node of `shard` from answering."""
+    node = world.primary(shard).id
+    world.pause(node)
+    yield
+    world.resume(node)
+
+
+def connected_client(router, keys):
+    client = router.client()
+    client.call("MGET", *keys)
+    client.replies.clear()
+    return client
+
+
+@pytest.mark.parametrize(("order", "seen"), [(TOTAL, None), (SLOT, b"1")])
+def test_command_overtakes_one_for_a_slower_shard_only_in_slot_order(world, keys, order, seen):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=order)
+    client = connected_client(router, keys)
+    with paused(world, FIRST):
+        client.send_all(("SET", a, "x"), ("INCR", b), ("PING",))
+        world.run(MOMENT)
+        assert (client.replies, router.client().call("GET", b)) == ([], seen)
+    world.run_until(lambda: client.replies == [b"OK", 1, b"PONG"])
+
+
+def test_parts_run_together_but_between_their_neighbours_in_total_order(world, keys):
+    a, b = keys
+    router, later = WorldRouter(world), f"{{{b}}}later"
+    client, observer = connected_client(router, keys), router.client()
+    with paused(world, FIRST):
+        client.send_all(("SET", a, 0), ("MSET", a, 1, b, 1))
+        world.run(MOMENT)
+        assert observer.call("GET", b) is None
+    world.run_until(lambda: len(client.replies) == 2)
+    with paused(world, FIRST):
+        client.send_all(("MSET", a, 2, b, 2), ("SET", later, 1))
+        world.run(MOMENT)
+        assert observer.call("MGET", b, later) == [b"2", None]
+
+
+def test_command_without_keys_keeps_its_place_in_slot_order(world, keys):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client, observer = connected_client(router, keys), router.client()
+    client.call("SET", a, 1)
+    with paused(world, SECOND_SHARD):
+        client.send_all(("SET", b, 1), ("FLUSHALL",))
+        world.run(MOMENT)
+        assert observer.call("GET", a) == b"1"
+    world.run_until(lambda: len(client.replies) == 3)
+    with paused(world, FIRST):
+        client.send_all(("PUBLISH", "news", "changing"), ("SET", b, 2))
+        world.run(MOMENT)
+        assert observer.call("GET", b) is None
+
+
+def test_script_is_known_to_a_call_that_follows_it_for_another_shard(world, keys, monkeypatch):
+    script = b"return redis.call('INCR', KEYS[1]) -- order"
+    monkeypatch.setitem(SCRIPTS, script, lambda call, keys, args: call([b"INCR", keys[0]]))
+    client = connected_client(WorldRouter(world, pipeline_order=SLOT), keys)
+    digest = hashlib.sha1(script).hexdigest()
+    assert client.pipeline(("EVAL", script, 1, keys[0]), ("EVALSHA", digest, 1, keys[1])) == [1, 1]
+
+
+def test_reads_that_are_lost_at_one_shard_are_sent_again_beside_writes_at_another(world, keys):
+    a, b = keys
+    client, node = connected_client(WorldRouter(world, pipeline_order=SLOT), keys), world.primary().id
+    client.call("SET", a, "x")
+    world.crash(node)
+    client.send_all(*[("GET", a), ("INCR", b)] * 2)
+    world.start(node)
+    world.run_until(lambda: len(client.replies) == 5 or client.closed)
+    assert client.replies[1:] == [b"x", 1, b"x", 2]
+
+
+def test_command_does_not_overtake_one_that_is_on_its_way_to_the_slots_former_shard(world, keys, monkeypatch):
+    a, _ = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client, delayed = connected_client(router, keys), []
+    with monkeypatch.context() as slow_network:
+        slow_network.setattr(router.router.routes, "add_report", lambda *report: None)
+        move(world, a, FIRST, SECOND_SHARD)
+        slow_network.setattr(client.session.lanes.dedicated._links[FIRST].lane, "_write", delayed.append)
+        client.send("RPUSH", a, "first")
+        world.run(1_000)
+        lane = client.session.lanes.dedicated._links[FIRST].lane
+    world.run(SECOND)
+    client.send("RPUSH", a, "second")
+    world.run(SECOND // 10)
+    lane._write(*delayed)
+    world.run(SECOND)
+    assert client.replies == [1, 2]
+
+
+def test_refused_commands_are_sent_again_in_their_order(world, keys, monkeypatch):
+    a, b = keys
+    router = WorldRouter(world, pipeline_order=SLOT)
+    client = connected_client(router, keys)
+    with monkeypatch.context() as unnoticed:
+        unnoticed.setattr(router.router.routes, "add_report", lambda *report: None)
+        move(world, a, FIRST, SECOND_SHARD)
+        move(world, b, SECOND_SHARD, FIRST)
+        client.send_all(*[("INCR", key) for _ in range(3) for key in keys])
+        world.run(SECOND // 10)
+    world.run(SECOND)
+    assert client.replies == [1, 1, 2, 2, 3, 3]
+
+
+@pytest.mark.parametrize("event", ["message", "lost connection"])
+@pytest.mark.parametrize("is_split", [False, True])
+def test_invalidation_does_not_overtake_a_reply_that_waits_for_another_shard(
+    keys, is_split, event, monkeypatch
+):
+    monkeypatch.setattr(World, "native", False)  # the test writes to the node's session
+    world, (a, b) = unreplicated_world(), keys
+    client = WorldRouter(world, pipeline_order=SLOT).client()
+    client.pipeline(("HELLO", 3), ("MSET", a, 1, b, "cached"))
+    tracking = [b"CLIENT", b"TRACKING", b"ON"]  # which the model of the engine lacks
+    client.session.tracking.record(Command(tracking, encode_command(tracking)))
+    (at_node,) = (
+        one for one in world.primary(SECOND_SHARD).node.clients.sessions.values() if one.protocol == 3
+    )
+    client.raw = b""
+    with paused(world, FIRST):
+        client.send_all(*([("MGET", b, a)] if is_split else [("GET", a), ("GET", b)]))
+        world.run(MOMENT)
+        if event == "message":
+            at_node.output.write(b">2\r\n$10\r\ninvalidate\r\n_\r\n")
+        else:
+            at_node.disconnect()
+        world.run(MOMENT)
+    world.run(MOMENT)
+    assert b"invalidate" in client.raw.partition(b"cached")[2]
+
+
+@pytest.mark.parametrize(("order", "is_mentioned"), [(TOTAL, True), (SLOT, False)])
+def test_router_of_several_shards_mentions_slot_order_at_its_start(world, order, is_mentioned):
+    log = EventLog()
+    WorldRouter(world, log, pipeline_order=order)
+    assert log.events.count("pipeline_order_total") == is_mentioned
+
+
+@pytest.mark.parametrize("order", PipelineOrder)
+def test_slow_pipeline_is_read_up_to_half_of_the_memory_budget(keys, order, monkeypatch):
+    monkeypatch.setattr(World, "native", False)  # so that the client sees at once when it is not read
+    world, budget = unreplicated_world(), 16 * BUFFERED_BYTES_MAX
+    client = WorldRouter(world, pipeline_order=order, client_memory_bytes_max=budget).client()
+    client.call("MGET", *keys)
+    world.pause(world.primary().id)
+    sent = 0
+    while not client.paused and sent < budget:
+        client.send_all(*[("APPEND", key, "x" * 1000) for key in keys] * 50)
+        sent += 100_000
+        world.run(100)
+    assert 0.4 * budget < sent < 0.6 * budget and not client.closed
