@@ -179,7 +179,7 @@ async def _serve(settings: RouterSettings, tls: RouterTls, on_listening: Callabl
                 stopped.result()
                 return
         listen(bound)
-        make_connection = partial(ClientConnection, router)
+        make_connection = partial(ClientConnection, router, reads_ahead=True)
         listener = Listener(bound, make_connection, router.connection_limit.check, context, log, adopt)
         gc.freeze()
         gc.set_threshold(50_000, 20, 50)

@@ -26,7 +26,10 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
     """A client's TCP connection on asyncio. It passes input to the client's session and sends the session's
     replies."""
 
-    def __init__(self, clients: Acceptor[Any]) -> None:
+    def __init__(self, clients: Acceptor[Any], *, reads_ahead: bool = False) -> None:
+        """Create the connection. With `reads_ahead`, it also reads from a client that does not read its
+        replies, as the data thread does for a session. Only the memory budget then limits that input."""
+        self._reads_ahead = reads_ahead
         self._clients = clients
         self._transport: asyncio.Transport | None = None
         self._session: Receiver | None = None
@@ -97,7 +100,7 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
         self._apply_reading()
 
     def pause_writing(self) -> None:
-        """Stop reading commands from a client that does not read its replies."""
+        """Stop executing the commands of a client that does not read its replies."""
         self._set_backpressure(True)
 
     def resume_writing(self) -> None:
@@ -113,7 +116,7 @@ class ClientConnection(asyncio.Protocol, SocketTransport):
         transport = self._transport
         if transport is None or transport.is_closing():
             return
-        if self._reading and not self._backpressured:
+        if self._reading and (self._reads_ahead or not self._backpressured):
             transport.resume_reading()
         else:
             transport.pause_reading()
