@@ -81,7 +81,7 @@ class HandoffLog(Guarded):
         for number, peer in enumerate(peers):
             _store_peer(log.peers[number], peer)
 
-        log.proposed = log.committed_offset = stream.proposed
+        log.proposed, log.committed_offset = stream.proposed, stream.proposed if raft.leads else 0
         log.crc, log.major_minor = stream.crc, stream.major_minor
         if log.leads:
             lib.log_count_answers(log)

@@ -6,6 +6,8 @@ Rules:
    makes `all_have` false, and every user of a feature needs a way to work without it.
 3. A lost connection changes nothing, so a failover switches no feature off. The next handshake replaces the
    list, also with a shorter one.
+4. A release that adds a format of log entries adds a feature too. Older nodes recognize its entries as newer,
+   and not as malformed, only by that feature (contradictions.py).
 
 Releases before 0.4.0 send no list. Their features are derived in legacy.py.
 """
@@ -54,11 +56,17 @@ class PeerFeatures:
     def __init__(self, node_id: NodeId, own: frozenset[Feature]) -> None:
         self._own = own
         self._usable = {node_id: own}
+        self._is_newer: dict[NodeId, bool] = {}
 
     def set(self, peer: NodeId, names: Iterable[str]) -> None:
-        """Replace the features of `peer`. Names that this node does not know are ignored."""
+        """Replace the features of `peer`. Names that this node does not know are not usable."""
         announced = frozenset(names)
         self._usable[peer] = frozenset(feature for feature in self._own if feature in announced)
+        self._is_newer[peer] = not announced <= ALL_FEATURES
+
+    def is_newer(self, peer: NodeId) -> bool:
+        """Return whether `peer` has announced a feature that this release does not know."""
+        return self._is_newer.get(peer, False)
 
     def of(self, node: NodeId) -> frozenset[Feature]:
         """Return the features that are known to be usable with `node`."""

@@ -35,6 +35,7 @@ from azimuth.cluster.node.node import Node
 from azimuth.cluster.raft import native_handoff
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.batcher import StreamEnd
+from azimuth.cluster.shard.continuity import position_after
 from azimuth.cluster.types import Index, NodeId, Offset, Subscribers, Term
 from azimuth.cluster.wal.format import ENTRY_KINDS
 from azimuth.cluster.wal.writer import Place
@@ -218,6 +219,7 @@ class LogHandoff:
         if terms is None:
             return None
         undo.callback(setattr, raft, "reclaim", None)
+        end = None if terms.leads else position_after(terms.last_index, raft, self._node.replica.stream)
         place = self._log.hand_off(reclaim)
         if place is None:
             return None
@@ -234,7 +236,11 @@ class LogHandoff:
                 undo.callback(link.resume, state, b"", b"")
             peers.append(PeerState(state, progress.match_index, progress.round, progress.sent_at_us))
         tap = self._find_tap() if terms.leads else None
-        stream = self._hand_off_stream(tap, undo) if terms.leads else EffectStream()
+        stream = (
+            self._hand_off_stream(tap, undo)
+            if end is None
+            else EffectStream(proposed=end.offset, crc=end.crc)
+        )
         if stream is None:
             return None
         wal = WalState(place.seed, place.position, place.zeroed, place.end, place.descriptor)

@@ -51,8 +51,8 @@ from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.health.handover import SlowPrimaryHandover
 from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell, SynchronizingHost
-from azimuth.cluster.node.legacy import NoopRecord, record_in_noop
 from azimuth.cluster.node.migration.manager import Migration
+from azimuth.cluster.node.migration.record import Record as MigrationRecord
 from azimuth.cluster.node.modules import ClusterModules
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
@@ -65,13 +65,15 @@ from azimuth.cluster.node.settlement.recorder import Recorder
 from azimuth.cluster.node.settlement.service import SettlementService
 from azimuth.cluster.node.shard_host import FunctionsPart, ShardHost, SlotMovesPart
 from azimuth.cluster.node.snapshot_copies import SnapshotCopies
+from azimuth.cluster.node.stored_formats import decode_entry
 from azimuth.cluster.node.users import Admission
 from azimuth.cluster.raft import LogStorage, RaftNode, Ready, Role
 from azimuth.cluster.raft.membership import decode_membership
-from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.raft.messages import Entry, EntryKind, Membership
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.shard.acl import Access
 from azimuth.cluster.shard.acl import decode as decode_access
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.messages import (
     PeerMessage,
@@ -93,6 +95,8 @@ from azimuth.cluster.shard.routing.gossip import (
     Publication,
 )
 from azimuth.cluster.shard.routing.members import next_step
+from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
+from azimuth.cluster.shard.settings import SettingsRecord
 from azimuth.cluster.shard.slot_moves.manager import SlotMoves
 from azimuth.cluster.shard.slot_moves.messages import MoveAnswer, MoveQuestion, MoveRequest, SlotUpdate
 from azimuth.cluster.shard.snapshot.bulk_load import Assembly, Upload, load_timeout_us
@@ -196,7 +200,6 @@ class Node(NodeContext):
         self._gossip = gossip = Gossiping(self, self.parameters, settings, self.modules, self._rng)
         self.grace = Grace(host.now_us, gossip.ask_for_grace)
         self.records = LogRecords(self)
-        self.contradictions = Contradictions(self)
         self._authority = ChangeAuthority(self, settings, self._sender_for(Feature.CONFIRMATIONS))
         gossip.add_handler(Feature.CONFIRMATIONS, self._authority.on_message)
         self.bootstrap = ShardBootstrap(
@@ -205,6 +208,7 @@ class Node(NodeContext):
         self.auto_replace = AutoReplace(self)
         self.snapshot_copies = SnapshotCopies(self, self._sender_for(Feature.SNAPSHOT_COPIES))
         gossip.add_handler(Feature.SNAPSHOT_COPIES, self.snapshot_copies.on_request)
+        self.contradictions = Contradictions(self, self.snapshot_copies.request_new)
         self.health = HealthMonitor(self, self._sender_for(Feature.HEALTH), disk_totals)
         gossip.add_handler(Feature.HEALTH, self.health.on_message)
         self.disk_guard = DiskGuard(self, self._sender_for(Feature.DISK))
@@ -280,6 +284,7 @@ class Node(NodeContext):
             self._applied,
             self.health,
             self.disk_guard,
+            self.contradictions,
             SlowPrimaryHandover(self, self.health, lambda: settings.values),
             Balancing(self, self.health, self._rng, self.transfer, lambda: settings.values),
             self.auto_replace,
@@ -546,6 +551,9 @@ class Node(NodeContext):
         assert self._snapshot_setup is not None
         return self._snapshot_setup.shell
 
+    def maybe_accept_snapshot(self, sender: NodeId, snapshot: Snapshot) -> bool:
+        return self.contradictions.maybe_accept_snapshot(sender, snapshot)
+
     def install_snapshot(self, snapshot: Snapshot) -> None:
         """Replace this node's log and data with a snapshot received from another node.
 
@@ -709,22 +717,9 @@ class Node(NodeContext):
         for entry in committed:
             if entry.kind is EntryKind.EFFECTS:
                 self.migration.on_effects_entry(entry.payload)
-            elif entry.kind is EntryKind.SLOTS:
-                self.moves.learn(entry.payload)
-                slots_changed = True
-            elif entry.kind is EntryKind.CONTROL:
-                self._learn_access(entry.payload)
-                if self.raft.is_leader:  # the other shards need not wait for gossip
-                    for peer in self.peers:
-                        self.host.send(peer, AccessRecord(entry.payload))
-            elif entry.kind is EntryKind.MEMBERSHIP:
-                self._settle_members(entry)
-            elif entry.kind is EntryKind.RECORD:
-                self.records.on_committed(entry)
-            elif record_in_noop(entry) is NoopRecord.MIGRATION:
-                self.migration.on_record_entry(entry.payload)
-            elif record_in_noop(entry) is NoopRecord.SETTINGS:
-                self.cluster_settings.on_committed(entry)
+            else:
+                self._apply_record(entry)
+                slots_changed |= entry.kind is EntryKind.SLOTS
         if self.snapshots is not None and self.migration.record is not following:
             self.snapshots.origin = replace(self.snapshots.origin, following=self.migration.encoded)
         if self.is_primary:
@@ -738,6 +733,26 @@ class Node(NodeContext):
             self.moves.on_committed(leads=self.raft.is_leader)
         if self.snapshots is not None:
             self.snapshots.on_committed()
+
+    def _apply_record(self, entry: Entry) -> None:
+        match record := decode_entry(entry):
+            case Envelope():
+                self.records.on_committed(entry, record)
+            case SlotRecord():
+                self.moves.learn(entry.payload)
+            case Access():
+                self._learn_access(entry.payload)
+                if self.raft.is_leader:  # the other shards need not wait for gossip
+                    for peer in self.peers:
+                        self.host.send(peer, AccessRecord(entry.payload))
+            case Membership():
+                self._settle_members(entry.index, record)
+            case MigrationRecord():
+                self.migration.on_record_entry(record)
+            case SettingsRecord():
+                self.cluster_settings.on_committed(entry, record)
+            case _:
+                assert record is None, f"no part applies a {type(record).__name__}"
 
     def _on_durable(self, ready: Ready) -> None:
         send = self.host.send
@@ -786,11 +801,10 @@ class Node(NodeContext):
         self.roster.follow(self.raft.membership, self.raft.membership_index)
         self._use_topology()
 
-    def _settle_members(self, entry: Entry) -> None:
+    def _settle_members(self, index: Index, membership: Membership) -> None:
         """Apply a committed membership. The leader also sends it to all other nodes, including removed
         members."""
-        membership = decode_membership(entry.payload)
-        record = self.roster.on_committed(entry.index, membership)
+        record = self.roster.on_committed(index, membership)
         self._use_topology()
         if record is not None and self.raft.is_leader:
             self.log.info("members_changed", members=sorted(membership.members))

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.raft.messages import Entry, EntryKind
-from azimuth.cluster.shard.envelope import Envelope, decode_envelope
+from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.types import Index
 
 
@@ -39,9 +39,10 @@ class LogRecords:
         context.touch()
         return index
 
-    def on_committed(self, entry: Entry) -> None:
-        """Apply a committed RECORD entry. Raises NewerFormat, which stops the node, for an unknown tag."""
-        tag, body = decode_envelope(entry.payload)
+    def on_committed(self, entry: Entry, record: Envelope) -> None:
+        """Apply the `record` of a committed entry. Raises NewerFormat, which stops the node, for an unknown
+        tag."""
+        tag, body = record
         if tag not in self._handlers:
             raise NewerFormat(f"log entry {entry.index} needs the feature {tag!r}")
         self._handlers[tag](body)

@@ -168,9 +168,8 @@ class ClusterSettings(Part):
 
     # -- the log ---------------------------------------------------------------------------------------------
 
-    def on_committed(self, entry: Entry) -> None:
-        """Apply the changes in a committed NOOP entry that has a payload."""
-        changes = decode_record(entry.payload)
+    def on_committed(self, entry: Entry, changes: SettingsRecord) -> None:
+        """Apply the `changes` that a committed entry holds."""
         self._committed = self._committed.merged(changes)
         self.merge(changes)
         for observer in self.commit_observers:

@@ -64,6 +64,16 @@ def decode_records(body: bytes) -> Iterator[tuple[CommandId, bytes | Marker]]:
         yield CommandId(key, number), Marker(size) if size < 0 else body[at - size : at]
 
 
+def validate_records(body: bytes) -> None:
+    """Raise ValueError or struct.error unless `body` is a sequence of whole completion records."""
+    at = 0
+    while at < len(body):
+        size = _HEAD.unpack_from(body, at)[2]
+        at += _HEAD.size + max(size, 0)
+        if size < Marker.WAITING or at > len(body):
+            raise ValueError("a completion record has an impossible size")
+
+
 class Ledger(Protocol):
     """The interface of `PythonLedger`, which documents it, and of its counterpart in C."""
 

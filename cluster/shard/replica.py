@@ -201,7 +201,8 @@ class ShardReplica:
         sends the replies that waited for them.
 
         Raises StreamDiverged, which stops the node, if an entry's offset or checksum does not continue the
-        replication stream.
+        replication stream. Entries are checked before they are stored (continuity.py), so that means a bug or
+        corrupted memory.
         """
         for entry in entries:
             match entry.kind:
@@ -840,10 +841,16 @@ class ShardReplica:
         return False
 
     def stop_engine(self, reason: str) -> None:
-        """Take the engine out of service until the node restarts, because it cannot apply the log."""
+        """Take the engine out of service until the node restarts or `resume_engine` is called, because it
+        cannot apply the log."""
         self.outdated = reason
         if self.engine is not None:
             self._end_engine()
+
+    def resume_engine(self) -> None:
+        """Start the engine that `stop_engine` has taken out of service."""
+        self.outdated = ""
+        self.start()
 
     def restart_engine(self) -> None:
         assert self.engine is not None

@@ -19,14 +19,13 @@ from hpack import Encoder
 
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.features import ALL_FEATURES
-from azimuth.cluster.raft import AppendEntries, AppendResponse
+from azimuth.cluster.raft import AppendEntries, AppendResponse, Entry, EntryKind
 from azimuth.cluster.raft import Message as RaftMessage
 from azimuth.cluster.runtime.net.codec import ProtocolError, decode_message, encode_message
 from azimuth.cluster.runtime.net.grpc_stream import INTERNAL, PREFACE, MessageStream
 from azimuth.cluster.runtime.net.peer_transport import PATH
 from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.messages import PeerMessage
-from azimuth.cluster.shard.stream import StreamDiverged
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
 from azimuth.cluster.sim.simulation import Broken, Simulation
@@ -161,38 +160,58 @@ def changed_message(rng: random.Random, original: PeerMessage) -> PeerMessage | 
     return None
 
 
-class _NoChecks:
+class NoChecks:
     """A replacement for the simulator's safety checks, which assume that no member lies."""
 
     def __getattr__(self, name: str):
         return lambda *_: LinkObserver() if name == "observe_link" else None
 
 
-def check_messages(rng: random.Random) -> list[str]:
+def changed_entry(rng: random.Random, original: PeerMessage) -> PeerMessage | None:
+    """Return a copy of `original` in which one entry has another payload or kind, and which commits its
+    entries. Returns None if `original` has no entries, or the codec refuses the result."""
+    if not isinstance(original, AppendEntries) or not original.entries:
+        return None
+    entries = list(original.entries)
+    entry = rng.choice(entries)
+    index, term, kind, payload = entry.index, entry.term, entry.kind, entry.payload
+    if rng.randrange(5):
+        payload = _changed_bytes(rng, payload)
+    else:
+        kind = rng.choice(list(EntryKind))
+    entries[index - original.prev_index - 1] = Entry(index, term, kind, payload)
+    changed = original._replace(entries=tuple(entries), commit_index=entries[-1].index)
+    with suppress(ProtocolError):
+        return decode_message(encode_message(changed))
+    return None
+
+
+def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list[str]:
     """Simulate a random run in which nodes also receive changed copies of their peers' messages, from members
     and strangers. Returns the exceptions that would have ended a node.
 
-    Raft messages are changed only in some runs, because a forged term soon stops all other traffic.
+    Raft messages are changed only in some runs, because a forged term soon stops all other traffic. With
+    `changes_entries`, only the entries of the leader's messages are changed.
     """
     sim, bugs, last = Simulation(swarm.draw_config(rng.randrange(10**6))), [], []
     sim.violate = lambda violation: None
 
     def on_bug(node: NodeId, error: Exception) -> None:
-        if not (changes_raft and isinstance(error, StreamDiverged)):  # a forged entry was committed
-            bugs.extend(("".join(traceback.format_exception(error)), f"{node} had last received {last}"))
+        bugs.extend(("".join(traceback.format_exception(error)), f"{node} had last received {last}"))
         sim.world.broken = True
 
     sim.on_bug = on_bug
     for machine in sim.machines.values():
-        machine.watcher = _NoChecks()
+        machine.watcher = NoChecks()
     changes_raft, receive = not rng.randrange(3), Node.on_peer_messages
 
     def receive_with_copy(node: Node, sender: NodeId, messages) -> None:
         node.settings = replace(node.settings, contains_client_errors=True)
         is_frequent = isinstance(messages[0], AppendEntries | AppendResponse)
-        changed = None if is_frequent and rng.randrange(10) else changed_message(rng, messages[0])
-        if changed is not None and (changes_raft or not isinstance(changed, RaftMessage)):
-            claimed = rng.choice([sender, sender, *STRANGERS])
+        change = changed_entry if changes_entries else changed_message
+        changed = None if is_frequent and rng.randrange(10) else change(rng, messages[0])
+        if changed is not None and (changes_raft or changes_entries or not isinstance(changed, RaftMessage)):
+            claimed = sender if changes_entries else rng.choice([sender, sender, *STRANGERS])
             last[:] = claimed, str(changed)[:300]
             receive(node, claimed, [changed])
         receive(node, sender, messages)

@@ -9,6 +9,7 @@ from azimuth.cluster.front.engine.native_log import (
 )
 from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind
 from azimuth.cluster.runtime.net.codec import encode_frame, encode_message
+from azimuth.cluster.shard.stream import encode_effects, extend_crc
 from azimuth.cluster.types import Index, Term
 from tests.native.stepped_core import SteppedCore
 
@@ -53,7 +54,16 @@ def framed(number: int, *messages, session: int = 9) -> bytes:
 def entries(
     first: int, count: int, term: int = TERM, kind: EntryKind = EntryKind.EFFECTS
 ) -> tuple[Entry, ...]:
-    return tuple(Entry(Index(first + i), Term(term), kind, b"payload %d" % i * (i + 1)) for i in range(count))
+    return chained(first, [b"payload %d" % i * (i + 1) for i in range(count)], term, kind)
+
+
+def chained(first: int, effects, term: int = TERM, kind: EntryKind = EntryKind.EFFECTS) -> tuple[Entry, ...]:
+    """Return one entry for each of `effects`, which form a stream that begins at offset 0."""
+    found, offset, crc = [], 0, 0
+    for index, data in enumerate(effects, start=first):
+        found.append(Entry(Index(index), Term(term), kind, encode_effects(offset, crc, data)))
+        offset, crc = offset + len(data), extend_crc(crc, data)
+    return tuple(found)
 
 
 def append(first: int, new: tuple[Entry, ...], commit: int = 10, round_: int = 1) -> AppendEntries:

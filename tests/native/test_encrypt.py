@@ -14,14 +14,14 @@ from azimuth.cluster.front.engine.native_log import (
     PeerState,
     WalState,
 )
-from azimuth.cluster.raft.messages import AppendEntries, Entry, EntryKind, HardState
+from azimuth.cluster.raft.messages import AppendEntries, HardState
 from azimuth.cluster.runtime.system.directory import RealDirectory, RealFile
 from azimuth.cluster.runtime.system.process_setup import BOOTTIME
 from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.format import RECORD_HEADER_BYTES, Record, segment_name
 from azimuth.cluster.wal.storage import DurableLog
 from azimuth.cluster.wal.writer import Place, WalWriter
-from tests.native.follower_core import FOLLOWER, LINK, framed
+from tests.native.follower_core import FOLLOWER, LINK, chained, framed
 from tests.native.stepped_core import SteppedCore
 from tests.support.keys import file_keys
 from tests.support.memory_disk import MemoryDisk
@@ -56,9 +56,7 @@ def test_natively_encrypted_records_hide_their_payload_and_are_readable_by_pytho
     assert core.use_key(place.key, place.seed)
     wal = WalState(place.seed, place.position, place.zeroed, place.end)
     core.hand_off_log(EMPTY_FOLLOWER, wal, [PeerState(LINK)], EffectStream())
-    new = tuple(
-        Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked" + rng.randbytes(n * 7 % 60)) for n in range(1, 40)
-    )
+    new = chained(1, [b"marked" + rng.randbytes(n * 7 % 60) for n in range(1, 40)])
     core.receive_for_log(0, framed(1, AppendEntries(TERM, Index(0), TERM, new, Index(0), 1)), 1)
     position, batch, _, _ = core.turn_log(False, 2)
     assert [record.payload for record in place.decode(batch, position)] == [one.payload for one in new]
@@ -98,7 +96,7 @@ def test_disk_thread_writes_no_plaintext_to_an_encrypted_log(tmp_path: Path) -> 
         raft = EMPTY_FOLLOWER._replace(leader_contact_us=now_us, heartbeat_us=10**9)
         wal = WalState(place.seed, place.position, place.zeroed, place.end, file.fileno())
         core.hand_off_log(raft, wal, [PeerState(link)], EffectStream())
-        new = tuple(Entry(Index(n), TERM, EntryKind.EFFECTS, b"marked %d" % n) for n in range(1, 9))
+        new = chained(1, [b"marked %d" % n for n in range(1, 9)])
         durable: list[Record] = []
 
         def all_are_durable() -> bool:

@@ -6,13 +6,18 @@ import random
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.front.engine.native_core import Flag, NativeCommand, Policy
 from azimuth.cluster.front.engine.native_log import (
     EffectStream,
     PeerState,
 )
-from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, EntryKind, TimeoutNow
+from azimuth.cluster.node.stored_formats import validate_entry
+from azimuth.cluster.raft.messages import AppendEntries, AppendResponse, Entry, EntryKind, TimeoutNow
 from azimuth.cluster.runtime.net.codec import decode_frame
+from azimuth.cluster.shard.envelope import Envelope
+from azimuth.cluster.shard.ledger import TAG, CommandId, Marker, encode_record
+from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.types import Index, Term
 from azimuth.cluster.wal.format import decode_records
 from tests.native.follower_core import (
@@ -100,6 +105,38 @@ def test_unsupported_input_is_returned_to_python_unchanged(stream: bytes) -> Non
     report = core.fetch_log(True, 5)
     assert report.stop_reason, "it does not say why it stops"
     assert report.peers[0].unread == stream
+
+
+def is_stored(entry: Entry) -> bool:
+    core = follower()
+    core.receive_for_log(0, framed(1, append(11, (entry,))), 1)
+    return core.turn_log(False, 2).batch != b""
+
+
+def is_valid(entry: Entry) -> bool:
+    """Return whether Python would store `entry` at the start of the stream."""
+    try:
+        validate_entry(entry)
+    except (ValueError, NewerFormat):
+        return False
+    return entry.kind is EntryKind.RECORD or decode_header(entry.payload)[:2] == (0, 0)
+
+
+@pytest.mark.parametrize("reply_bytes", [None, 0, 300, 70_000])
+def test_follower_stores_exactly_the_entries_that_python_would_store(reply_bytes) -> None:
+    (entry,) = entries(11, 1)
+    if reply_bytes is not None:
+        outcomes = (Marker.WAITING, Marker.IN_DOUBT, bytes(reply_bytes))
+        body = b"".join(encode_record(CommandId(bytes(16), 1), outcome) for outcome in outcomes)
+        entry = Entry(entry.index, entry.term, EntryKind.RECORD, Envelope(TAG, body).encode())
+    whole = entry.payload
+    assert is_stored(entry)
+    changed = [whole + b"\0", whole[:-1]]
+    for at in range(min(len(whole), 104)):
+        changed += [whole[:at], whole[:at] + bytes([whole[at] ^ 1 << at % 8]) + whole[at + 1 :]]
+    for payload in changed:
+        other = Entry(entry.index, entry.term, entry.kind, payload)
+        assert is_stored(other) == is_valid(other), payload[:104]
 
 
 def test_corrupted_input_never_leaves_a_gap_in_the_log() -> None:

@@ -59,7 +59,8 @@ class WalState(NamedTuple):
 
 
 class EffectStream(NamedTuple):
-    """The part of the engine's replication stream that is not in the log yet. A follower has none."""
+    """The part of the engine's replication stream that is not in the log yet. A follower has only the
+    position at which its log ends."""
 
     tap: int = -1  # the descriptor of the socket that delivers the stream
     proposed: int = 0  # the offset at which the last entry ends

@@ -291,17 +291,53 @@ static void acknowledge(Log *log) {
     send_message(log, &log->peers[0], &message, (Slice){"", 0});
 }
 
+/* Return whether the EFFECTS `payload` begins at `offset` and `crc`, and advance both to its end. See
+   shard/continuity.py. */
+static bool continues_stream(Slice payload, uint64_t *offset, uint32_t *crc) {
+    if (payload.size <= EFFECTS_HEAD_BYTES || payload.data[0] != EFFECTS_FORMAT ||
+        read_number(payload.data + 4, 4) != *crc || read_number(payload.data + 8, 8) != *offset)
+        return false;
+    *offset += payload.size - EFFECTS_HEAD_BYTES;
+    *crc = crc32c(*crc, payload.data + EFFECTS_HEAD_BYTES, payload.size - EFFECTS_HEAD_BYTES);
+    return true;
+}
+
+/* Return whether the RECORD `payload` is an envelope with whole completion records (shard/ledger.py). */
+static bool holds_completions(Slice payload) {
+    static const char TAG[] = "\x92\xab"
+                              "completions";
+    enum { BIN_8 = 0xc4, BIN_32 = 0xc6, COMPLETION_HEAD_BYTES = 28, MARKER_MIN = -2 };
+    size_t at = sizeof TAG; /* behind the tag and the type of the body */
+    if (payload.size < at || memcmp(payload.data, TAG, at - 1) != 0)
+        return false;
+    int type = (uint8_t)payload.data[at - 1], width = type < BIN_8 || type > BIN_32 ? 0 : 1 << (type - BIN_8);
+    at += (size_t)width;
+    if (width == 0 || payload.size < at || big_endian(payload.data + sizeof TAG, width) != payload.size - at)
+        return false;
+    while (at + COMPLETION_HEAD_BYTES <= payload.size) {
+        at += COMPLETION_HEAD_BYTES;
+        int32_t size = (int32_t)read_number(payload.data + at - 4, 4);
+        if (size < MARKER_MIN)
+            return false;
+        at += size > 0 ? (size_t)size : 0;
+    }
+    return at == payload.size;
+}
+
 /* Handle AppendEntries. Returns false, changing nothing, unless it continues the log in the current term with
-   effects and records that fit into the segment. */
+   well-formed effects and completion records that fit into the segment. */
 static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
     Slice fields = append->fields;
     Entry entry;
-    uint64_t last = log->last, end = end_of_records(log);
+    uint64_t last = log->last, end = end_of_records(log), offset = log->proposed;
+    uint32_t crc = log->crc;
     if (append->term != log->term || append->prev_index != last || append->prev_term != log->term)
         return false;
     while (next_entry(&fields, &entry)) {
         bool is_usual = entry.kind == EFFECTS || entry.kind == RECORD;
         if (entry.payload.data == NULL || !is_usual || entry.term != log->term || entry.index != ++last)
+            return false;
+        if (entry.kind == EFFECTS ? !continues_stream(entry.payload, &offset, &crc) : !holds_completions(entry.payload))
             return false;
         end += RECORD_BYTES_MAX + entry.payload.size;
     }
@@ -309,6 +345,8 @@ static bool follow(Log *log, const AppendEntries *append, int64_t now_us) {
         return false;
     for (fields = append->fields; next_entry(&fields, &entry);)
         record(log, &entry);
+    log->proposed = offset;
+    log->crc = crc;
     log->received_us = now_us;
     log->round = append->round;
     uint64_t committed = append->commit_index < last ? append->commit_index : last;

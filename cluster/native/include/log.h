@@ -78,6 +78,8 @@ typedef struct {
     size_t durable, writing;
     uint64_t writing_last;
     int64_t disk_idle_us; /* when the disk last had nothing to write */
+    uint64_t proposed; /* the offset in the effect stream at which the log ends */
+    uint32_t crc;      /* of the effect stream before `proposed` */
     /* Used on the leader: */
     int64_t unfetched_us_max; /* heartbeats end if Python has not fetched for this long */
     uint64_t reported; /* the file offset up to which `log_unreported` has returned records */
@@ -88,11 +90,10 @@ typedef struct {
     int64_t busy_until_us;      /* rate limit: each new commit adds COMMIT_NOTICE_US */
     int64_t sent_us[ROUNDS_KEPT], lease_us, lease_until_us;
     Buffer effects; /* the effect stream from offset `proposed` on */
-    uint64_t proposed, committed_offset;
+    uint64_t committed_offset;
     uint64_t boundaries[BOUNDARIES_MAX];
     int boundaries_count;
     Ledger *ledger; /* has the records that precede each entry; NULL if there is none */
-    uint32_t crc; /* of the effect stream before `proposed` */
     char major_minor[3];
     Proposal inflight[INFLIGHT_MAX_ENTRIES];
     int inflight_count;

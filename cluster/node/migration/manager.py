@@ -98,8 +98,8 @@ class Migration(Part):
         missing = (number for number in self._needed() if not record.positions[number].replication_id)
         return why_incomplete(record.reason, (record.definition.sources[number].name for number in missing))
 
-    def on_record_entry(self, payload: bytes) -> None:
-        self._use(self.record.after_entry(payload))
+    def on_record_entry(self, new: Record) -> None:
+        self._use(self.record.after_entry(new))
 
     def on_effects_entry(self, payload: bytes) -> None:
         self.record = self.record.after_effects(payload)

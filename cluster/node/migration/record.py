@@ -9,9 +9,10 @@ Two kinds of log content change the record:
   Shard channels have no pattern subscriptions, so no client receives it, and no value can imitate it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from itertools import repeat
 from typing import Final, NamedTuple
 
 import msgpack
@@ -88,10 +89,9 @@ class Record:
         """Return the record of the promoted or cancelled migration, which holds no secrets."""
         return replace(self, state=state, definition=replace(self.definition, connection=b""), token="")
 
-    def after_entry(self, payload: bytes) -> "Record":
-        """Return the record after a committed record entry. Markers may have been committed since the entry
-        was proposed, so an entry of the same migration keeps the positions."""
-        new = decode(payload)
+    def after_entry(self, new: "Record") -> "Record":
+        """Return the record after a committed entry that holds `new`. Markers may have been committed since
+        the entry was proposed, so an entry of the same migration keeps the positions."""
         return replace(new, positions=self.positions) if new.definition.id == self.definition.id else new
 
     def after_effects(self, payload: bytes) -> "Record":
@@ -130,3 +130,20 @@ def decode(payload: bytes) -> Record:
     state, (migration_id, url, sources, connection, started_ms), token, positions, reason = fields
     definition = Definition(migration_id, url, tuple(Source(*one) for one in sources), connection, started_ms)
     return Record(State(state), definition, token, tuple(Position(*one) for one in positions), reason)
+
+
+def validate(record: Record) -> None:
+    """Raise ValueError or TypeError if a field of the decoded `record` has the wrong type or length."""
+    known = record.definition
+    groups: list[tuple[Iterable[object], Iterable[type]]] = [
+        ((known.id, known.url, known.connection, known.started_ms), (str, str, bytes, int)),
+        ((record.token, record.reason), (str, str)),
+    ]
+    for source in known.sources:
+        groups += [(source, (str, tuple)), *(((low, high), (int, int)) for low, high in source.slots)]
+    for position in record.positions:
+        groups += [(position, map(type, Position())), (position.libraries, repeat(bytes))]
+        groups += [(position.omissions, repeat(str))]
+    has_positions = len(record.positions) == len(known.sources)
+    if not (has_positions and all(all(map(isinstance, values, kinds)) for values, kinds in groups)):
+        raise ValueError("a field has the wrong type or length")

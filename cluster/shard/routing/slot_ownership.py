@@ -222,5 +222,7 @@ def _packed(slots: Iterable[Slot]) -> list[tuple[int, int]]:
     return [(first, last) for first, last in ranges_of(slots)]
 
 
-def _unpacked(ranges: Iterable[tuple[int, int]]) -> frozenset[Slot]:
+def _unpacked(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
+    if not all(0 <= first <= last < SLOT_COUNT for first, last in ranges):
+        raise ValueError("a slot out of range")
     return frozenset(Slot(slot) for first, last in ranges for slot in range(first, last + 1))

@@ -140,6 +140,10 @@ class SnapshotsHost(Protocol):
         ...
 
     def transfer(self, to: NodeId | None, reason: str) -> NodeId: ...
+    def maybe_accept_snapshot(self, sender: NodeId, snapshot: Snapshot) -> bool:
+        """Return whether the node could start from the manifest `snapshot`. Reports `sender` otherwise."""
+        ...
+
     def install_snapshot(self, snapshot: Snapshot) -> None:
         """Restart this node's log and engine from a received snapshot."""
         ...
@@ -159,6 +163,10 @@ class CopySources(Protocol):
 
     def request(self, after_index: int) -> None:
         """Ask the sources to offer a snapshot that is newer than `after_index`."""
+        ...
+
+    def request_new(self, after_index: int) -> None:
+        """Ask the sources to offer a snapshot that is newer than `after_index`, and to take one if needed."""
         ...
 
 
@@ -217,6 +225,7 @@ class ShardSnapshots:
         self._install_lacks_room_until_us = 0
         self._overdue_since_us: int | None = None
         self._no_copy_before_us = 0  # after a copy has failed its check
+        self._due_after_index = -1  # a member needs a snapshot that is newer than this entry
         self._next_offer_us = 0
         self._next_transfer_us = 0
         self._next_fallback_us = 0
@@ -457,7 +466,7 @@ class ShardSnapshots:
         offset, index = (0, 0) if newest is None else (newest.offset, newest.index)
         if stream.offset <= offset and stream.record_bytes_after(index) < self._log_bytes_wanted:
             return False  # the data are unchanged, and recorded replies have not filled the log either
-        if self.failures_in_a_row and self._policy.retries_failed:
+        if (self.failures_in_a_row and self._policy.retries_failed) or index <= self._due_after_index:
             return True
         if self.needs_room and self._policy.is_automatic:
             is_own = self.disk_space() is DiskSpace.FULL  # otherwise a member may wait for a copy
@@ -808,6 +817,11 @@ class ShardSnapshots:
         if self.newest is not None and self.newest.index > after_index:
             self._host.send(peer, SnapshotOffer(self._raft.term, self.newest.encode()))
 
+    def make_due(self, after_index: int) -> None:
+        """Make a snapshot due unless one is newer than `after_index`, or no later entry is committed."""
+        if after_index < self._replica.stream.whole_index:
+            self._due_after_index = max(self._due_after_index, after_index)
+
     def _transfer_if_follower_waits(self) -> None:
         """Transfer leadership if a follower needs a snapshot that this leader can neither send nor create.
 
@@ -849,10 +863,12 @@ class ShardSnapshots:
         if snapshot is None or offer.term != raft.term:
             return  # from an old leader, or from a new one that will repeat the offer
         if snapshot.index > raft.commit_index:
-            if raft.leader == sender:
+            if raft.leader == sender and self._host.maybe_accept_snapshot(sender, snapshot):
                 self._check_room_for_install(snapshot)
                 self.receiver.on_offer(sender, snapshot)
-        elif sender in self._copies.sources() and self._wants_copy(snapshot):
+            return
+        is_wanted = sender in self._copies.sources() and self._wants_copy(snapshot)
+        if is_wanted and self._host.maybe_accept_snapshot(sender, snapshot):
             self._copy = snapshot
             self.receiver.on_offer(sender, snapshot)
 

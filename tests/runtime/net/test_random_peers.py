@@ -25,6 +25,12 @@ def test_changed_messages_raise_nothing(seed) -> None:
     assert check_messages(random.Random(seed)) == []
 
 
+@pytest.mark.apart
+@pytest.mark.parametrize("seed", seeds(1, 10))
+def test_changed_entries_raise_nothing(seed) -> None:
+    assert check_messages(random.Random(seed), changes_entries=True) == []
+
+
 def forged(case: str, leader: str, other: str, term: int):
     """Return the claimed sender and a message that no correct member could send."""
     return {
@@ -36,28 +42,12 @@ def forged(case: str, leader: str, other: str, term: int):
             leader,
             AppendEntries(term + 1, 0, 0, (Entry(1, term + 1, EntryKind.NOOP, b""),), 0, 1),
         ),
-        "malformed users": (
-            leader,
-            AppendEntries(term, 99, term, (Entry(100, term, EntryKind.CONTROL, b"\x93\x01"),), 0, 1),
-        ),
-        "malformed slots": (
-            leader,
-            AppendEntries(term, 99, term, (Entry(100, term, EntryKind.SLOTS, b"text"),), 0, 1),
-        ),
     }[case]
 
 
 @pytest.mark.parametrize(
     "case",
-    [
-        "second leader",
-        "other shard",
-        "last term",
-        "committed predecessor",
-        "committed entry",
-        "malformed users",
-        "malformed slots",
-    ],
+    ["second leader", "other shard", "last term", "committed predecessor", "committed entry"],
 )
 def test_impossible_raft_message_is_refused_and_reported(case) -> None:
     world = World()

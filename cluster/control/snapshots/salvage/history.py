@@ -95,7 +95,7 @@ class History:
             if (tag := decode_envelope(payload).tag) != ledger.TAG:
                 raise ValueError(f"it needs the feature {tag!r} of a newer version")
         elif record_in_noop(entry) is NoopRecord.MIGRATION:
-            self.following = self.following.after_entry(payload)
+            self.following = self.following.after_entry(record.decode(payload))
         elif record_in_noop(entry) is NoopRecord.SETTINGS and modules.PREFIX.encode() in payload:
             self._note_modules(payload, shard)
         self.index, self.term = entry.index, entry.term
