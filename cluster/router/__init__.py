@@ -7,7 +7,7 @@ does. It has no engine and no users, and stores nothing.
 |---|---|
 | `router.py` | the sessions, and the services that they need |
 | `command_filter.py` | one client's logins, and the commands that a router refuses |
-| `primary_connections.py` | the connections that carry clients' commands to the primaries |
+| `cluster_view.py` | the router's knowledge for its forwarder (node/clients/forwarder.py) |
 | `routing_lane.py`, `requests.py` | in a sharded cluster: each command's shard, and its redirects |
 | `in_flight.py` | the order of one client's commands for several shards |
 | `cross_slot.py`, `splitting.py` | which commands with keys in several slots are refused or split, and how |

@@ -1,7 +1,6 @@
 """A router's clients: their sessions, the limits on them, and the commands that wait for a primary."""
 
 from collections.abc import Callable, Mapping
-from functools import partial
 from random import Random
 from typing import Final, cast
 
@@ -11,12 +10,12 @@ from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLa
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
-from azimuth.cluster.front.engine.native_core import NativeRoute, Policy, UpstreamKind
+from azimuth.cluster.front.engine.native_core import NativeRoute, Policy
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.users import DEFAULT, OnReply
-from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.session.client_command import ask_leader_too
@@ -24,11 +23,10 @@ from azimuth.cluster.front.session.host import Route, SharedServerState, Transpo
 from azimuth.cluster.front.session.local_commands import CONNECTION_ANSWERS
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.settlement.resumption import Primary
-from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
-from azimuth.cluster.node.clients.memory_budget import MemoryBudget
-from azimuth.cluster.node.clients.pause_detector import PauseDetector
-from azimuth.cluster.node.clients.pending_logins import PendingLogins
+from azimuth.cluster.node.clients.forwarder import Forwarder
+from azimuth.cluster.node.clients.open_sessions import OpenSessions
 from azimuth.cluster.node.clients.wait_queue import HeldClients
+from azimuth.cluster.router.cluster_view import RouterView
 from azimuth.cluster.router.command_filter import CommandFilter
 from azimuth.cluster.router.cross_slot import CrossSlotPolicy
 from azimuth.cluster.router.host import PipelineOrder, RouterHost, RouterSettings, format_address
@@ -38,7 +36,6 @@ from azimuth.cluster.router.logins import AcceptedLogins, LoginChecker
 from azimuth.cluster.router.monitor import RelayedMonitors
 from azimuth.cluster.router.native_host import RouterNativeHost
 from azimuth.cluster.router.poller import POLL_US, URGENT_POLL_US, Poller
-from azimuth.cluster.router.primary_connections import PrimaryConnections
 from azimuth.cluster.router.requests import RequestPlanner
 from azimuth.cluster.router.routing_lane import NoConnection, RoutingLane, RoutingServices
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -50,11 +47,10 @@ from azimuth.cluster.router.without_engine import (
     HostWithoutEngine,
 )
 from azimuth.cluster.shard.acl import Access, User
-from azimuth.cluster.types import Log, NodeId, ShardId, Slot
+from azimuth.cluster.types import Log, ShardId, Slot
 
 TICK_US: Final = URGENT_POLL_US
 SWEEP_US: Final = 1_000_000
-SWEPT_PER_TURN_MAX: Final = 512
 READ_AHEAD_SHARE: Final = 2  # waiting clients are read until all clients hold 1/2 of the memory budget
 _ORDER_HINT: Final = (
     "a pipeline waits for a commit whenever its shard changes; --pipeline-order slot sends to all shards at "
@@ -88,26 +84,25 @@ class Router(HostWithoutEngine):
         self.monitors = RelayedMonitors()
         self.cross_slot = CrossSlotPolicy(settings.cross_slot, log)
         self.lanes = self
-        self.memory_budget = MemoryBudget(settings.client_memory_bytes_max, host.call_soon, log)
-        self._pending_logins = PendingLogins(host.now_us, log)
-        self.connection_limit = ConnectionLimit(
-            lambda: settings.sessions_max, self.sessions, self._pending_logins
+        view = RouterView(host, routes, settings.primary_wait_us, rng)
+        self.forwarder = Forwarder(host, view, self.sessions, self.turns)
+        self.open_sessions = OpenSessions(
+            host,
+            log,
+            self.sessions,
+            self.turns,
+            self.forwarder,
+            sessions_max=lambda: settings.sessions_max,
+            memory_bytes_max=settings.client_memory_bytes_max,
         )
+        self.memory_budget = self.open_sessions.memory_budget
+        self.connection_limit = self.open_sessions.connection_limit
         self._poller = Poller(host, settings.seeds, routes, self.logins, log, self._on_report)
         self.login_checker = LoginChecker(host, settings.primary_wait_us, self._poller.login_addresses)
-        self._pause_detector = PauseDetector(host, self._set_native_deadline, self._drop_abandoned)
-        self.connections = PrimaryConnections(
-            host,
-            routes,
-            self.turns,
-            self._pause_detector,
-            primary_wait_us=settings.primary_wait_us,
-            new_secret=lambda: rng.randbytes(16).hex().encode(),
-        )
         self._routing = RoutingServices(
             host,
             routes,
-            self.connections,
+            self.forwarder,
             RequestPlanner(routes, lambda: cast(CommandTable, self.table), settings.cross_slot),
             KnownScripts(host.now_us),
             settings.primary_wait_us,
@@ -128,13 +123,11 @@ class Router(HostWithoutEngine):
             search=ForwardedSearch(),
             client_errors=ClientErrors(log, contains=settings.contains_client_errors),
             is_leader=lambda: False,
-            check_for_pause=self._pause_detector.check,
+            check_for_pause=self.forwarder.pause_detector.check,
         )
         # Random, so that the clients of different routers have different ids at the nodes
         self._last_id = rng.choice(ROUTER_CLIENT_IDS[: len(ROUTER_CLIENT_IDS) // 2])
         self._waiting = HeldClients(self._conditions)
-        self._unsubscribed: dict[int, Client] = {}  # their subscriptions or BCAST tracking must be renewed
-        self._subscribed_at: dict[int, NodeId] = {}  # by session id
         self._known_primaries: dict[ShardId, Primary] = {}
         self._known_shards: list[ShardId] = []
         self._needs_login: bool | None = None
@@ -150,7 +143,7 @@ class Router(HostWithoutEngine):
 
     @property
     def has_all_primaries(self) -> bool:
-        return bool(self.routes.shards) and all(map(self.connections.reachable_primary, self.routes.shards))
+        return bool(self.routes.shards) and all(map(self.forwarder.reachable_primary, self.routes.shards))
 
     # -- sessions --------------------------------------------------------------------------------------------
 
@@ -163,23 +156,12 @@ class Router(HostWithoutEngine):
         self._last_id += 1
         session = Session(self._last_id, self, transport, address, self._settings.command_bytes_max)
         session.pipeline.handler = CommandFilter(session, self)
-        self.sessions[session.id] = session
-        self.connection_limit.count(address, 1)
-        self._pending_logins.on_opened(session)
+        self.open_sessions.add(session)
         return session
 
     def close_session(self, session: Session) -> None:
-        self.turns.spend(COMMAND_WORK)
-        if session.input.held is not None:
-            self._pause_detector.on_hangup()
-        session.connection_lost()
-        self.memory_budget.on_closed(session)
-        self._pending_logins.on_closed(session)
+        self.open_sessions.remove(session)
         self.monitors.remove(session)
-        self._subscribed_at.pop(session.id, None)
-        del self.sessions[session.id]
-        self.connection_limit.count(session.address, -1)
-        session.release_memory()
 
     def dismiss_all(self) -> None:
         """Close each connection as soon as it has no command in flight, because the router is stopping."""
@@ -187,24 +169,9 @@ class Router(HostWithoutEngine):
         self._update_native_path()
         for session in list(self.sessions.values()):
             session.pipeline.dismiss()
-            is_busy = session.replies or session.may_block or self.connections.has_commands_in_c(session)
+            is_busy = session.replies or session.may_block or self.forwarder.has_commands_in_c(session)
             if not (is_busy or session.watched or "x" in session.flags):
                 session.disconnect_if_silent()
-
-    def _drop_abandoned(self, paused_us: int) -> None:
-        """Disconnect the clients that have given up while the router was paused, so that their old commands
-        do not overwrite newer values."""
-        for session in list(self.sessions.values()):
-            if session.input.has_ended:
-                session.disconnect()
-
-    def _sweep_sessions(self, sessions: list[Session]) -> None:
-        for session in sessions[:SWEPT_PER_TURN_MAX]:
-            if not session.closed:
-                session.sweep()
-                call_for(session, self._connect_for_broadcasts, session)
-        if len(sessions) > SWEPT_PER_TURN_MAX:
-            self._host.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
 
     def _may_read_ahead(self) -> bool:
         """Return whether there is memory for more input from clients whose commands wait.
@@ -228,17 +195,17 @@ class Router(HostWithoutEngine):
         if self.routes.primaries or self.table is None:
             self._served_us = now_us
         self._update_native_path()
+        self.forwarder.on_tick()
         if self._waiting:
             self._waiting.retry_due(now_us, may_time_out=True)
-        if self._unsubscribed:
-            self._renew_subscriptions()
+        open_sessions = self.open_sessions
+        if open_sessions.has_lost_subscriptions and self.forwarder.reachable_primary(self.routes.owner(None)):
+            open_sessions.renew_subscriptions(self._front_for_subscriptions)
         if now_us - self._swept_us >= SWEEP_US:
             self._swept_us = now_us
-            self.memory_budget.sweep()
+            open_sessions.sweep(self._connect_for_broadcasts)
             if self.native_path is not None:
                 self.native_path.sweep()
-            self.connections.leave_former_primaries()
-            self._sweep_sessions(list(self.sessions.values()))
 
     def _poll_urgently(self) -> None:
         self._urgent_until_us = self.now_us() + POLL_US
@@ -248,7 +215,7 @@ class Router(HostWithoutEngine):
             self._use_table(table)
         if self._poller.needs_login != self._needs_login:
             self._needs_login = self._poller.needs_login
-            self._disconnect_all()  # as a node does when logins are turned on or off
+            self.open_sessions.disconnect_all()  # as a node does when logins are turned on or off
         self._update_native_path()
         if self.routes.shards != self._known_shards:
             self._on_shards_changed()
@@ -260,19 +227,15 @@ class Router(HostWithoutEngine):
     def _use_table(self, table: CommandTable) -> None:
         is_plain = table.specs["get"].together
         if self.table is not None and is_plain != self._is_plain:
-            self._disconnect_all()
+            self.open_sessions.disconnect_all()
         self.table, self._is_plain = table, is_plain
         if (native_path := self.native_path) is None:
             return
-        self.connections.upstreams = native_path.upstreams if is_plain else None
+        self.forwarder.upstreams = native_path.upstreams if is_plain else None
         if not is_plain:
             native_path.lose("")
             return
         native_path.learn(table)
-
-    def _disconnect_all(self) -> None:
-        for session in list(self.sessions.values()):
-            session.disconnect()
 
     def _on_shards_changed(self) -> None:
         """Disconnect the clients that would silently miss the commands or notifications of a new shard, and
@@ -287,6 +250,7 @@ class Router(HostWithoutEngine):
             if is_notified or self.monitors.has(session):
                 session.disconnect()
             else:
+                self.forwarder.review(session)
                 call_for(session, self._follow_primaries, session)
 
     def _on_primaries_changed(self) -> None:
@@ -297,18 +261,14 @@ class Router(HostWithoutEngine):
         for shard in sorted(self._known_primaries.keys() - primaries.keys()):
             self._log.warning("primary_lost", shard=shard)
         self._known_primaries = dict(primaries)
-        self.connections.leave_former_primaries()
+        self.forwarder.on_tick()
         for session in list(self.sessions.values()):
             call_for(session, self._follow_primaries, session)
 
     def _follow_primaries(self, session: Session) -> None:
-        """Move a client's subscriptions to their shard's current primary, and resume its waiting commands."""
+        """Connect a client of a sharded cluster to the new primaries, and resume its waiting commands."""
         if session.closed or not self.routes.shards:
             return
-        primary = self.routes.primaries.get(self.routes.owner(None))
-        if primary is not None and self._subscribed_at.get(session.id, primary.node) != primary.node:
-            del self._subscribed_at[session.id]
-            session.subscriber.on_server_replaced()
         self._connect_for_broadcasts(session)
         if isinstance(session.lanes.dedicated, RoutingLane):
             session.lanes.dedicated.retry()
@@ -331,10 +291,7 @@ class Router(HostWithoutEngine):
         with a node's report, and when the router stops."""
         if self.native_path is None or not self._is_plain:
             return
-        shard, upstreams = self.routes.owner(None), self.native_path.upstreams
-        primary = self.routes.primaries.get(shard)
-        upstreams.set_leader(None if primary is None else primary.node, self.connections.farewell)
-        upstreams.set_commit_index(self.routes.commit_index(shard))
+        self.forwarder.update_native_path()
         self.native_path.set_policy(
             Policy(
                 holds_commands=self._is_stopping, is_unavailable=self._is_unavailable(), checks_slots=False
@@ -343,22 +300,16 @@ class Router(HostWithoutEngine):
         if self.native_path.closed:
             self.native_path.serve(NoConnection(), NativeRoute.LEADER)
 
-    def _set_native_deadline(self, until_us: int) -> None:
-        if self.native_path is not None:
-            self.native_path.upstreams.forward_until(until_us)
-
     # -- routing and waiting ---------------------------------------------------------------------------------
 
     def route(self, slot: Slot | None, *, write: bool, readonly: bool) -> Route:
         return (
-            Route.WAIT
-            if self.connections.reachable_primary(self.routes.owner(slot)) is None
-            else Route.LEADER
+            Route.WAIT if self.forwarder.reachable_primary(self.routes.owner(slot)) is None else Route.LEADER
         )
 
     def _conditions(self) -> object:
         """Return a comparable value of all state that can make a command wait."""
-        primaries = [self.connections.reachable_primary(shard) for shard in self.routes.shards]
+        primaries = [self.forwarder.reachable_primary(shard) for shard in self.routes.shards]
         return self.table is None, self.routes.layouts_seen, primaries
 
     def wait_deadline_us(self, so_far_us: int | None) -> int:
@@ -374,37 +325,23 @@ class Router(HostWithoutEngine):
     ) -> ClientLane:
         client = self.sessions[session.id]
         if self._is_plain:
-            lane = self.connections.open_link(client, self.routes.owner(None), client, on_lost).lane
-            session.leader = lane.front
-            return lane
-        session.leader = self.connections.front(client, NodeId(""), client)  # it opens no connection
-        session.leader.reached = True  # the lane waits for each shard's connection itself
+            return self.forwarder.open_link(client, self.routes.owner(None), client, on_lost).lane
         return RoutingLane(client, self._routing, on_lost)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, None]:
-        """Return the first shard's primary, for the client's subscriptions. Messages reach all shards."""
-        node = self._subscribed_at[session.id] = self.routes.primaries[self.routes.owner(None)].node
-        front = self.connections.front(self.sessions[session.id], node, session, UpstreamKind.SUBSCRIPTIONS)
-        return ContainedLanes(front, session), None
+        front, user = self._front_for_subscriptions(session)
+        return ContainedLanes(front, session), user
+
+    def _front_for_subscriptions(self, session: Client) -> tuple[OpensLanes, None]:
+        return self.forwarder.front_for_subscriptions(self.sessions[session.id]), None
 
     def renew_subscriptions(self, session: Client) -> None:
-        self._unsubscribed[session.id] = session
-
-    def _renew_subscriptions(self) -> None:
-        if self.route(None, write=False, readonly=True) is Route.WAIT:
-            return
-        sessions, self._unsubscribed = self._unsubscribed, {}
-        for session in sessions.values():
-            if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
-                call_for(
-                    session, session.subscriptions.renew, *self.engine_for_link(session), session.protocol
-                )
-            session.renew_tracking()
+        self.open_sessions.on_subscriptions_lost(session)
 
     def start_monitor(self, session: Session, on_done: OnReply) -> None:
         nodes = [self.routes.primaries[shard].node for shard in self.routes.shards]
         self.monitors.start(
-            session, [self.connections.front(session, node, session) for node in nodes], on_done
+            session, [self.forwarder.front(session, node, session) for node in nodes], on_done
         )
 
     # -- commands that the router answers --------------------------------------------------------------------

@@ -30,11 +30,11 @@ from azimuth.cluster.front.engine.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import READ_RETRIES_MAX, Session
 from azimuth.cluster.front.settlement.forwarding_lane import Forwarded
+from azimuth.cluster.node.clients.forwarder import Forwarder, Link
 from azimuth.cluster.router.host import PipelineOrder, RouterHost
 from azimuth.cluster.router.in_flight import InFlight
 from azimuth.cluster.router.known_scripts import KnownScripts
 from azimuth.cluster.router.poller import POLL_US
-from azimuth.cluster.router.primary_connections import Link, PrimaryConnections
 from azimuth.cluster.router.requests import Request, RequestPlanner, Split
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId, Slot
@@ -54,7 +54,7 @@ class RoutingServices:
 
     host: RouterHost
     routes: RoutingTable
-    connections: PrimaryConnections
+    connections: Forwarder
     planner: RequestPlanner
     scripts: KnownScripts
     primary_wait_us: int

@@ -687,7 +687,7 @@ class NodeProcess:
             "sessions": len(self.node.clients.sessions),
             "sessions_opened": self.node.clients.info.totals.sessions_opened,
             "client_memory_bytes": clients.memory_budget.held_bytes,
-            "clients_evicted": clients.memory_budget.evicted + clients.pending_logins.evicted,
+            "clients_evicted": clients.memory_budget.evicted + clients.open_sessions.pending_logins.evicted,
             "commands": self.node.clients.info.commands_seen(),
             "client_errors_contained": clients.server_state.client_errors.count + self._peer_errors.count,
             **self.node.clients.info.fallbacks.counters(),

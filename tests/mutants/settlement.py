@@ -86,14 +86,7 @@ MUTANTS = (
     ),
     Mutant(
         why="a forwarder keeps a connection to an earlier term of its leader",
-        file="cluster/node/clients/forwarding.py",
-        old="has_expired = bound is not None and bound.is_bound_before(term)",
-        new="has_expired = False",
-        test=SIMULATED + "test_write_is_settled_if_its_primary_loses_power_and_is_elected_again",
-    ),
-    Mutant(
-        why="a router keeps a connection to an earlier term of its primary",
-        file="cluster/router/primary_connections.py",
+        file="cluster/node/clients/forwarder.py",
         old="lane.is_bound_before(primary.term)",
         new="False",
         test=SIMULATED + "test_write_is_settled_if_its_primary_loses_power_and_is_elected_again",

@@ -138,7 +138,7 @@ def test_watch_at_the_old_leader_is_broken_when_the_clients_node_takes_over() ->
     client = world.client(follower)
     pipeline(client, "WATCH a")
     world.client(primary).call("SET", "a", 1)
-    follower.node.clients.passing.on_tick = lambda now_us: None  # the commands arrive before the next tick
+    follower.node.clients.forwarder.on_tick = lambda: None  # the commands arrive before the next tick
     primary.node.transfer(follower.id)
     world.run_until(lambda: follower.node.replica.serving is Serving.PRIMARY)
     assert pipeline(client, "WATCH b", "MULTI", "INCR n", "EXEC")[-1] is None

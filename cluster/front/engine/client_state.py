@@ -3,7 +3,6 @@ session's own parts, so that they do not depend on how a session works."""
 
 from typing import Protocol
 
-from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 
 
@@ -20,7 +19,6 @@ class Client(Protocol):
     protocol: int
     database: int
     readonly: bool
-    leader: LeaderFront | None  # set if the client's commands are forwarded to the leader
     farewell: bytes  # makes the node that forwards this client's commands disconnect the client
     accepts_returns: bool  # that node takes blocking commands back
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
@@ -18,6 +19,7 @@ from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.session.watch import Watch
+from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
 from azimuth.cluster.types import Slot
 
 CONNECT_US: Final = 5_000_000  # the timeout of a connection to the leader of a plain cluster
@@ -85,6 +87,17 @@ class LaneSelector:
         return self._route is Route.LEADER
 
     @property
+    def leader(self) -> LeaderFront | None:
+        """The one other node to which the dedicated lane leads. It is None for a router's lane to several
+        shards, which waits for each of its connections itself."""
+        return self.dedicated.front if isinstance(self.dedicated, ForwardingLane) else None
+
+    @property
+    def awaits_leader(self) -> bool:
+        """Whether the other node has yet to accept the dedicated lane."""
+        return self.leader is not None and not self.leader.reached
+
+    @property
     def awaits_primary(self) -> bool:
         """Whether commands are in flight on a dedicated lane to the local primary engine."""
         return self.dedicated is not None and self.is_at_primary and self.dedicated.busy
@@ -99,8 +112,7 @@ class LaneSelector:
             return self.has_returned_command
         if self.dedicated is None:
             return self._pipeline.stall is Stall.TURN
-        leader = self._client.leader
-        return not (self.engine_client_id or (leader is not None and leader.reached))
+        return self.awaits_leader if self.is_at_leader else not self.engine_client_id
 
     def retry(self) -> None:
         """Dispatch the command that has queued for a new lane."""
@@ -121,13 +133,12 @@ class LaneSelector:
         be used yet; `command` is then held."""
         if self._maybe_hold_for_new_route(command, Route.LEADER):
             return None
-        if self._client.leader is not None and self._client.leader.is_former_leader:
+        if self.leader is not None and self.leader.is_former_leader:
             if self._pipeline.maybe_hold_until_drained(command):
                 return None
             self._on_lanes_lost()
         lane = self.open(Route.LEADER, dedicated=True)
-        assert self._client.leader is not None, "the lane leads there"
-        if self._client.leader.reached:
+        if not self.awaits_leader:
             return lane if self.switch_to(lane, command) else None
         if self._pipeline.has_wait_deadline and self._host.now_us() < self._opened_us + CONNECT_US:
             self._pipeline.hold(command, Stall.UNAVAILABLE)  # a leader exists but is slow to accept

@@ -92,7 +92,6 @@ class Session:
         self.accepts_indoubt = False  # the client accepts the error INDOUBT even in a plain cluster
         self.no_evict = False  # only reported: the memory budget applies to every client
         self.relays: set[Relay] = set()  # of the clients that redirect their invalidations to this one
-        self.leader: LeaderFront | None = None  # set if the client's commands are forwarded to the leader
         self.farewell = b""  # makes the node that forwards this client's commands disconnect the client
         self.accepts_returns = False  # that node takes blocking commands back
         self.other_connections: list[Session] = []  # of the same forwarded client, such as for subscriptions
@@ -181,6 +180,10 @@ class Session:
                 self._name = args[0]
             else:
                 self._library[args[0].lower()] = args[1]
+
+    @property
+    def leader(self) -> LeaderFront | None:
+        return self.lanes.leader
 
     @property
     def can_use_native_path(self) -> bool:
@@ -286,8 +289,7 @@ class Session:
         must stay open for outstanding replies; the session then closes it later. A client in a blocking
         command is treated as disconnected."""
         stall = self.pipeline.stall
-        is_connecting_to_leader = self.leader is not None and not self.leader.reached
-        if self.replies.blocked_in or (stall is Stall.UNAVAILABLE and not is_connecting_to_leader):
+        if self.replies.blocked_in or (stall is Stall.UNAVAILABLE and not self.lanes.awaits_leader):
             self.lanes.close_dedicated()  # now, before another client's command can serve the blocked one
             return False
         if stall is Stall.CLOSING:
@@ -512,7 +514,6 @@ class Session:
         """
         self.subscriber.on_lanes_lost()
         self.lanes.close_dedicated()
-        self.leader = None
         was_subscribing = self.replies.lane is None
         self.replies.lane = self.pipeline.pending_request = None
         if self.closed or not self.replies:

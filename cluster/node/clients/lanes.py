@@ -6,10 +6,9 @@ from functools import partial
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import Err
 from azimuth.cluster.front.engine.client_state import Client
-from azimuth.cluster.front.engine.forwarding import LeaderFront
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, PushingLane, ReplyTo
 from azimuth.cluster.front.engine.lane_completions import LaneCompletions, NumberedCommands
-from azimuth.cluster.front.engine.native_core import ClientState, UpstreamKind
+from azimuth.cluster.front.engine.native_core import ClientState
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_frames import ReplyFrames
 from azimuth.cluster.front.engine.work_budget import Turns
@@ -17,8 +16,7 @@ from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.front.session.slow_log import SlowClients
-from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
-from azimuth.cluster.node.clients.forwarding import Passing
+from azimuth.cluster.node.clients.forwarder import Forwarder
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.shard.batcher import ENTRY_BYTES_MAX
 from azimuth.cluster.types import Offset
@@ -40,11 +38,11 @@ class Lanes:
         turns: Turns,
         on_lost: Callable[[], None],
         slow_clients: SlowClients,
-        passing: Passing | None,
+        forwarder: Forwarder | None,
         numbered: NumberedCommands,
     ) -> None:
         """Create the pool of client connections to the engine. `on_lost` is called if the engine closes a
-        shared connection, which indicates an engine failure. `passing` is None if Redis cluster mode is
+        shared connection, which indicates an engine failure. `forwarder` is None if Redis cluster mode is
         enabled."""
         self._context = context
         self._sessions = sessions
@@ -52,7 +50,7 @@ class Lanes:
         self._on_lost = on_lost
         self._shared: dict[tuple[Route, int, str | None, int], ClientLane] = {}
         self._role_refused: list[ClientLane] = []  # shared or dedicated lanes that must retry a refused ROLE
-        self.passing = passing
+        self.forwarder = forwarder
         self.numbered = numbered
         self.slow_clients = slow_clients
         self._engine_links = 0  # an upper bound on the engine connections that serve clients
@@ -91,22 +89,14 @@ class Lanes:
     def open_own(
         self, session: Client, route: Route, on_lost: Callable[[], None], pushes_to: Blocking | None
     ) -> ClientLane:
-        engine, user = self.engine_for_link(session, UpstreamKind.COMMANDS)
-        if not isinstance(engine, LeaderFront):
-            return self._open(
-                route, session.protocol, user, on_lost, pushes_to, engine, database=session.database
-            )
-        assert self.passing is not None and pushes_to is not None
-        session.leader = engine
-        return ForwardingLane(
-            engine,
-            self.passing.settler,
-            protocol=session.protocol,
-            on_lost=on_lost,
-            pushes_to=pushes_to,
-            call_soon=self._context.host.call_soon,
-            turns=self._turns,
-            returns_blocking=True,
+        self.check_engine_links()
+        if route is Route.LEADER:
+            assert self.forwarder is not None, "only a plain cluster has this route"
+            client = self._sessions[session.id]
+            return self.forwarder.open_link(client, self._context.shard.id, client, on_lost).lane
+        engine, user = self._context.replica.engine, self._context.users.engine_user(session.user)
+        return self._open(
+            route, session.protocol, user, on_lost, pushes_to, engine, database=session.database
         )
 
     def open_relay(self, route: Route, relay: Blocking, on_lost: Callable[[], None]) -> ClientLane:
@@ -129,29 +119,17 @@ class Lanes:
         lane.resume(state.unanswered, state.unread)
         return lane
 
-    def engine_of(
-        self, session: Client, kind: UpstreamKind = UpstreamKind.SUBSCRIPTIONS
-    ) -> tuple[OpensLanes, str | None]:
-        """Return (target, user name) for the session's commands or subscriptions. The target is the local
-        engine, or the leader if this node forwards commands. The user name is None if no login is needed."""
-        if self.passing is not None and not self._context.is_primary:
-            front = self.passing.front(session, kind)
-            session.leader = session.leader or front
-            return front, None
+    def engine_of(self, session: Client) -> tuple[OpensLanes, str | None]:
+        """Return (target, user name) for the session's subscriptions. The target is the local engine, or the
+        leader if this node forwards commands. The user name is None if no login is needed."""
+        client = self._sessions[session.id]
+        if self.forwarder is not None and not self._context.is_primary:
+            return self.forwarder.front_for_subscriptions(client), None
         engine: OpensLanes | None = self._context.replica.engine
         assert engine is not None
-        if self.native_path is not None and kind is UpstreamKind.SUBSCRIPTIONS:
-            engine = self.native_path.upstreams.to_engine(self._sessions[session.id], engine)
+        if self.native_path is not None:
+            engine = self.native_path.upstreams.to_engine(client, engine)
         return engine, self._context.users.engine_user(session.user)
-
-    def engine_for_link(
-        self, session: Client, kind: UpstreamKind = UpstreamKind.SUBSCRIPTIONS
-    ) -> tuple[OpensLanes, str | None]:
-        """Return (target, user name) for a new connection dedicated to `session`. The target is the local
-        engine, or the leader if this node forwards commands. Raises Err if there are too many dedicated
-        connections."""
-        self.check_engine_links()
-        return self.engine_of(session, kind)
 
     def _open(
         self,

@@ -16,7 +16,7 @@ from azimuth.cluster.front.commands.read_only import write_refused
 from azimuth.cluster.front.commands.routes import NodeReport
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.engine.barrier import Carries, Settling
-from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes, call_for
+from azimuth.cluster.front.engine.client_errors import ClientErrors, ContainedLanes
 from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import parse_introduction
 from azimuth.cluster.front.engine.lane import ClientLane
@@ -25,7 +25,7 @@ from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, 
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
-from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.engine.work_budget import Turns
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
@@ -40,16 +40,15 @@ from azimuth.cluster.front.session.host import (
 from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.settlement.resumption import Primary
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.clients.availability import Availability
 from azimuth.cluster.node.clients.client_ids import ClientIds
-from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
 from azimuth.cluster.node.clients.fallback_reasons import fallback_reason
 from azimuth.cluster.node.clients.info_fields import Facts
 from azimuth.cluster.node.clients.lanes import UNDONE, Lanes
-from azimuth.cluster.node.clients.memory_budget import MemoryBudget
 from azimuth.cluster.node.clients.native_host import NativeHost
-from azimuth.cluster.node.clients.pending_logins import PendingLogins
+from azimuth.cluster.node.clients.open_sessions import OpenSessions
 from azimuth.cluster.node.clients.published import Published
 from azimuth.cluster.node.clients.replica_offsets import Replicas
 from azimuth.cluster.node.clients.route_reports import RouteReports
@@ -72,7 +71,7 @@ SILENT_US = 100_000  # an engine that is silent this long may be running a long 
 # Limit on uncommitted replies and effects. Above it, new commands wait.
 PARKED_BYTES_MAX = 64 << 20
 NAME_CHARS_MAX = 200  # of the user name logged for a refused login
-SWEPT_PER_TURN_MAX = 512
+UNBOUND_US = 10_000_000  # how often lanes that cannot settle writes are replaced
 # Work that grows with the number of sessions requests a grace period (grace.py), as if each session were this
 # many bytes.
 UNBLOCK_BYTES_PER_SESSION = 2048
@@ -122,7 +121,7 @@ class Clients(Part):
         self.sessions = sessions
         self.turns = turns
         self.lanes = lanes
-        self.passing = passing = lanes.passing
+        self.forwarder = forwarder = lanes.forwarder
         self.tokens = tokens
         self.parameters = parameters
         self.cross_shard = cross_shard
@@ -139,13 +138,17 @@ class Clients(Part):
         self._ids = ClientIds(number_of(context.node_id) if is_plain else None, context.wall_ms, sessions)
         self._pause = Pause()
         self._client_pause = ClientPause(users.engine)
-        self.memory_budget = MemoryBudget(
-            context.settings.client_memory_bytes_max, host.call_soon, context.log
+        self.open_sessions = OpenSessions(
+            host,
+            context.log,
+            sessions,
+            turns,
+            forwarder,
+            sessions_max=lambda: context.settings.sessions_max,
+            memory_bytes_max=context.settings.client_memory_bytes_max,
         )
-        self.pending_logins = PendingLogins(host.now_us, context.log)
-        self.connection_limit = ConnectionLimit(
-            lambda: context.settings.sessions_max, sessions, self.pending_logins
-        )
+        self.memory_budget = self.open_sessions.memory_budget
+        self.connection_limit = self.open_sessions.connection_limit
         self.info = Facts(context, sessions, self._pause, lanes, self.memory_budget, process_facts)
         self._waiting = HeldClients(self._conditions)
         self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
@@ -153,7 +156,7 @@ class Clients(Part):
             sessions, partial(lanes.shared, Route.PRIMARY, 2, None), self._on_unblocked
         )
         self._lane_queue = LaneQueue(host.now_us, host.call_later)
-        self._unsubscribed: dict[int, Client] = {}  # sessions whose subscriptions the engine has lost
+        self._next_unbound_check_us = 0
         scripts = Scripts(
             self.info.place,
             lambda: self.table,
@@ -190,7 +193,7 @@ class Clients(Part):
             authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             is_leader=lambda: context.raft.is_leader,
-            check_for_pause=None if passing is None else passing.pause_detector.check,
+            check_for_pause=None if forwarder is None else forwarder.pause_detector.check,
             fetch_progress=context.fetch_progress,
         )
 
@@ -210,10 +213,8 @@ class Clients(Part):
         except Exception as error:
             self.server_state.client_errors.record(error, session_id, address)
             raise Err("the connection could not be set up; see the node's log") from None
-        self.connection_limit.count(address, 1)
         self.info.totals.sessions_opened += 1
-        self.sessions[session.id] = session
-        self.pending_logins.on_opened(session)
+        self.open_sessions.add(session)
         if len(self.sessions) == 1 and not self.is_primary:
             self._context.host.call_soon(self._feed_pending_commits)
         if self._dismisses:
@@ -226,24 +227,14 @@ class Clients(Part):
         self._context.refresh()
 
     def close_session(self, session: Session) -> None:
-        self.turns.spend(COMMAND_WORK)
         self.info.totals.add_closed(session)
-        if self.passing is not None and session.input.held is not None:
-            self.passing.pause_detector.on_hangup()
-        session.connection_lost()
-        self.memory_budget.on_closed(session)
-        self.pending_logins.on_closed(session)
+        self.open_sessions.remove(session)
         self.monitors.remove(session)
         self.psync.on_session_closed(session)
         self._settlement.on_session_closed(session)
-        if self.sessions.get(session.id) is session:
-            del self.sessions[session.id]
-            self.connection_limit.count(session.address, -1)
-        session.release_memory()
 
     def sweep(self) -> None:
-        self.memory_budget.sweep()
-        self._sweep_sessions(list(self.sessions.values()))
+        self.open_sessions.sweep(partial(self._check_timeouts, int(self.parameters.values.get(TIMEOUT, 0))))
         self._disconnect_legacy_introductions()
         self._follow_scripts()
         if self._context.replica.serving in (Serving.PRIMARY, Serving.REPLICA):
@@ -251,18 +242,8 @@ class Clients(Part):
         if self.native_path is not None:
             self.native_path.sweep()
 
-    def _sweep_sessions(self, sessions: list[Session]) -> None:
-        """Disconnect the sessions that have timed out. Checks a limited number per event loop iteration, and
-        schedules the rest."""
-        timeout_s = int(self.parameters.values.get(TIMEOUT, 0))
-        for session in sessions[:SWEPT_PER_TURN_MAX]:
-            if not session.closed:
-                call_for(session, self._sweep_session, session, timeout_s)
-        if len(sessions) > SWEPT_PER_TURN_MAX:
-            self._context.host.call_soon(partial(self._sweep_sessions, sessions[SWEPT_PER_TURN_MAX:]))
-
-    def _sweep_session(self, session: Session, timeout_s: int) -> None:
-        session.sweep()
+    def _check_timeouts(self, timeout_s: int, session: Session) -> None:
+        """Disconnect a client whose login has expired, or that has been idle for more than `timeout_s`."""
         if session.login_ends_us and self.now_us() > session.login_ends_us:
             session.disconnect()
         if timeout_s and session.usage().seconds_idle > timeout_s and not session.awaits_output:
@@ -295,8 +276,7 @@ class Clients(Part):
             session.pipeline.dismiss()
 
     def disconnect_all(self) -> None:
-        for session_id in sorted(self.sessions):
-            self.sessions[session_id].disconnect()
+        self.open_sessions.disconnect_all()
 
     def monitor(self, session: Session) -> None:
         self.monitors.add(session)
@@ -308,8 +288,9 @@ class Clients(Part):
         listener = self.monitors.first
         if self.is_primary:
             self.monitors.follow(self._context.replica.engine)
-        elif self.passing is not None and self.passing.is_open and listener in self.sessions:
-            self.monitors.follow(self.passing.front(self.sessions[listener]))
+        elif self.forwarder is not None and (leader := self._reachable_leader) and listener in self.sessions:
+            session = self.sessions[listener]
+            self.monitors.follow(self.forwarder.front(session, leader.node, session))
         else:
             self.monitors.follow(None)
 
@@ -330,7 +311,7 @@ class Clients(Part):
             if client.id not in ROUTER_CLIENT_IDS or is_taken:
                 return False
             client = client._replace(address=session.address)
-        elif self.passing is None or not self.tokens.accepts(token):
+        elif self.forwarder is None or not self.tokens.accepts(token):
             return False
         self.connection_limit.count(session.address, -1)
         if (first := self.sessions.get(client.id)) is not None:  # subscriptions use a second connection
@@ -350,7 +331,7 @@ class Clients(Part):
 
     def _disconnect_legacy_introductions(self) -> None:
         """Close the connections that have presented the legacy token, once no member needs that token."""
-        if self.passing is not None and not self.tokens.accepts(self.tokens.legacy):
+        if self.forwarder is not None and not self.tokens.accepts(self.tokens.legacy):
             farewell = self.tokens.farewell(self.tokens.legacy)
             for session in [one for one in self.sessions.values() if one.farewell == farewell]:
                 session.disconnect()
@@ -367,7 +348,12 @@ class Clients(Part):
 
     @property
     def is_forwarding(self) -> bool:
-        return self.passing is not None and not self.is_primary
+        return self.forwarder is not None and not self.is_primary
+
+    @property
+    def _reachable_leader(self) -> Primary | None:
+        """The other node to which this node can forward commands now, or None."""
+        return None if self.forwarder is None else self.forwarder.reachable_primary(self._context.shard.id)
 
     @property
     def topology(self) -> Topology:
@@ -445,8 +431,8 @@ class Clients(Part):
         ReadOnly, Loading or ClusterDown if the client must get that error instead.
         """
         context = self._context
-        if self.passing is not None and not self.is_primary:
-            return self.passing.route
+        if self.is_forwarding:
+            return Route.WAIT if self._reachable_leader is None else Route.LEADER
         moving = slot is not None and slot in context.moves.held
         if slot is not None and not moving:
             owner = context.shard_map.owner(slot)
@@ -527,7 +513,7 @@ class Clients(Part):
             context.users.lanes_open,
             held,
             moving,
-            self.passing is not None and self.passing.is_open,
+            self._reachable_leader is None,
         )
 
     @property
@@ -584,8 +570,8 @@ class Clients(Part):
     def awaits_tick(self) -> bool:
         """Whether a client is waiting for something that is checked only on timer ticks. If so, the node must
         not skip ticks."""
-        passing = self.passing is not None and self.passing.awaits_tick
-        return passing or bool(self._waiting or self._lane_queue or self.replicas.are_awaited)
+        is_moving = self.forwarder is not None and self.forwarder.awaits_tick
+        return is_moving or bool(self._waiting or self._lane_queue or self.replicas.are_awaited)
 
     def on_serving_changed(self, serving: Serving) -> None:
         """Close the client connections to the engine, unless the new state is PRIMARY. On a primary that
@@ -597,20 +583,22 @@ class Clients(Part):
         self.update_native_path()
 
     def on_slow_tick(self, now_us: int) -> None:
-        if self.passing is not None:
-            self.passing.renew_unbound_lanes(now_us, can_bind=self._settlement.can_bind)
+        if self.forwarder is not None and self._settlement.can_bind and now_us >= self._next_unbound_check_us:
+            self._next_unbound_check_us = now_us + UNBOUND_US
+            self.forwarder.close_unbound_lanes()
 
     def on_tick(self, now_us: int) -> None:
-        if self._unsubscribed:
-            self._renew_subscriptions()
+        if self.open_sessions.has_lost_subscriptions and self._takes_subscriptions:
+            self.open_sessions.renew_subscriptions(self.lanes.engine_of)
         if self._waiting:
             self._waiting.retry_due(now_us, may_time_out=now_us >= self._no_timeout_until_us)
         if self._lane_queue:
             self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
         if self.replicas.are_awaited:
             self.replicas.poll()
-        if self.passing is not None:
-            self.passing.on_tick(now_us)
+        if self.forwarder is not None:
+            if not self._context.awaits_file:  # no node serves during a load, so commands stay where they are
+                self.forwarder.on_tick()
             self._availability.on_tick(now_us)
         if self._sentinel is not None:
             self._sentinel.on_tick()
@@ -623,31 +611,21 @@ class Clients(Part):
         return self.lanes.shared(route, protocol, self.users.engine_user(user), database)
 
     def engine_for_link(self, session: Client) -> tuple[OpensLanes, str | None]:
-        engine, user = self.lanes.engine_for_link(session)
+        self.lanes.check_engine_links()
+        engine, user = self.lanes.engine_of(session)
         return ContainedLanes(engine, session), user
 
     def renew_subscriptions(self, session: Client) -> None:
-        self._unsubscribed[session.id] = session
+        self.open_sessions.on_subscriptions_lost(session)
         self._context.host.end_quiescence()
 
     @property
     def _takes_subscriptions(self) -> bool:
         replica = self._context.replica
-        if self.passing is not None and self.is_forwarding:
-            return self.passing.is_open
+        if self.is_forwarding:
+            return self._reachable_leader is not None
         serves = replica.serving in (Serving.PRIMARY, Serving.REPLICA) and self.users.lanes_open
         return serves and replica.engine is not None and not replica.engine.busy_reply
-
-    def _renew_subscriptions(self) -> None:
-        if not self._takes_subscriptions:
-            return
-        sessions, self._unsubscribed = self._unsubscribed, {}
-        for session in sessions.values():
-            if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
-                engine, user = self.lanes.engine_of(session)
-                renew = session.subscriptions.renew
-                call_for(session, renew, ContainedLanes(engine, session), user, session.protocol)
-            session.renew_tracking()
 
     def close_lanes(self) -> str:
         """Close all client connections to the local engine (lanes). Returns the error text for
@@ -668,7 +646,9 @@ class Clients(Part):
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
-            if session.leader is None or session.lanes.is_at_primary or session.replies.waits_on_closed_lane:
+            is_subscribed = self.forwarder is not None and self.forwarder.has_subscriptions(session)
+            is_elsewhere = session.lanes.is_at_leader or (is_subscribed and not session.lanes.is_at_primary)
+            if not is_elsewhere or session.replies.waits_on_closed_lane:
                 session.on_engine_lost(why)
 
     def lanes_busy(self) -> bool:
@@ -730,8 +710,8 @@ class Clients(Part):
         native_path = make(NativeHost(self._context, self.lanes, self.cross_shard, self.memory_budget))
         self.lanes.native_path = native_path
         self._context.script_cache.on_outdated.add(native_path.core.forget_scripts)
-        if self.passing is not None:
-            self.passing.upstreams = native_path.upstreams
+        if self.forwarder is not None:
+            self.forwarder.upstreams = native_path.upstreams
         return native_path
 
     def _count_fallback(self, client: Client, command: Command) -> None:
@@ -771,8 +751,8 @@ class Clients(Part):
 
     def _copy_settings(self, native_path: NativePath) -> None:
         context = self._context
-        if self.passing is not None:
-            self.passing.update_native_path()
+        if self.forwarder is not None:
+            self.forwarder.update_native_path()
         held = context.moves.held
         rules = context.topology, self.shard_map.ownership, held
         if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
@@ -785,7 +765,7 @@ class Clients(Part):
         clients."""
         if self.is_primary:
             return NativeRoute.PRIMARY
-        if self.passing is not None:
+        if self.forwarder is not None:
             return NativeRoute.LEADER
         return NativeRoute.REPLICA if self._context.replica.serving is Serving.REPLICA else None
 

@@ -1,0 +1,56 @@
+"""The `ClusterView` of a node of a plain cluster, whose forwarder follows the Raft leader."""
+
+from collections.abc import Mapping
+
+from azimuth.cluster.front.engine.forwarding import Connect
+from azimuth.cluster.front.engine.node_tokens import NodeTokens
+from azimuth.cluster.front.settlement.resumption import Primary
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.shard.routing.health import Health
+from azimuth.cluster.types import NodeId, ShardId
+
+
+class FollowerView:
+    """The node's own Raft state and gossip, as its `Forwarder` needs them."""
+
+    def __init__(self, context: NodeContext, connect: Connect, tokens: NodeTokens) -> None:
+        self.own_node = context.node_id
+        self.first_shard = context.spec.shard
+        self.connect = connect
+        self.identity_of = context.identity_of
+        self.farewell = tokens.farewell
+        self._context = context
+        self._tokens = tokens
+
+    @property
+    def primaries(self) -> Mapping[ShardId, Primary]:
+        """The leader, unless it has no engine."""
+        raft = self._context.raft
+        leader = self._context.topology.find(raft.leader)
+        if leader is None or leader.journal_only:
+            return {}
+        return {self.first_shard: Primary(leader.id, raft.term)}
+
+    @property
+    def primary_wait_us(self) -> int:
+        return self._context.settings.unavailable_wait_us
+
+    @property
+    def settlement_wait_us(self) -> int:
+        """The time for two elections, and for a command's usual wait for a primary."""
+        return 2_000 * self._context.settings.raft.election_timeout_max_ms + self.primary_wait_us
+
+    def commit_index(self, shard: ShardId) -> int:
+        return self._context.raft.commit_index
+
+    def has_failed(self, node: NodeId) -> bool:
+        return self._context.shard_map.health.of(node, self.first_shard) is Health.FAIL
+
+    def is_alive(self, node: NodeId, since_us: int) -> bool:
+        return self._context.gossip_received_us.get(node, 0) > since_us
+
+    def token_for(self, node: NodeId | None) -> bytes:
+        return self._tokens.own if node is None else self._tokens.to_present(node)
+
+    def new_secret(self) -> bytes:
+        return self._tokens.own  # a plain cluster has one shard

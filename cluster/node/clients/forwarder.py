@@ -1,0 +1,349 @@
+"""The forwarder: the connections on which a router, or a follower of a plain cluster, sends its clients'
+commands to the primaries.
+
+Each connection belongs to one client, and logs in with that client's credentials. Clients stay connected when
+a primary changes:
+
+1. A lane to a former primary is left at once if it is idle, or if its commands in flight can be settled at
+   the new primary (front/settlement/).
+2. For any other command, the client waits for the former primary's reply, but not for long.
+3. Subscriptions move to the new primary.
+
+The owner supplies its knowledge of the cluster as a `ClusterView`.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Final, Protocol
+
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.engine.client_errors import call_for
+from azimuth.cluster.front.engine.forwarding import Guest, LeaderFront, greeting_commands, login_commands
+from azimuth.cluster.front.engine.identity import NodeIdentity
+from azimuth.cluster.front.engine.native_core import UpstreamKind
+from azimuth.cluster.front.engine.upstreams import Upstreams
+from azimuth.cluster.front.engine.work_budget import Turns
+from azimuth.cluster.front.session.command_queue import BUFFERED_BYTES_MAX
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.settlement.forwarding_lane import ForwardingLane
+from azimuth.cluster.front.settlement.resumption import Primary
+from azimuth.cluster.front.settlement.settler import Settler
+from azimuth.cluster.node.clients.pause_detector import PauseDetector, Timers
+from azimuth.cluster.types import NodeId, ShardId
+
+UNREACHABLE_PAUSE_US: Final = 20_000  # between attempts to connect to a primary that cannot be reached
+SILENT_PRIMARY_US: Final = 1_000_000  # for the replies of a former primary that may have failed
+LIVE_PRIMARY_US: Final = 10_000_000  # for those of a former primary that is known to be alive
+LONG_PAUSE_US: Final = 2_000_000  # a shorter pause may be heavy work, which must not interrupt a bulk load
+SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
+
+
+class ForwarderHost(Timers, Protocol):
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+
+
+class ClusterView(Protocol):
+    """The knowledge of the cluster that a follower or a router has, and its way to reach the nodes."""
+
+    @property
+    def own_node(self) -> NodeId | None:
+        """The node that owns the forwarder, or None for a router."""
+        ...
+
+    @property
+    def primaries(self) -> Mapping[ShardId, Primary]:
+        """The primaries of the shards that have one, which may include `own_node`."""
+        ...
+
+    @property
+    def first_shard(self) -> ShardId:
+        """The shard that takes subscriptions and commands without a key."""
+        ...
+
+    @property
+    def primary_wait_us(self) -> int:
+        """How long a new command waits for its shard to get a primary."""
+        ...
+
+    @property
+    def settlement_wait_us(self) -> int:
+        """How long a command whose connection is lost waits for a primary that settles it."""
+        ...
+
+    def commit_index(self, shard: ShardId) -> int:
+        """Return a log index that the shard has committed. It may be old."""
+        ...
+
+    def has_failed(self, node: NodeId) -> bool:
+        """Return whether `node` has been silent for so long that it counts as failed."""
+        ...
+
+    def is_alive(self, node: NodeId, since_us: int) -> bool:
+        """Return whether a former primary has shown that it is alive since it was replaced at `since_us`."""
+        ...
+
+    def connect(self, node: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        """Open a connection to the client port of `node`."""
+        ...
+
+    def identity_of(self, node: NodeId) -> NodeIdentity: ...
+
+    def token_for(self, node: NodeId | None) -> bytes:
+        """Return the token to present to `node` (front/engine/node_tokens.py). None stands for any node of
+        this release."""
+        ...
+
+    def farewell(self, token: bytes) -> bytes:
+        """Return the special reply with which a node disconnects a client that came with `token`."""
+        ...
+
+    def new_secret(self) -> bytes:
+        """Return an unpredictable secret, from which the keys of one shard's connections are derived."""
+        ...
+
+
+@dataclass(slots=True, eq=False)
+class Link:
+    """One client's lane to a shard's primary."""
+
+    session: Session
+    shard: ShardId
+    primary: Primary
+    lane: ForwardingLane
+    outdated_since_us: int | None = None  # set while its node is not known to be the primary
+
+
+class _ShardView:
+    """The `SettlerHost` for one shard."""
+
+    def __init__(
+        self, host: ForwarderHost, view: ClusterView, shard: ShardId, primary: Callable[[], Primary | None]
+    ) -> None:
+        self.now_us, self.call_soon, self.call_later = host.now_us, host.call_soon, host.call_later
+        self.current_primary = primary
+        self.known_commit_index = partial(view.commit_index, shard)
+        self._view = view
+
+    @property
+    def primary_wait_us(self) -> int:
+        return self._view.settlement_wait_us
+
+
+class Forwarder:
+    """The owner of all connections that carry clients' commands and subscriptions to other nodes."""
+
+    def __init__(
+        self, host: ForwarderHost, view: ClusterView, sessions: Mapping[int, Session], turns: Turns
+    ) -> None:
+        self.upstreams: Upstreams | None = None  # set while the native path forwards commands too
+        self.pause_detector = PauseDetector(host, self._set_native_deadline, self._drop_abandoned)
+        self._host = host
+        self._view = view
+        self._sessions = sessions
+        self._turns = turns
+        self._native_token = view.token_for(None)
+        self._native_farewell = view.farewell(self._native_token)
+        self._settlers: dict[ShardId, Settler] = {}
+        self._links: dict[Session, list[Link]] = {}  # includes closed ones, until they are reviewed
+        self._subscribed_at: dict[Session, Primary] = {}
+        self._known_primaries: dict[ShardId, Primary] = {}  # as of the last tick
+        self._to_review: dict[Session, None] = {}  # they may still be connected to a former primary
+        self._paused_until_us: dict[NodeId, int] = {}
+
+    # -- primaries -----------------------------------------------------------------------------------------
+
+    def reachable_primary(self, shard: ShardId) -> Primary | None:
+        """Return the other node to which the shard's commands can be forwarded now. Returns None if there is
+        none, if a connection to it has just failed, or if this process has just been paused."""
+        primary = self._current_primary(shard)
+        if primary is None or primary.node == self._view.own_node:
+            return None
+        return primary if self._host.now_us() >= self._paused_until_us.get(primary.node, 0) else None
+
+    def _current_primary(self, shard: ShardId) -> Primary | None:
+        return self._view.primaries.get(shard) if self.pause_detector.may_forward else None
+
+    def update_native_path(self) -> None:
+        """Let the native path forward new commands only to the current primary. It knows only one farewell,
+        so Python does the forwarding to a primary that needs the legacy token."""
+        if self.upstreams is None:
+            return
+        view, shard = self._view, self._view.first_shard
+        node = None if (primary := view.primaries.get(shard)) is None else primary.node
+        is_native = node != view.own_node and view.token_for(node) == self._native_token
+        self.upstreams.set_leader(node if is_native else None, self._native_farewell)
+        self.upstreams.set_commit_index(view.commit_index(shard))
+
+    def _set_native_deadline(self, until_us: int) -> None:
+        if self.upstreams is not None:
+            self.upstreams.forward_until(until_us)
+
+    # -- opening connections -------------------------------------------------------------------------------
+
+    def open_link(self, session: Session, shard: ShardId, guest: Guest, on_lost: Callable[[], None]) -> Link:
+        """Open a lane for the client's commands to the primary of `shard`, which must have one. `guest`
+        receives the events of the handshake."""
+        primary = self._view.primaries[shard]
+        lane = ForwardingLane(
+            self.front(session, primary.node, guest, UpstreamKind.COMMANDS),
+            self._settler(shard),
+            protocol=session.protocol,
+            on_lost=on_lost,
+            pushes_to=session,
+            call_soon=self._host.call_soon,
+            turns=self._turns,
+            returns_blocking=True,
+        )
+        link = Link(session, shard, primary, lane)
+        self._links[session] = [*self._open_links(session), link]
+        return link
+
+    def front_for_subscriptions(self, session: Session) -> LeaderFront:
+        """Return the factory for the client's connection to the first shard's primary, which must exist.
+        Published messages reach all shards."""
+        primary = self._subscribed_at[session] = self._view.primaries[self._view.first_shard]
+        return self.front(session, primary.node, session, UpstreamKind.SUBSCRIPTIONS)
+
+    def front(
+        self, session: Session, node: NodeId, guest: Guest, kind: UpstreamKind | None = None
+    ) -> LeaderFront:
+        """Return the factory for the client's connections to `node`. With `kind`, the native path can use the
+        connections too, unless the client is connected through another forwarder."""
+        view, token = self._view, self._view.token_for(node)
+        upstreams = None if session.farewell else self.upstreams
+        return LeaderFront(
+            node,
+            view.connect
+            if upstreams is None or kind is None
+            else upstreams.to_leader(session, kind, view.connect),
+            guest,
+            partial(greeting_commands, session, token),
+            partial(self._on_unreached, node),
+            view.farewell(token),
+            partial(login_commands, session),
+            view.identity_of,
+        )
+
+    def _on_unreached(self, node: NodeId) -> None:
+        self._paused_until_us[node] = self._host.now_us() + UNREACHABLE_PAUSE_US
+
+    def _settler(self, shard: ShardId) -> Settler:
+        if shard not in self._settlers:
+            host = _ShardView(self._host, self._view, shard, partial(self._current_primary, shard))
+            self._settlers[shard] = Settler(host, self._view.connect, self._view.new_secret())
+        return self._settlers[shard]
+
+    # -- sessions ------------------------------------------------------------------------------------------
+
+    def has_subscriptions(self, session: Session) -> bool:
+        """Return whether the client's subscriptions were last opened at another node."""
+        return session in self._subscribed_at
+
+    def has_commands_in_c(self, session: Session) -> bool:
+        return self.upstreams is not None and self.upstreams.has_forwarded(session)
+
+    def on_session_closed(self, session: Session) -> None:
+        """Forget a client. The caller must call this before the session discards its input."""
+        if session.input.held is not None:
+            self.pause_detector.on_hangup()
+        for by_session in (self._links, self._subscribed_at, self._to_review):
+            by_session.pop(session, None)
+
+    def close_unbound_lanes(self) -> None:
+        """Close the idle lanes that were opened before all members could settle writes."""
+        for session in list(self._links):
+            lane = session.lanes.dedicated
+            is_unbound = isinstance(lane, ForwardingLane) and lane.front.reached and lane.bound is None
+            if (
+                is_unbound
+                and session.is_ordinary
+                and not (session.replies or self.has_commands_in_c(session))
+            ):
+                session.lanes.close_dedicated()
+
+    def _drop_abandoned(self, paused_us: int) -> None:
+        """Disconnect the clients whose waiting commands may have been abandoned while this process was
+        paused, so that those commands do not overwrite newer values.
+
+        These clients have closed their side of the connection, or the forwarder cannot see whether they have:
+        they are connected through another forwarder, or it has stopped reading their input.
+        """
+        if any(primary.node == self._view.own_node for primary in self._view.primaries.values()):
+            return
+        for session in list(self._sessions.values()):
+            commands = session.input
+            is_unknown = session.farewell or (
+                paused_us >= LONG_PAUSE_US and commands.buffered > BUFFERED_BYTES_MAX
+            )
+            if (commands.held is not None or commands.buffered) and (commands.has_ended or is_unknown):
+                session.disconnect()
+
+    # -- leaving former primaries --------------------------------------------------------------------------
+
+    @property
+    def awaits_tick(self) -> bool:
+        return bool(self._to_review) or self._known_primaries != self._view.primaries
+
+    def review(self, session: Session) -> None:
+        """Let the next tick move the client if it is connected to a former primary. This finds a connection
+        whose handshake ended after the primary had changed."""
+        if self._has_outdated_subscriptions(session) or any(
+            map(self._is_outdated, self._open_links(session))
+        ):
+            self._to_review[session] = None
+
+    def on_tick(self) -> None:
+        """Move some of the clients that are connected to a former primary."""
+        if self._known_primaries != self._view.primaries:
+            self._known_primaries = dict(self._view.primaries)
+            self._to_review |= dict.fromkeys([*self._links, *self._subscribed_at])
+        if not self._to_review:
+            return
+        self.update_native_path()  # so that an idle client stays idle
+        for session in list(islice(self._to_review, SESSIONS_PER_TICK_MAX)):
+            self._to_review.pop(session, None)
+            if not session.closed:
+                call_for(session, self._leave_former_primaries, session)
+
+    def _leave_former_primaries(self, session: Session) -> None:
+        if self._has_outdated_subscriptions(session):
+            del self._subscribed_at[session]
+            session.subscriber.on_server_replaced()
+        for link in self._open_links(session):
+            if not link.lane.closed and self._must_leave(link):
+                link.lane.leave()
+        self.review(session)
+
+    def _open_links(self, session: Session) -> list[Link]:
+        return [link for link in self._links.get(session, ()) if not link.lane.closed]
+
+    def _has_outdated_subscriptions(self, session: Session) -> bool:
+        subscribed_at, view = self._subscribed_at.get(session), self._view
+        return subscribed_at is not None and view.primaries.get(view.first_shard) not in (None, subscribed_at)
+
+    def _is_outdated(self, link: Link) -> bool:
+        """Return whether the link's node is not known to be the primary in the link's term. A primary that
+        has lost power and is elected again has not closed its connections."""
+        primary, lane = self._view.primaries.get(link.shard), link.lane
+        if primary is None or primary.node != link.primary.node:
+            return True
+        return lane.front.is_former_leader or lane.is_bound_before(primary.term)
+
+    def _must_leave(self, link: Link) -> bool:
+        """Record since when the link is outdated, and return whether to leave it now."""
+        if not self._is_outdated(link):
+            link.outdated_since_us = None
+            return False
+        view, session, lane, now_us = self._view, link.session, link.lane, self._host.now_us()
+        since_us = link.outdated_since_us = link.outdated_since_us or now_us
+        has_successor = link.shard in view.primaries
+        if not has_successor and now_us - since_us < view.primary_wait_us:
+            return False  # the same node may be elected again
+        lane.front.is_former_leader = True
+        if not (lane.busy or self.has_commands_in_c(session)) or (has_successor and lane.can_settle_all):
+            return True
+        wait_us = LIVE_PRIMARY_US if view.is_alive(link.primary.node, since_us) else SILENT_PRIMARY_US
+        only_blocks = session.only_blocks or session.native.status.blocked
+        return view.has_failed(link.primary.node) or (now_us - since_us >= wait_us and not only_blocks)

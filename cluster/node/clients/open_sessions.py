@@ -1,0 +1,105 @@
+"""The open sessions of a node or a router: their limits, their timeouts and their lost subscriptions."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.engine.client_errors import ContainedLanes, call_for
+from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.node.clients.connection_limit import ConnectionLimit
+from azimuth.cluster.node.clients.forwarder import Forwarder, ForwarderHost
+from azimuth.cluster.node.clients.memory_budget import MemoryBudget
+from azimuth.cluster.node.clients.pending_logins import PendingLogins
+from azimuth.cluster.types import Log
+
+SWEPT_PER_TURN_MAX: Final = 512
+
+
+class OpenSessions:
+    """The owner of the table `sessions`, and of the limits that all sessions share."""
+
+    def __init__(
+        self,
+        host: ForwarderHost,
+        log: Log,
+        sessions: dict[int, Session],
+        turns: Turns,
+        forwarder: Forwarder | None,
+        *,
+        sessions_max: Callable[[], int],
+        memory_bytes_max: int,
+    ) -> None:
+        """Start without sessions. `forwarder` is None at a node in Redis cluster mode."""
+        self.memory_budget = MemoryBudget(memory_bytes_max, host.call_soon, log)
+        self.pending_logins = PendingLogins(host.now_us, log)
+        self.connection_limit = ConnectionLimit(sessions_max, sessions, self.pending_logins)
+        self._host = host
+        self._sessions = sessions
+        self._turns = turns
+        self._forwarder = forwarder
+        self._unsubscribed: dict[int, Client] = {}  # their subscriptions or BCAST tracking must be renewed
+
+    def add(self, session: Session) -> None:
+        """Register a new session. The caller must have checked `connection_limit`."""
+        self._sessions[session.id] = session
+        self.connection_limit.count(session.address, 1)
+        self.pending_logins.on_opened(session)
+
+    def remove(self, session: Session) -> None:
+        """Release a session whose client has disconnected."""
+        self._turns.spend(COMMAND_WORK)
+        session.connection_lost()
+        if self._forwarder is not None:
+            self._forwarder.on_session_closed(session)
+        self.memory_budget.on_closed(session)
+        self.pending_logins.on_closed(session)
+        if self._sessions.get(session.id) is session:  # not a forwarded client's second connection
+            del self._sessions[session.id]
+            self.connection_limit.count(session.address, -1)
+        session.release_memory()
+
+    def disconnect_all(self) -> None:
+        for _, session in sorted(self._sessions.items()):
+            session.disconnect()
+
+    # -- timeouts ------------------------------------------------------------------------------------------
+
+    def sweep(self, check: Callable[[Session], None]) -> None:
+        """Enforce the timeouts of all sessions, and pass each to the owner's `check`. The caller must call
+        this once a second."""
+        self.memory_budget.sweep()
+        self._sweep_some(list(self._sessions.values()), check)
+
+    def _sweep_some(self, sessions: list[Session], check: Callable[[Session], None]) -> None:
+        """Sweep a limited number of `sessions` in this iteration of the event loop, and schedule the rest."""
+        for session in sessions[:SWEPT_PER_TURN_MAX]:
+            if not session.closed:
+                session.sweep()
+                call_for(session, check, session)
+                if self._forwarder is not None:
+                    self._forwarder.review(session)
+        if len(sessions) > SWEPT_PER_TURN_MAX:
+            self._host.call_soon(partial(self._sweep_some, sessions[SWEPT_PER_TURN_MAX:], check))
+
+    # -- lost subscriptions --------------------------------------------------------------------------------
+
+    @property
+    def has_lost_subscriptions(self) -> bool:
+        return bool(self._unsubscribed)
+
+    def on_subscriptions_lost(self, session: Client) -> None:
+        self._unsubscribed[session.id] = session
+
+    def renew_subscriptions(self, engine_of: Callable[[Client], tuple[OpensLanes, str | None]]) -> None:
+        """Restore all lost subscriptions and BCAST tracking. `engine_of` returns the target and the user name
+        for a client's new connection. The caller must ensure that the target is serving."""
+        sessions, self._unsubscribed = self._unsubscribed, {}
+        for session in sessions.values():
+            if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
+                engine, user = engine_of(session)
+                renew = session.subscriptions.renew
+                call_for(session, renew, ContainedLanes(engine, session), user, session.protocol)
+            session.renew_tracking()

@@ -1,0 +1,53 @@
+"""The `ClusterView` of a router, whose forwarder follows the nodes' reports."""
+
+from collections.abc import Callable, Mapping
+from random import Random
+
+from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.engine.node_tokens import ROUTER_TOKEN_PREFIX, farewell_for
+from azimuth.cluster.front.settlement.resumption import Primary
+from azimuth.cluster.router.host import RouterHost
+from azimuth.cluster.router.routing_table import RoutingTable
+from azimuth.cluster.types import NodeId, ShardId
+
+
+class RouterView:
+    """The routing table, as the router's `Forwarder` needs it."""
+
+    own_node = None
+
+    def __init__(self, host: RouterHost, routes: RoutingTable, primary_wait_us: int, rng: Random) -> None:
+        """Draw the router's token from `rng`, which must be unpredictable."""
+        self.primary_wait_us = self.settlement_wait_us = primary_wait_us
+        self.commit_index = routes.commit_index
+        self.identity_of = routes.identity_of
+        self._host = host
+        self._routes = routes
+        self._rng = rng
+        self._token = ROUTER_TOKEN_PREFIX + self.new_secret()
+
+    @property
+    def primaries(self) -> Mapping[ShardId, Primary]:
+        return self._routes.primaries
+
+    @property
+    def first_shard(self) -> ShardId:
+        return self._routes.owner(None)
+
+    def has_failed(self, node: NodeId) -> bool:
+        return all(report.node != node for report in self._routes.reports.values())
+
+    def is_alive(self, node: NodeId, since_us: int) -> bool:
+        return any(report.node == node and not report.is_primary for report in self._routes.reports.values())
+
+    def connect(self, node: NodeId, on_data: Callable[[bytes], None], on_closed: Callable[[], None]) -> Lane:
+        return self._host.connect(self._routes.address_of(node), on_data, on_closed)
+
+    def token_for(self, node: NodeId | None) -> bytes:
+        return self._token
+
+    def farewell(self, token: bytes) -> bytes:
+        return farewell_for(token)
+
+    def new_secret(self) -> bytes:
+        return self._rng.randbytes(16).hex().encode()
