@@ -36,7 +36,8 @@ from azimuth.cluster.node.authority import ChangeAuthority
 from azimuth.cluster.node.auto_replace import AutoReplace
 from azimuth.cluster.node.balancing import Balancing
 from azimuth.cluster.node.bootstrap import ShardBootstrap
-from azimuth.cluster.node.clients.forwarding import Passing
+from azimuth.cluster.node.clients.follower_view import FollowerView
+from azimuth.cluster.node.clients.forwarder import Forwarder
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.command_table import CommandTableUpdater
@@ -222,10 +223,13 @@ class Node(NodeContext):
             self.topology.cluster_id,
             lambda: self.features.known_to_lack(self.peers, Feature.NODE_TOKEN),
         )
-        passing = None if connect is None else Passing(self, sessions, connect, tokens)
+        view = None if connect is None else FollowerView(self, connect, tokens)
+        forwarder = None if view is None else Forwarder(host, view, sessions, turns)
         slow_clients = SlowClients(lambda: self.parameters.values)
         self._recorder = Recorder(self, self._wake_native_path)
-        lanes = Lanes(self, sessions, turns, self.lose_lanes, slow_clients, passing, self._recorder.commands)
+        lanes = Lanes(
+            self, sessions, turns, self.lose_lanes, slow_clients, forwarder, self._recorder.commands
+        )
         settlement = SettlementService(self, lanes, self._recorder.commands)
         self.records.add_handler(Feature.COMPLETIONS, lambda body: None)  # they are looked up in the log
         self._flushes = FlushLog(self, lambda: lanes.native_path, lambda: self.migration.record.is_active)
