@@ -1,11 +1,12 @@
 """Decides whether a node's replies match stock Valkey's, and lists the differences that are intended.
 
-The intended differences that matter to programs are described in docs/reference/differences.md.
+The intended differences that matter to programs are described in docs/reference/differences.md, and those of
+a router in docs/reference/router.md.
 """
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.protocol.resp import ReplySplitter, reply_end
@@ -29,6 +30,8 @@ class Allowed(NamedTuple):
 
 
 KILLS_LINK: Final = "the dialogue has closed the stock replica's connection to its primary"
+ROUTER: Final = "a router answers"
+SHARDS: Final = "a router with several shards answers"
 _STEP_CLOSES: Final = "the node answers a later command of the pipeline with a protocol error"
 _HAS_MSETEX: Final = "the transaction has an MSETEX"
 
@@ -53,6 +56,13 @@ _OF_THIS_MOMENT: Final = _names(
     "xpending"
 )
 _RANDOM: Final = _names("hrandfield hscan randomkey scan srandmember sscan zrandmember zscan")
+_SPLIT: Final = _names("del exists mget mset touch unlink")
+_OF_THE_ROUTER: Final = _names(
+    "client|getname client|id client|info client|reply client|setinfo client|setname discard echo exec multi ping "
+    "readonly readwrite select"
+)
+_NEEDS_ONE_SHARD: Final = rb"-ERR '[^']*' is refused by a router with several shards: "
+_ONE_DATABASE: Final = rb"-ERR DB index is out of range: there is only database 0"
 _BEFORE_LOGIN: Final = Allowed(
     "has other words", stock=rb"-ERR Protocol error: unauthenticated", node=rb"-ERR Protocol error"
 )
@@ -146,6 +156,22 @@ ALLOWED: Final = (
         "answers before it closes", stock=rb"\(closed\)", node=rb"[^(]", diverges=True, condition=_STEP_CLOSES
     ),
     Allowed("names the way out", stock=rb"-ERR ", node=rb"-ERR DB index is out of range: "),
+    Allowed("is answered for any user", _OF_THE_ROUTER, rb"-.*NOPERM ", diverges=True, condition=ROUTER),
+    Allowed("checks a login at once", b"AUTH|HELLO", rb"\+QUEUED", rb"-", diverges=True, condition=ROUTER),
+    Allowed("names another of two errors", stock=rb"-ERR Can't execute '", node=rb"-", condition=ROUTER),
+    Allowed(
+        "names another of two errors",
+        b"CLIENT (KILL|LIST)",
+        rb"-ERR No such user",
+        rb"-ERR ",
+        condition=ROUTER,
+    ),
+    Allowed(
+        "needs one slot", stock=rb"-ERR unknown command 'REFUSED'", node=rb"-CROSSSLOT ", condition=SHARDS
+    ),
+    Allowed("needs one slot", stock=rb"\+QUEUED", node=rb"-CROSSSLOT ", diverges=True, condition=SHARDS),
+    Allowed("needs one slot", _names("exec watch"), node=rb"-CROSSSLOT ", diverges=True, condition=SHARDS),
+    Allowed("has one database", node=_ONE_DATABASE, diverges=True, condition=SHARDS),
 )
 # Intended differences in streams, where a reply's command is not known: the reason and the node's reply.
 _CLOSES: Final = "more arguments than a node takes"  # the node then closes the connection
@@ -165,6 +191,16 @@ _HELLO: Final = re.compile(
     re.S,
 )
 _MOVED_TO: Final = re.compile(rb"(MOVED \d+) [\d.]+:\d+")
+
+
+def is_refused_for_shards(command: Words, reply: bytes) -> bool:
+    """Return whether a router with several shards has refused `command`, and has changed no state.
+
+    A command that the router must split does not count.
+    """
+    if reply.startswith(b"-CROSSSLOT "):
+        return not re.match(b"%b|%b" % (_SPLIT, _names("exec watch")), command[0], re.I)
+    return bool(re.match(_NEEDS_ONE_SHARD, reply))
 
 
 def _normalized(reply: bytes) -> bytes:
@@ -188,9 +224,10 @@ class DialogueComparison:
         stock: Sequence[Sequence[bytes]],
         node: Sequence[Sequence[bytes]],
         *,
-        kills_link: bool = False,
+        conditions: Collection[str] = (),
     ) -> None:
-        """Compare the replies of each step. `kills_link` is whether the condition `KILLS_LINK` holds."""
+        """Compare the replies of each step. `conditions` are those of `KILLS_LINK`, `ROUTER` and `SHARDS` that
+        hold."""
         self.outcomes = Counter[str]()
         self.difference: Difference | None = None
         self._has_diverged = False
@@ -199,7 +236,7 @@ class DialogueComparison:
         self._subscribed = set[int]()
         for step, *replies in zip(steps, stock, node, strict=True):
             closes = any(reply.startswith(b"-ERR Protocol error") for reply in replies[1])
-            self._conditions = {"": True, KILLS_LINK: kills_link, _STEP_CLOSES: closes}
+            self._conditions = {"": True, _STEP_CLOSES: closes} | dict.fromkeys(conditions, True)
             for command, theirs, ours in zip(step.commands, *replies, strict=True):
                 self._compare_on(step.connection, command, theirs, ours)
                 if self.difference is not None:
@@ -245,7 +282,7 @@ class DialogueComparison:
             self.outcomes[EQUAL] += 1
             return
         for allowed in ALLOWED:
-            if (allowed.is_queued and not is_queued) or not self._conditions[allowed.condition]:
+            if (allowed.is_queued and not is_queued) or not self._conditions.get(allowed.condition):
                 continue
             matches_replies = re.match(allowed.stock, stock) and re.match(allowed.node, node)
             if matches_replies and re.match(allowed.command, text, re.I | re.S):
@@ -268,7 +305,7 @@ def _in_any_order(reply: bytes) -> bytes:
     return b"\r\n".join(sorted(reply.split(b"\r\n"))) if reply[:1] in b"*~%" else reply
 
 
-def compare_streams(stock: bytes, node: bytes) -> str:
+def compare_streams(stock: bytes, node: bytes, conditions: Collection[str] = ()) -> str:
     """Compare all bytes that the two sides sent on one connection. Returns EQUAL, the reason for an allowed
     difference, or "" for any other difference."""
     theirs, ours = _replies_in(stock), _replies_in(node)
@@ -279,6 +316,10 @@ def compare_streams(stock: bytes, node: bytes) -> str:
         if place >= len(theirs) or ours[place] != theirs[place]:
             if theirs[place : place + 1] == [b"+QUEUED\r\n"] and ours[place].startswith(_NO_CLUSTER):
                 return "is refused"  # so the node aborts the transaction, and the data diverges
+            if SHARDS in conditions and re.match(
+                b"-CROSSSLOT |%b|%b" % (_NEEDS_ONE_SHARD, _ONE_DATABASE), ours[place]
+            ):
+                return "needs one shard"  # the data diverges
             rest = b"".join(theirs[place:])
             if re.match(_BEFORE_LOGIN.stock, rest) and re.match(_BEFORE_LOGIN.node, ours[place]):
                 return _BEFORE_LOGIN.reason if place + 1 == len(ours) else ""

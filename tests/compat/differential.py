@@ -2,11 +2,11 @@
 
     python -m tests.compat.differential --minutes 30 --seed 1
 
-The time is divided among four clusters: with and without cluster mode, on the native and on the Python data
-path. Each alternates between two phases:
+The time is divided among eight clusters: with and without cluster mode, with and without a router, and on the
+native and on the Python data path. Each alternates between two phases:
 
-1. Conversations (conversations.py) run at the primary and at a replica or follower, with and without users.
-   The replies must equal those of a stock server in the same role (comparison.py).
+1. Conversations (conversations.py) run at the router, or at the primary and at a replica or follower, with
+   and without users. The replies must equal those of a stock server in the same role (comparison.py).
 2. An operator command or a failover runs under random load (disruptions.py). No node may exit or log a
    contained error.
 
@@ -25,12 +25,24 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
-from tests.compat.comparison import DialogueComparison, Difference, compare_streams
+from tests.compat.comparison import (
+    KILLS_LINK,
+    ROUTER,
+    SHARDS,
+    DialogueComparison,
+    Difference,
+    compare_streams,
+    is_refused_for_shards,
+)
 from tests.compat.conversations import Dialogues, Step, Words, a_stream, is_refused
 from tests.compat.disruptions import DISRUPTIONS, disrupt, problems
 from tests.compat.servers import NotReadyError, Pair, a_pair, run_dialogue, run_stream
 
-SETUPS: Final = ("cluster-native", "plain-native", "cluster-python", "plain-python")
+SETUPS: Final = tuple(
+    f"{kind}-{path}"
+    for path in ("native", "python")
+    for kind in ("cluster", "plain", "cluster-router", "plain-router")
+)
 ATTEMPTS: Final = 3
 ROUND: Final = 200  # conversations between two disruptions; logins are required in three quarters of them
 STREAM_SHARE: Final = 0.15
@@ -50,6 +62,7 @@ class Run:
         names = self._dialogues.grammar.keys() - ({"move", "swapdb"} if pair.is_plain else set())
         self._refused = {name for name in names if is_refused(tuple(name.encode().split(b"|")))}
         self._has_set_parameters = False
+        self._conditions = [] if pair.router is None else [ROUTER] if pair.is_plain else [ROUTER, SHARDS]
 
     def converse(self, number: int) -> str:
         """Run the conversation with this number. Returns a description of the difference, or ""."""
@@ -60,6 +73,7 @@ class Run:
         role = rng.choice(
             ("primary", "replica", "replica") if pair.is_plain else ("primary", "primary", "replica")
         )
+        role = role if pair.router is None else "router"
         self.outcomes["conversations"] += 1
         if rng.random() < (STREAM_SHARE / 3 if needs_login else STREAM_SHARE * 3):
             pieces = a_stream(rng)
@@ -107,7 +121,7 @@ class Run:
     def _compare_stream(self, role: str, pieces: Sequence[bytes]) -> str:
         self._reset(role)
         stock, node = (run_stream(address, pieces) for address in self._pair.addresses(role))
-        if outcome := compare_streams(stock, node):
+        if outcome := compare_streams(stock, node, self._conditions):
             self.outcomes[f"streams: {outcome}"] += 1
             return ""
         return f"  sent   {pieces!r}\n  Valkey {stock[:2000]!r}\n  node   {node[:2000]!r}"
@@ -117,18 +131,26 @@ class Run:
     ) -> Difference | None:
         self._reset(role)
         self._has_set_parameters = any(words[0] == b"CONFIG" for step in steps for words in step.commands)
-        for_stock = [Step(step.connection, list(map(self._for_stock, step.commands))) for step in steps]
         stock, node = self._pair.addresses(role)
         kills = any(words[:2] == (b"CLIENT", b"KILL") for step in steps for words in step.commands)
         link = self._pair.stock_link(role) if kills else None
-        replies = run_dialogue(stock, for_stock), run_dialogue(node, steps)
+        ours = run_dialogue(node, steps)
+        for_stock = [
+            Step(step.connection, list(map(self._for_stock, step.commands, replies)))
+            for step, replies in zip(steps, ours, strict=True)
+        ]
+        theirs = run_dialogue(stock, for_stock)
         kills_link = link is not None and link != self._pair.stock_link(role)
-        comparison = DialogueComparison(steps, *replies, kills_link=kills_link)
+        conditions = [*self._conditions, *[KILLS_LINK] * kills_link]
+        comparison = DialogueComparison(steps, theirs, ours, conditions=conditions)
         outcomes.update(comparison.outcomes)
         return comparison.difference
 
-    def _for_stock(self, words: Words) -> Words:
-        """Replace a command that nodes refuse, such as SHUTDOWN, with one that stock Valkey refuses too."""
+    def _for_stock(self, words: Words, reply: bytes) -> Words:
+        """Replace a command that nodes refuse, such as SHUTDOWN, with one that stock Valkey refuses too. Do
+        the same if `reply` shows that a router cannot run the command on several shards."""
+        if SHARDS in self._conditions and is_refused_for_shards(words, reply):
+            return (b"REFUSED",)
         names = {b"|".join(words[:count]).lower().decode("latin-1") for count in (1, 2)}
         has_line_break = "function|list" in names and b"\n" in b"".join(words)
         return (b"REFUSED",) if has_line_break or not names.isdisjoint(self._refused) else words
@@ -174,7 +196,12 @@ def findings_of(setup: str, options: argparse.Namespace, seconds: float) -> Iter
     """Test one of `SETUPS` for about `seconds`, and yield each finding."""
     with (
         TemporaryClusters() as clusters,
-        a_pair(clusters.directory / "c", is_plain="plain" in setup, is_native="native" in setup) as pair,
+        a_pair(
+            clusters.directory / "c",
+            is_plain="plain" in setup,
+            is_native="native" in setup,
+            has_router="router" in setup,
+        ) as pair,
     ):
         run = Run(pair, f"{options.seed}/{setup}", shortens=not options.keep_going)
         end = time.monotonic() + seconds

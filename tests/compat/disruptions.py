@@ -1,6 +1,6 @@
 """Operator commands and failovers for the differential test, which run while random clients send commands.
 
-Replies are not compared meanwhile. But no node may exit, lose its engine or log a contained error.
+Replies are not compared meanwhile. But no node or router may exit, lose its engine or log a contained error.
 """
 
 import random
@@ -42,7 +42,7 @@ def disrupt(pair: Pair, name: str, dialogues: Dialogues, seed: str) -> list[str]
     values = {
         "primary": primary,
         "primary_zone": cluster.az_of(primary),
-        "replica": random.Random(seed).choice([node for node in launcher.node_ids() if node != primary]),
+        "replica": random.Random(seed).choice(pair.replicas_beside(primary)),
         "limited": USERS["limited"],
         "unique_name": f"after-{seed.rpartition('/')[2]}",
         "store": launcher.directory.parent / "store",
@@ -71,7 +71,7 @@ def disrupt(pair: Pair, name: str, dialogues: Dialogues, seed: str) -> list[str]
 
 
 def problems(pair: Pair) -> list[str]:
-    """Describe each node that has exited, and each logged event that no client may cause."""
+    """Describe each node or router that has exited, and each logged event that no client may cause."""
     launcher = pair.cluster.launcher
     running = launcher.running()
     found = [
@@ -82,13 +82,19 @@ def problems(pair: Pair) -> list[str]:
     for path in sorted(launcher.directory.glob("nodes/*/node.log*")):
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
         found += [line for line in lines if any(f'"{event}"' in line for event in BAD_EVENTS)]
+    if pair.router is not None:
+        output = pair.router.program.output
+        found += [line for line in output.splitlines() if any(event in line for event in BAD_EVENTS)]
+        if not pair.router.program.is_running:
+            found.append(f"the router has exited: {output[-2000:]}")
     return found
 
 
 @contextmanager
 def _random_clients(pair: Pair, dialogues: Dialogues, seed: str) -> Iterator[None]:
-    """Send conversations to all nodes from several threads, and ignore the replies."""
-    addresses, stop = pair.cluster.addresses, threading.Event()
+    """Send conversations to the router or else to all nodes from several threads, and ignore the replies."""
+    addresses = pair.cluster.addresses if pair.router is None else [pair.router.address]
+    stop = threading.Event()
     errors: list[Exception] = []
 
     def send(rng: random.Random) -> None:

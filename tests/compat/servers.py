@@ -1,4 +1,4 @@
-"""The two sides of the differential test, a cluster of one shard and stock Valkey, and a client for both."""
+"""The two sides of the differential test, a cluster and stock Valkey, and a client for both."""
 
 import hashlib
 import os
@@ -17,6 +17,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.users import change_access
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
+from azimuth.cluster.live.router import TemporaryRouter
 from azimuth.cluster.shard.acl import ALL_USERS, OPEN_ACCESS
 from azimuth.cluster.types import NodeId
 from tests.compat.conversations import (
@@ -116,14 +117,20 @@ class NotReadyError(Exception):
 
 
 class Pair:
-    """A cluster of one shard, and stock servers with the same users and roles.
+    """A cluster, and stock servers with the same users and roles.
 
-    A *role* is "primary" or "replica". A plain cluster's replica is a follower, which must answer like a
-    standalone server.
+    A *role* is "primary", "replica" or "router". A plain cluster's replica is a follower. A follower and a
+    router must answer like a standalone server. If there is a router, it gets the commands for every role.
     """
 
-    def __init__(self, cluster: RunningCluster, stocks: dict[str, tuple[StockEngine, Address]]) -> None:
+    def __init__(
+        self,
+        cluster: RunningCluster,
+        stocks: dict[str, tuple[StockEngine, Address]],
+        router: TemporaryRouter | None = None,
+    ) -> None:
         self.cluster = cluster
+        self.router = router
         self.is_plain = cluster.launcher.config.plain
         self.needs_login = False
         self._stocks = stocks
@@ -153,6 +160,14 @@ class Pair:
         for address in {address for _, address in self._stocks.values()}:
             self._prepare(address, [f"ACL SETUSER default {default}", *lines], is_stock=True)
         self.needs_login = is_required
+        if (router := self.router) is not None:  # it closes its connections when it learns of the change
+            wait_until(lambda: self._asks_for_login(router.address) == is_required, "the router has followed")
+
+    def _asks_for_login(self, address: Address) -> bool | None:
+        """Return whether the server at `address` requires a login. Returns None if it cannot serve."""
+        with closing(Connection(address)) as connection:
+            (reply,) = connection.call([(b"DBSIZE",)])
+        return True if reply.startswith(b"-NOAUTH") else False if reply[:1] == b":" else None
 
     def reload_configuration(self) -> None:
         """Read cluster.toml again, after a command has changed the members."""
@@ -163,8 +178,11 @@ class Pair:
         """Wait until the cluster is healthy, and choose a node for each role."""
         self.cluster.wait_caught_up()
         primary = self.cluster.primary()
-        replica = next(node for node in self.cluster.launcher.node_ids() if node != primary)
-        self._nodes = {"primary": primary, "replica": replica}
+        self._nodes = {"primary": primary, "replica": self.replicas_beside(primary)[0]}
+
+    def replicas_beside(self, primary: NodeId) -> list[NodeId]:
+        """Return the other members of the first shard, whose primary is `primary`."""
+        return [node.id for node in self.cluster.launcher.topology.shards[0].nodes if node.id != primary]
 
     def has_same_primary(self) -> bool:
         """Return whether the node that `find_roles` chose as the primary still is one."""
@@ -172,16 +190,18 @@ class Pair:
         return [status.serving for status in statuses.values()] == ["primary"]
 
     def addresses(self, role: str) -> tuple[Address, Address]:
-        """Return the addresses of the stock server and of the node with `role`."""
+        """Return the addresses of the stock server and of the node or router with `role`."""
+        if self.router is not None:
+            return self._stocks["primary"][1], self.router.address
         return self._stocks[role][1], self.cluster.address(self._nodes[role])
 
     def stock_link(self, role: str) -> bytes | None:
         """Return the two addresses of the replication connection in the stock server with `role`, once that
-        connection exists. Returns None for a plain cluster, whose stock server has no replica.
+        connection exists. Returns None if the stock server is a standalone one.
 
         The client id would not identify the connection: a replica keeps it across a partial resync.
         """
-        if self.is_plain:
+        if self.is_plain or self.router is not None:
             return None
         command = f"CLIENT LIST TYPE {'replica' if role == 'primary' else 'master'}"
 
@@ -259,11 +279,15 @@ def _start_stocks(stack: ExitStack, *, is_plain: bool) -> dict[str, tuple[StockE
 
 
 @contextmanager
-def a_pair(directory: Path, *, is_plain: bool, is_native: bool) -> Iterator[Pair]:
-    """Start both sides. `is_native` chooses the data path of the nodes, also of those that start later."""
+def a_pair(directory: Path, *, is_plain: bool, is_native: bool, has_router: bool = False) -> Iterator[Pair]:
+    """Start both sides. `is_native` chooses the data path of all processes, also of those that start later.
+
+    The cluster has one shard, or two if it has a router and is not plain.
+    """
     environment = {native.SWITCH: str(int(is_native)), "AWS_EC2_METADATA_DISABLED": "true"}
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, environment))
         cluster = stack.enter_context(closing(RunningCluster(Launcher(directory))))
-        cluster.up(plain=is_plain, election_timeout_ms=(1500, 3000))
-        yield Pair(cluster, _start_stocks(stack, is_plain=is_plain))
+        cluster.up(2 if has_router and not is_plain else 1, plain=is_plain, election_timeout_ms=(1500, 3000))
+        router = stack.enter_context(TemporaryRouter(cluster.launcher)) if has_router else None
+        yield Pair(cluster, _start_stocks(stack, is_plain=is_plain or has_router), router)

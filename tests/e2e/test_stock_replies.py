@@ -1,4 +1,5 @@
-"""Nodes answer like stock Valkey, and survive random clients in a failover (tests/compat/differential.py)."""
+"""Nodes and routers answer like stock Valkey, and survive random clients in a failover
+(tests/compat/differential.py)."""
 
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 from azimuth.cluster import native
 from tests.compat.comparison import EQUAL
 from tests.compat.differential import ROUND, Run
+from tests.compat.disruptions import problems
 from tests.compat.servers import a_pair
 
 CONVERSATIONS = [*range(30), *range(ROUND - 20, ROUND)]  # with users, and without
@@ -23,4 +25,16 @@ def test_nodes_answer_as_a_stock_valkey_does(tmp_path: Path, is_plain: bool) -> 
         for number in CONVERSATIONS:
             assert run.converse(number) == ""
         assert run.disrupt("failover", ROUND) == ""
+    assert run.outcomes[EQUAL] > run.outcomes.total() * 0.6, "most replies must really be compared"
+
+
+@pytest.mark.feature("reference/router")
+@pytest.mark.parametrize("is_plain", [False, True], ids=["cluster", "plain"])
+def test_router_answers_as_a_standalone_valkey_does(tmp_path: Path, is_plain: bool) -> None:
+    is_native = native.core is not None
+    with a_pair(tmp_path / "c", is_plain=is_plain, is_native=is_native, has_router=True) as pair:
+        run = Run(pair, f"1/{'plain' if is_plain else 'cluster'}-router-native")
+        for number in CONVERSATIONS[::2]:
+            assert run.converse(number) == ""
+        assert problems(pair) == []
     assert run.outcomes[EQUAL] > run.outcomes.total() * 0.6, "most replies must really be compared"
