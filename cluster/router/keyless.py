@@ -23,7 +23,7 @@ _ON_ANY_SHARD: Final = frozenset({
     "acl|cat", "acl|dryrun", "acl|genpass", "acl|getuser", "acl|list", "acl|users", "acl|whoami",
     "client|getredir", "client|trackinginfo", "config|get", "config|set", "function|delete", "function|dump",
     "function|flush", "function|list", "function|load", "function|restore", "lolwut", "module|list",
-    "publish", "time",
+    "cluster|keyslot", "publish", "time",
 })  # fmt: skip
 ON_ALL_SHARDS: Final[dict[str, Callable[[Sequence[bytes]], bytes]]] = {
     "client|list": merged_replies.joined_texts,
