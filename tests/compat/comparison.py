@@ -58,8 +58,8 @@ _OF_THIS_MOMENT: Final = _names(
 _RANDOM: Final = _names("hrandfield hscan randomkey scan srandmember sscan zrandmember zscan")
 _SPLIT: Final = _names("del exists mget mset touch unlink")
 _OF_THE_ROUTER: Final = _names(
-    "client|getname client|id client|info client|reply client|setinfo client|setname discard echo exec multi ping "
-    "readonly readwrite select"
+    "client|getname client|id client|info client|no-evict client|reply client|setinfo client|setname "
+    "discard echo multi ping readonly readwrite select"
 )
 _NEEDS_ONE_SHARD: Final = rb"-ERR '[^']*' is refused by a router with several shards: "
 _ONE_DATABASE: Final = rb"-ERR DB index is out of range: there is only database 0"
@@ -67,6 +67,10 @@ _BEFORE_LOGIN: Final = Allowed(
     "has other words", stock=rb"-ERR Protocol error: unauthenticated", node=rb"-ERR Protocol error"
 )
 ALLOWED: Final = (
+    Allowed("is answered for any user", _OF_THE_ROUTER, rb"-NOPERM ", diverges=True, condition=ROUTER),
+    Allowed(
+        "is answered for any user", b"EXEC", rb"-EXECABORT .*NOPERM ", rb"-ERR EXEC without", condition=ROUTER
+    ),
     Allowed("describes the server", _OF_THIS_SERVER, _SUCCESS, _SUCCESS),
     Allowed("depends on the time", _OF_THIS_MOMENT, _SUCCESS, _SUCCESS),
     Allowed("is random", _RANDOM, _SUCCESS, _SUCCESS),
@@ -156,7 +160,6 @@ ALLOWED: Final = (
         "answers before it closes", stock=rb"\(closed\)", node=rb"[^(]", diverges=True, condition=_STEP_CLOSES
     ),
     Allowed("names the way out", stock=rb"-ERR ", node=rb"-ERR DB index is out of range: "),
-    Allowed("is answered for any user", _OF_THE_ROUTER, rb"-.*NOPERM ", diverges=True, condition=ROUTER),
     Allowed("checks a login at once", b"AUTH|HELLO", rb"\+QUEUED", rb"-", diverges=True, condition=ROUTER),
     Allowed("names another of two errors", stock=rb"-ERR Can't execute '", node=rb"-", condition=ROUTER),
     Allowed(
@@ -226,8 +229,7 @@ class DialogueComparison:
         *,
         conditions: Collection[str] = (),
     ) -> None:
-        """Compare the replies of each step. `conditions` are those of `KILLS_LINK`, `ROUTER` and `SHARDS` that
-        hold."""
+        """Compare the replies of each step. `conditions` may hold `KILLS_LINK`, `ROUTER` and `SHARDS`."""
         self.outcomes = Counter[str]()
         self.difference: Difference | None = None
         self._has_diverged = False

@@ -2,7 +2,15 @@
 
 import pytest
 
-from tests.compat.comparison import EQUAL, DialogueComparison, compare_streams
+from tests.compat.comparison import (
+    EQUAL,
+    KILLS_LINK,
+    ROUTER,
+    SHARDS,
+    DialogueComparison,
+    compare_streams,
+    is_refused_for_shards,
+)
 from tests.compat.conversations import Step
 from tests.compat.servers import CLOSED, MALFORMED, SILENT
 
@@ -53,7 +61,9 @@ def test_client_kill_may_count_one_less_only_if_valkey_has_killed_its_replicatio
     kills_link: bool,
 ) -> None:
     step = Step(0, [(b"CLIENT", b"KILL", b"NOT-TYPE", b"NORMAL")])
-    comparison = DialogueComparison([step], [[b":2\r\n"]], [[b":1\r\n"]], kills_link=kills_link)
+    comparison = DialogueComparison(
+        [step], [[b":2\r\n"]], [[b":1\r\n"]], conditions=[KILLS_LINK] * kills_link
+    )
     assert (comparison.difference is None) == kills_link
 
 
@@ -68,3 +78,22 @@ def test_limit_before_login_may_have_other_words_in_a_stream_but_must_end_it() -
     ours = b"-ERR Protocol error: invalid bulk length\r\n"
     assert compare_streams(theirs, ours) == "has other words"
     assert compare_streams(theirs, ours + OK) == compare_streams(theirs, OK) == ""
+
+
+@pytest.mark.parametrize("name", [b"MGET", b"del"])
+def test_router_may_not_refuse_a_command_that_it_must_split(name: bytes) -> None:
+    command, error = (name, b"a", b"b"), b"-CROSSSLOT Keys\r\n"
+    assert not is_refused_for_shards(command, error)
+    assert is_refused_for_shards((b"SINTER", b"a", b"b"), error)
+    step = Step(0, [command])
+    assert DialogueComparison([step], [[b":0\r\n"]], [[error]], conditions=[ROUTER, SHARDS]).difference
+
+
+@pytest.mark.parametrize(
+    ("name", "conditions", "differs"),
+    [(b"ECHO", [ROUTER], False), (b"ECHO", [], True), (b"GET", [ROUTER], True)],
+)
+def test_only_a_router_answers_its_own_commands_for_any_user(name, conditions, differs) -> None:
+    replies = [[b"-NOPERM no\r\n"]], [[b"$1\r\na\r\n"]]
+    comparison = DialogueComparison([Step(0, [(name, b"a")])], *replies, conditions=conditions)
+    assert (comparison.difference is not None) == differs
