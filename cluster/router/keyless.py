@@ -18,7 +18,7 @@ from azimuth.cluster.router import merged_replies
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.types import ShardId
 
-# The nodes themselves apply these to all shards, or keep their data the same in all.
+# The nodes themselves apply these to all shards, or give the same answer in all.
 _ON_ANY_SHARD: Final = frozenset({
     "acl|cat", "acl|dryrun", "acl|genpass", "acl|getuser", "acl|list", "acl|users", "acl|whoami",
     "client|getredir", "client|trackinginfo", "config|get", "config|set", "function|delete", "function|dump",
@@ -69,7 +69,7 @@ def check_covers_all_shards(spec: CommandSpec, args: list[bytes], *, in_transact
 
 def _refusal(spec: CommandSpec, args: list[bytes], *, in_transaction: bool) -> str:
     name = spec.full_name
-    if name == "ssubscribe":
+    if name in ("ssubscribe", "sunsubscribe") and args[1:]:
         return "use SUBSCRIBE and PUBLISH"
     if name == "subscribe" and covers_notifications(args[1:], ()):
         return "each shard notifies only about its own keys, so subscribe at every primary"
