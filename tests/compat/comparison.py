@@ -59,7 +59,7 @@ _RANDOM: Final = _names("hrandfield hscan randomkey scan srandmember sscan zrand
 _SPLIT: Final = _names("del exists mget mset touch unlink")
 _OF_THE_ROUTER: Final = _names(
     "client|getname client|id client|info client|no-evict client|reply client|setinfo client|setname "
-    "discard echo multi ping readonly readwrite select"
+    "discard echo multi ping readonly readwrite select unwatch"
 )
 _NEEDS_ONE_SHARD: Final = rb"-ERR '[^']*' is refused by a router with several shards: "
 _ONE_DATABASE: Final = rb"-ERR DB index is out of range: there is only database 0"
@@ -174,6 +174,7 @@ ALLOWED: Final = (
     ),
     Allowed("needs one slot", stock=rb"\+QUEUED", node=rb"-CROSSSLOT ", diverges=True, condition=SHARDS),
     Allowed("needs one slot", _names("exec watch"), node=rb"-CROSSSLOT ", diverges=True, condition=SHARDS),
+    Allowed("needs one slot", b"SORT", node=rb"-ERR .* denied in Cluster", diverges=True, condition=SHARDS),
     Allowed("has one database", node=_ONE_DATABASE, diverges=True, condition=SHARDS),
 )
 # Intended differences in streams, where a reply's command is not known: the reason and the node's reply.
