@@ -1,9 +1,13 @@
 """Tests of `azimuth router` on real nodes, with clients that do not support Redis Cluster."""
 
 import hashlib
+import importlib.util
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import psutil
 import pytest
@@ -16,37 +20,57 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from tests.e2e.plain_clients import plain_client
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import RunningCluster
+from tests.support.selection import needs_tool
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
 PATIENT = ("--primary-wait-ms", f"{DEADLINE_S * 1000:.0f}")
 
+FOR_CACHES = ("--pipeline-order", "slot", "--cross-slot", "split-transactions")
+CACHES_PROGRAM = Path(__file__).parents[1] / "clients" / "framework_caches.py"
+
+
+def check_framework_caches(url: str) -> None:
+    """Run the batch operations of the caches of Django and Flask on the server at `url`."""
+    command = [sys.executable, "-P", str(CACHES_PROGRAM), url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert done.returncode == 0, done.stderr
+
 
 @pytest.mark.feature("use/router")
+@pytest.mark.skipif(
+    importlib.util.find_spec("flask_caching") is None, reason=needs_tool("the caches' libraries")
+)
 @pytest.mark.parametrize("plain", [True, False], ids=["plain", "sharded-tls"])
 def test_client_without_retries_sees_no_error_when_the_primarys_zone_is_killed(
     make_cluster: Callable[..., RunningCluster], plain: bool
 ) -> None:
-    cluster = make_cluster(plain=True) if plain else make_cluster(shards=2, tls=True)
+    cluster = make_cluster(plain=True) if plain else make_cluster(shards=3, tls=True)
     user = {"name": "app", "rules": "~* &* +@all", "passwords": [hashlib.sha256(b"secret").hexdigest()]}
     change_access(cluster.launcher, "user create", user)
     options: dict[str, object] = {"username": "app", "password": "secret", "socket_timeout": DEADLINE_S}
     if not plain:
         options |= {"ssl": True, "ssl_ca_certs": str(cluster.launcher.directory / "tls" / "ca.crt")}
-    with TemporaryRouter(cluster.launcher, *PATIENT) as router:
+    with TemporaryRouter(cluster.launcher, *PATIENT, *FOR_CACHES) as router:
         with pytest.raises(redis.AuthenticationError):
             plain_client(cluster, router.address, **options | {"password": "wrong"}).ping()
         client = plain_client(cluster, router.address, **options)
         assert client.info()["cluster_enabled"] == 0 and client.info()["tcp_port"] == router.address[1]
+        if not plain:
+            host, port = router.address
+            check_framework_caches(
+                f"rediss://app:secret@{host}:{port}?ssl_ca_certs={options['ssl_ca_certs']}"
+            )
         messages = client.pubsub()
         messages.subscribe("news")
         assert messages.get_message(timeout=DEADLINE_S) is not None
-        counts = dict.fromkeys("abcd", 0)  # in both shards
+        counts = dict.fromkeys("abcd", 0)  # in all shards
 
         def write() -> None:
             for key in counts:
                 counts[key] += 1
                 assert client.incr(key) == counts[key]
+            assert client.mget(list(counts)) == [b"%d" % count for count in counts.values()]
 
         write()
         cluster.kill_az(cluster.az_of(cluster.primary()))
@@ -89,6 +113,44 @@ def test_commands_of_a_real_engine_work_across_shards(cluster: RunningCluster) -
         cluster.raw_client().call("queue", "LPUSH", "queue", "job")
         assert popped.result() == (b"queue", b"job")
         assert router.program.finish(DEADLINE_S).code == 0
+
+
+def test_split_write_that_the_engine_refuses_in_part_is_in_doubt(
+    make_cluster: Callable[..., RunningCluster],
+) -> None:
+    cluster, password = make_cluster(shards=2), hashlib.sha256(b"secret").hexdigest()
+    for name, rules in {"admin": "~* &* +@all", "app": "~a ~b +@all"}.items():
+        change_access(
+            cluster.launcher, "user create", {"name": name, "rules": rules, "passwords": [password]}
+        )
+    with TemporaryRouter(cluster.launcher, *PATIENT) as router:
+        admin = plain_client(cluster, router.address, username="admin", password="secret")
+        app = plain_client(cluster, router.address, username="app", password="secret", protocol=3)
+        assert app.mset({"a": 1, "b": 1}) and app.touch("a", "b", "a") == 3
+        with pytest.raises(redis.ResponseError, match=r"^INDOUBT .* NOPERM "):
+            app.mset({"a": 2, "c": 2})
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            app.mget("a", "c")
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            app.delete("c", "d")
+        with pytest.raises(redis.ResponseError, match="same slot"):
+            app.msetnx({"a": 3, "b": 3})
+        assert admin.mget("a", "b", "c") == [b"2", b"1", None]
+        wait_until(lambda: '"command": "msetnx"' in router.program.output, "the refusal is logged")
+
+
+@pytest.mark.parametrize("order", ["total", "slot"])
+def test_pipeline_is_read_while_its_replies_are_not(cluster: RunningCluster, order: str) -> None:
+    """Both the commands and the replies exceed all sockets' buffers, and redis-py sends before it reads."""
+    keys, value = [name * 4000 for name in "abcd"], b"x" * 4000
+    with TemporaryRouter(cluster.launcher, *PATIENT, "--pipeline-order", order) as router:
+        client = plain_client(cluster, router.address, socket_timeout=DEADLINE_S)
+        client.mset(dict.fromkeys(keys, value))
+        pipeline = client.pipeline(transaction=False)
+        for key in keys:
+            for _ in range(2000):
+                pipeline.get(key)
+        assert pipeline.execute() == [value] * 8000
 
 
 @pytest.mark.parametrize(
