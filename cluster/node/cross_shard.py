@@ -16,15 +16,17 @@ from azimuth.cluster.front.protocol.resp import encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.publication_queue import PublicationQueue
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
-from azimuth.cluster.shard.publications import publications_in
+from azimuth.cluster.shard.publications import COPY, publications_in
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.slot_moves.source import DELETING
+from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
-from azimuth.cluster.types import Offset, Slot
+from azimuth.cluster.types import NodeId, Offset, Slot
 
 PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop
 
@@ -37,10 +39,12 @@ class CrossShardEffects(Part):
         sessions: Mapping[int, Session],
         keys_of: KeysOf,
         on_executed: Callable[[str, str, Offset, Offset], None],
+        confirmations: Confirmations,
     ) -> None:
         """Start without pending work. `on_executed` gets the user, the address and the offsets of each
         executed script, for the log of flushes."""
         self._on_executed = on_executed
+        self._confirmations = confirmations
         self._context = context
         self._sessions = sessions
         self._lanes = lanes
@@ -67,7 +71,8 @@ class CrossShardEffects(Part):
         self._strays.on_committed(payload)
         for publication in publications_in(payload):
             if not self._take_forwarded(publication):  # a message from another shard is not sent back
-                self.publications.add(Publication(*publication))
+                number = self._confirmations.track(decode_header(payload)[2])
+                self.publications.add(Publication(*publication, number))
 
     # -- PUBLISH ---------------------------------------------------------------------------------------
 
@@ -85,10 +90,11 @@ class CrossShardEffects(Part):
             if reply != b"+OK\r\n":
                 on_done(reply if reply[:1] == b"-" else NoPermission(_text_of(reply)).resp())
                 return
+            publication = Publication(channel, message, self._confirmations.track(None))
             for shard in context.topology.shards:
                 leader = context.primary_of(shard.id)
                 if leader is not None:
-                    context.host.send(leader, Publication(channel, message))
+                    context.host.send(leader, publication)
             known = [each for one in self._sessions.values() if (each := one.subscriptions) is not None]
             patterns = chain.from_iterable(each.patterns for each in known)
             add_patterns(sum(each.has_channel(channel) for each in known), patterns)
@@ -107,17 +113,19 @@ class CrossShardEffects(Part):
             assert context.users.engine is not None
             context.users.engine.ask_whether(session.user, words, answered)
 
-    def on_publication(self, publication: Publication) -> None:
+    def on_publication(self, sender: NodeId, publication: Publication) -> None:
         """Run a PUBLISH that another node forwarded to this primary. The message then reaches the subscribers
         on all nodes of the shard."""
         if self._context.is_primary and self._context.replica.draining_to is None:
             forwarded = publication.channel, publication.message
             self._forwarded[forwarded] += 1
-            self._lanes.execute((b"PUBLISH", *forwarded), partial(self._on_published, forwarded))
+            self._lanes.execute((COPY, *forwarded), partial(self._on_published, sender, publication))
 
-    def _on_published(self, forwarded: tuple[bytes, bytes], reply: bytes) -> None:
+    def _on_published(self, sender: NodeId, publication: Publication, reply: bytes) -> None:
         if reply[:1] == b"-":  # the engine is busy with a script, so no effect will follow
-            self._take_forwarded(forwarded)
+            self._take_forwarded((publication.channel, publication.message))
+        else:
+            self._confirmations.confirm(sender, publication.number)
 
     def _take_forwarded(self, forwarded: tuple[bytes, bytes]) -> bool:
         """Return whether this (channel, message) pair was forwarded here by another node. Such a PUBLISH must

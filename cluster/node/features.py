@@ -36,6 +36,7 @@ class Feature(StrEnum):
     DISK = "disk"  # disk_guard.py
     COMPLETIONS = "completions"  # shard/ledger.py
     IDENTITY = "identity"  # front/engine/identity.py
+    PUBLICATIONS = "publications"  # messages/confirmations.py
     ENVELOPES = "envelopes"  # shard/envelope.py
 
 

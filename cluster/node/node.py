@@ -52,6 +52,8 @@ from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.node.health.handover import SlowPrimaryHandover
 from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.host import Host, NodeSettings, SnapshotSetup, SnapshotShell, SynchronizingHost
+from azimuth.cluster.node.messages.confirmations import Confirmations
+from azimuth.cluster.node.messages.service import MessageService
 from azimuth.cluster.node.migration.manager import Migration
 from azimuth.cluster.node.migration.record import Record as MigrationRecord
 from azimuth.cluster.node.modules import ClusterModules
@@ -233,8 +235,18 @@ class Node(NodeContext):
         settlement = SettlementService(self, lanes, self._recorder.commands)
         self.records.add_handler(Feature.COMPLETIONS, lambda body: None)  # they are looked up in the log
         self._flushes = FlushLog(self, lambda: lanes.native_path, lambda: self.migration.record.is_active)
+        messages = MessageService(self, self.parameters, lanes.execute)
+        self._confirmations = Confirmations(
+            self, self._sender_for(Feature.PUBLICATIONS), messages.record_loss
+        )
+        gossip.add_handler(Feature.PUBLICATIONS, self._confirmations.on_message)
         cross_shard = CrossShardEffects(
-            self, lanes, sessions, lambda effect: self.clients.keys_of(effect), self._flushes.on_executed
+            self,
+            lanes,
+            sessions,
+            lambda effect: self.clients.keys_of(effect),
+            self._flushes.on_executed,
+            self._confirmations,
         )
         self.search = Search(
             self, lanes, turns, lambda: self.clients.table, lambda: self.clients.write_refusal
@@ -255,6 +267,7 @@ class Node(NodeContext):
             search=self.search,
             psync=self.psync,
             settlement=settlement,
+            batches=messages,
             applied=self._applied,
             process_facts=process_facts,
         )
@@ -297,6 +310,8 @@ class Node(NodeContext):
             self.search,
             SlotMovesPart(self),
             cross_shard,
+            messages,
+            self._confirmations,
             self.archiver,
         )
 
@@ -638,7 +653,7 @@ class Node(NodeContext):
             elif isinstance(message, SearchMessage):
                 self.search.on_message(sender, message)
             elif isinstance(message, Publication):
-                self.clients.cross_shard.on_publication(message)
+                self.clients.cross_shard.on_publication(sender, message)
             elif isinstance(message, (FunctionsRequest, FunctionsReply, FunctionsChange, FunctionsChanged)):
                 self._shard_host.on_functions(sender, message)
             elif isinstance(message, (MoveRequest, MoveAnswer, MoveQuestion, SlotUpdate)):
@@ -729,6 +744,7 @@ class Node(NodeContext):
         if self.is_primary:
             self._flushes.on_committed(committed, self.archiver.marker.last_ms)
         self.archiver.on_committed(committed)
+        self._confirmations.on_committed(committed)
         self.replica.on_committed(committed)
         self.migration.on_progress()
         self._admit_if_caught_up()

@@ -4,29 +4,69 @@ As in Redis Cluster, a message reaches subscribers in the whole cluster, whether
 script published it. PUBLISH is part of the effect stream, so the engines deliver it on all nodes of the same
 shard. Once it is committed, the primary forwards it to the other shards' primaries, which publish it on their
 engines.
+
+A primary spells the command for such a copy as `COPY`. The engine keeps the spelling, so every member can see
+in the log which messages the shard had to forward.
 """
 
 import re
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 import hiredis
 
-from azimuth.cluster.shard.stream import HEADER_BYTES
+from azimuth.cluster.shard.stream import HEADER_BYTES, decode_header
+from azimuth.cluster.types import Offset
 
+COPY: Final = b"PUBLIsH"
+LOSS_CHANNEL: Final = b"azimuth.lost-message"  # a shard channel; see node/messages/confirmations.py
 # Feed hiredis small pieces, because it repeatedly moves the rest of its buffer
 _PIECE_BYTES: Final = 16 << 10
-_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")  # a quick filter; values can match too
+# Quick filters; values can match too
+_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")
+_OWN_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?!%b)(?i:publish)\r\n" % COPY)
+_ANY_PUBLISH: Final = re.compile(rb"\*3\r\n\$[78]\r\n(?i:s?publish)\r\n")
+
+
+class LoggedMessage(NamedTuple):
+    channel: bytes
+    text: bytes
+    is_sharded: bool  # of SPUBLISH
+    end: Offset  # of its command in the effect stream
 
 
 def publications_in(payload: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yield the channel and message of each PUBLISH among the replicated commands in a log entry's
     payload."""
-    if _PUBLISH.search(payload) is None:
+    if _PUBLISH.search(payload) is not None:
+        for command in _commands_in(payload):
+            if len(command) == 3 and command[0].upper() == b"PUBLISH":
+                yield command[1], command[2]
+
+
+def has_own_publication(payload: bytes) -> bool:
+    """Return whether a log entry's payload may have a PUBLISH that is not a copy. A value that looks like
+    such a command counts too."""
+    return _OWN_PUBLISH.search(payload) is not None
+
+
+def messages_in(payload: bytes) -> Iterator[LoggedMessage]:
+    """Yield the message of each PUBLISH and SPUBLISH in a log entry's payload."""
+    if _ANY_PUBLISH.search(payload) is None:
         return
+    start, at = decode_header(payload)[0], HEADER_BYTES
+    for command in _commands_in(payload):
+        at = payload.index(b"*", at)  # blank lines may precede a command
+        at += len(b"*%d\r\n" % len(command)) + sum(len(str(len(word))) + len(word) + 5 for word in command)
+        if len(command) == 3 and (name := command[0].upper()) in (b"PUBLISH", b"SPUBLISH"):
+            yield LoggedMessage(
+                command[1], command[2], name == b"SPUBLISH", Offset(start + at - HEADER_BYTES)
+            )
+
+
+def _commands_in(payload: bytes) -> Iterator[list[bytes]]:
     effects, reader = payload[HEADER_BYTES:], hiredis.Reader()
     for begin in range(0, len(effects), _PIECE_BYTES):
         reader.feed(effects[begin : begin + _PIECE_BYTES])
         while (command := reader.gets()) is not False:
-            if len(command) == 3 and command[0].upper() == b"PUBLISH":
-                yield command[1], command[2]
+            yield command

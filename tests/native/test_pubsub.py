@@ -34,7 +34,7 @@ def texts(client: Client) -> list[bytes]:
 
 @pytest.mark.parametrize("make_world", [NativeWorld, NativePlainWorld])
 @pytest.mark.parametrize("protocol", [2, 3])
-def test_messages_reach_the_subscribers_of_all_nodes_in_c(pushed_by_python, make_world, protocol) -> None:
+def test_messages_reach_the_subscribers_of_all_nodes(pushed_by_python, make_world, protocol) -> None:
     world = make_world()
     primary, hello = world.primary(), f"HELLO {protocol}"
     members = world.members.values()
@@ -47,7 +47,8 @@ def test_messages_reach_the_subscribers_of_all_nodes_in_c(pushed_by_python, make
     world.run(100_000)
     assert [texts(client) for client in by_name] == [[b"1", b"3"]] * 3
     assert [texts(client) for client in by_slot] == [[b"2"]] * 3
-    assert fallbacks(primary) == before and pushed_by_python == []
+    assert fallbacks(primary) == before
+    assert bool(pushed_by_python) == world.plain, "only messages that have a position pass through Python"
 
 
 def test_publish_is_answered_and_reaches_other_shards_only_once_committed() -> None:

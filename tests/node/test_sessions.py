@@ -375,18 +375,17 @@ def test_booting_engine_receives_its_users_on_one_connection(
     assert replica.node.users.engine is not None and replica.node.users.engine.version == 1
 
 
-def test_lost_subscribe_command_gets_one_error(world: World, primary: Member, client: Client) -> None:
+def test_lost_subscribe_command_is_sent_again(world: World, primary: Member, client: Client) -> None:
     client.call("HELLO", 3)
     slow_engine(world, primary)
-    client.send("SUBSCRIBE", "a", "b", "c")
+    client.send("SUBSCRIBE", "a")
     world.run(100)
     had = len(client.replies)
     primary.engine.crash("by the test")
     world.run(1_000)
     client.send("ECHO", "mine")
     world.run(10 * SECOND)
-    assert [str(reply).split(" ")[0] for reply in client.replies[had:-1]] == ["TRYAGAIN"]
-    assert client.replies[-1] == b"mine"
+    assert client.replies[had:] == [[b"subscribe", b"a", 1], b"mine"]
 
 
 def test_subscriptions_are_renewed_as_the_new_user_after_a_login(

@@ -31,6 +31,7 @@ CLIENT_MODULES: Final = (
     "front.engine.fallbacks",
     "front.engine.forwarded",
     "front.engine.forwarding",
+    "front.engine.message_batches",
     "front.engine.node_tokens",
     "front.engine.pubsub",
     "front.engine.reply_rewriting",

@@ -1,65 +1,102 @@
-"""A client's subscriptions, and the dedicated engine connection on which its messages arrive.
+"""A client's subscriptions, and the dedicated connection on which its messages arrive.
 
 The engine implements pub/sub, including shard channels and channel permissions. This module records the
-subscriptions, so that they can be renewed on another engine process, or on the same one after a role change.
-The client only misses the messages published meanwhile. Pub/sub in Redis guarantees no more than that.
+subscriptions, so that they can be renewed on another connection. There are two kinds of subscriber:
 
-* In RESP2 a subscribed client may run few other commands, and confirmations are ordinary replies. So each
-  subscribe command completes before the next command is dispatched.
-* In RESP3 confirmations and messages are pushes, between the replies to other commands.
-* A message is not held back until it is committed: it is not stored data, and cannot be read again.
+* A client of a router or of a plain cluster cannot see a failover. So it gets messages only after their
+  commit, and its subscriptions are resumed from their position in the log (message_batches.py). If that is
+  impossible, they are refused, and the client is disconnected.
+* A client of a node in cluster mode gets messages straight from that node's engine. It misses those that are
+  published while its subscriptions are renewed. Redis Cluster guarantees no more than that.
+
+In RESP2 a subscribed client may run few other commands, and confirmations are ordinary replies. In RESP3
+confirmations and messages are pushes, between the replies to other commands.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, Protocol
 
 from azimuth.cluster.engine.protocol import Lane, OpensLanes
-from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_bulk, encode_command, encode_integer
+from azimuth.cluster.front.engine.message_batches import (
+    BATCH,
+    NO_POSITION,
+    SUBSCRIBING,
+    UNSUBSCRIBING,
+    Batch,
+    BatchLane,
+    Resumption,
+    decode_batch,
+    kind_of_push,
+)
+from azimuth.cluster.front.protocol.resp import (
+    OK,
+    ReplySplitter,
+    encode_bulk,
+    encode_command,
+    encode_integer,
+)
 
 # For each command: the set that it changes (channels, patterns, shard channels), and whether it adds. The
 # engine's confirmation starts with the command's name.
-_KINDS: Final = {
-    b"subscribe": (0, True), b"unsubscribe": (0, False),
-    b"psubscribe": (1, True), b"punsubscribe": (1, False),
-    b"ssubscribe": (2, True), b"sunsubscribe": (2, False),
-}  # fmt: skip
-_ADDING: Final = (b"subscribe", b"psubscribe", b"ssubscribe")
+_KINDS: Final = {name: (which, True) for which, name in enumerate(SUBSCRIBING)} | {
+    name: (which, False) for which, name in enumerate(UNSUBSCRIBING)
+}
+_NOT_SERVING: Final = (b"-CLUSTERDOWN ", b"-LOADING ", b"-TRYAGAIN ")
 NAME_OVERHEAD_BYTES: Final = 80  # a bytes object and its place in a dict
 
 
-class Subscriptions:
-    """One client's pub/sub subscriptions, and their dedicated connection to the engine. `on_reply` receives
-    each confirmation of a subscribe or unsubscribe command, or one error if the command failed. `on_message`
-    receives published messages."""
+class SubscriptionOwner(Protocol):
+    """The receiver of a client's messages and confirmations (front/session/subscriber.py)."""
 
-    def __init__(
-        self,
-        engine: OpensLanes,
-        protocol: int,
-        user: str | None,
-        on_reply: Callable[[bytes], None],
-        on_message: Callable[[bytes], None],
-        on_lost: Callable[[], None],
-        on_refused: Callable[[], None],
-    ) -> None:
-        """Open a pub/sub connection to the engine, logged in as `user` (None: the node itself). `on_lost` is
-        called if the engine closes the connection. `on_refused` is called if the client has lost the
-        permission for a subscription."""
-        self._on_lost = on_lost
-        self._on_refused = on_refused
-        self._protocol = protocol
-        self._user = user
-        self._on_reply = on_reply
-        self._on_message = on_message
-        self._names: tuple[dict[bytes, None], dict[bytes, None], dict[bytes, None]] = ({}, {}, {})
-        self._name_bytes = 0
+    @property
+    def needs_positions(self) -> bool:
+        """Whether the client must get every message, or else be disconnected."""
+        ...
+
+    def open_at_own_node(self, resumption: Resumption, user: str | None, protocol: int) -> BatchLane | None:
+        """Subscribe at this node. Returns None if it forwards commands to a primary instead."""
+        ...
+
+    def on_batch(self, batch: Batch) -> None:
+        """Observe a batch, after its messages and confirmations have been passed on."""
+        ...
+
+    def on_messages(self, data: bytes) -> None: ...
+    def on_reply(self, data: bytes) -> None:
+        """Handle a confirmation, or an error that replaces all confirmations of a command. The client's next
+        command must not start before `on_idle`."""
+        ...
+
+    def on_idle(self) -> None:
+        """Let the client continue, because a reply or a whole batch has been passed on."""
+        ...
+
+    def on_lost(self) -> None:
+        """Handle the end of the connection. The subscriptions can be renewed."""
+        ...
+
+    def on_refused(self) -> None:
+        """Disconnect the client, because it has lost a permission or may have missed a message."""
+        ...
+
+
+class Subscriptions:
+    """One client's pub/sub subscriptions, and their dedicated connection to the engine or to a primary."""
+
+    def __init__(self, owner: SubscriptionOwner, resumption: Resumption) -> None:
+        """Record the subscriptions of `resumption`. The caller must then call `renew`."""
+        self._owner = owner
+        self._protocol = 2
+        self._names = [dict.fromkeys(names) for names in resumption.names]
+        self._name_bytes = sum(len(name) for names in self._names for name in names)
+        self._position = resumption.position  # the client has all messages before it
         self._lane: Lane | None = None
+        self._own_node_lane: BatchLane | None = None  # `_lane`, if it returns batches from this node
         self._splitter = ReplySplitter()
         self._own_replies_due = 0  # outstanding replies to this object's own commands
         # Commands held until AUTH is answered; None: no AUTH is pending
         self._held: list[bytes] | None = None
         self.lost = False  # the connection is gone, and the subscriptions must be renewed
-        self._open(engine)
 
     @property
     def counts(self) -> tuple[int, int, int]:
@@ -73,8 +110,9 @@ class Subscriptions:
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory of the subscriptions, and of a message that is still arriving."""
-        return self._name_bytes + NAME_OVERHEAD_BYTES * self.count + self._splitter.buffered
+        """An estimate of the memory of the subscriptions, and of the messages that are not passed on yet."""
+        waiting = self._splitter.buffered if self._own_node_lane is None else self._own_node_lane.held_bytes
+        return self._name_bytes + NAME_OVERHEAD_BYTES * self.count + waiting
 
     @property
     def channels(self) -> list[bytes]:
@@ -111,73 +149,116 @@ class Subscriptions:
         Valkey does. `is_gone` returns whether a channel has moved. The engine connection is reopened for the
         remaining subscriptions."""
         gone = [name for name in self._names[2] if is_gone(name)]
+        if gone and self._owner.needs_positions:
+            self.refuse()
+            return
         for name in gone:
             del self._names[2][name]
             self._name_bytes -= len(name)
             elements = [encode_bulk(b"sunsubscribe"), encode_bulk(name), encode_integer(len(self._names[2]))]
-            self._on_message((b">3\r\n" if self._protocol == 3 else b"*3\r\n") + b"".join(elements))
+            self._owner.on_messages((b">3\r\n" if self._protocol == 3 else b"*3\r\n") + b"".join(elements))
         if gone and not self.lost:
-            self._on_closed()
+            self.on_closed()
 
     def close(self) -> None:
         if self._lane is not None:
             self._lane.close()
-            self._lane = None
+            self._lane = self._own_node_lane = None
+
+    def refuse(self) -> None:
+        """Close the connection for good, and have the client disconnected."""
+        self.close()
+        self._owner.on_refused()
 
     def renew(self, engine: OpensLanes, user: str | None, protocol: int) -> None:
-        """Open a new pub/sub connection to the engine as `user`, and restore all subscriptions."""
+        """Open a new pub/sub connection to `engine` as `user`, and restore all subscriptions."""
         self.lost = False
         self._protocol = protocol
-        self._user = user
-        self._open(engine)
-        for command, names in zip(_ADDING, self._names, strict=True):
-            for name in names:
-                self._send_own(command, name)
-
-    def _open(self, engine: OpensLanes) -> None:
         self._splitter = ReplySplitter()
         self._own_replies_due, self._held = 0, None
-        self._lane = engine.open_lane(self._on_data, self._on_closed)
-        if self._user is not None:
-            self._send_own(b"AUTH", self._user.encode(), b"")
+        if not self._owner.needs_positions:
+            self._open(engine, user)
+            for command, names in zip(SUBSCRIBING, self._names, strict=True):
+                for name in names:
+                    self._send_own(encode_command([command, name]))
+            return
+        if self.count and self._position == NO_POSITION:  # the last primary was of an older release
+            self.refuse()
+            return
+        resumption = Resumption(self._position, *map(list, self._names))
+        self._lane = self._own_node_lane = self._owner.open_at_own_node(resumption, user, protocol)
+        if self._lane is None:
+            self._open(engine, user)
+            self._send_own(resumption.encode())
+
+    def _open(self, engine: OpensLanes, user: str | None) -> None:
+        self._lane = engine.open_lane(self._on_data, self.on_closed)
+        if user is not None:
+            self._send_own(encode_command([b"AUTH", user.encode(), b""]))
             self._held = []  # after a failed login, commands would run with the node's permissions
         if self._protocol == 3:
-            self._send_own(b"HELLO", b"3")
+            self._send_own(encode_command([b"HELLO", b"3"]))
 
-    def _on_closed(self) -> None:
-        self.lose()
-        self._on_lost()
-
-    def _send_own(self, *words: bytes) -> None:
+    def _send_own(self, raw: bytes) -> None:
         self._own_replies_due += 1
-        self.send(encode_command(words))
+        self.send(raw)
+
+    # -- events of the connection --------------------------------------------------------------------------
+
+    def on_closed(self) -> None:
+        self.lose()
+        self._owner.on_lost()
+
+    def on_batch(self, batch: Batch) -> None:
+        self._position = batch.position
+        for item in batch.items:
+            kind = kind_of_push(item)
+            if kind in _KINDS:
+                self._note(kind, item)
+                self._owner.on_reply(item)
+            else:
+                self._owner.on_messages(item)
+        self._owner.on_batch(batch)
+        self._owner.on_idle()
+
+    def on_error(self, error: bytes) -> None:
+        """Handle the refusal of a subscribe or unsubscribe command."""
+        if error.startswith(_NOT_SERVING):
+            self.on_closed()
+        else:
+            self._owner.on_reply(error)
+            self._owner.on_idle()
 
     def _on_data(self, data: bytes) -> None:
         lane = self._lane
         for reply in self._splitter.feed(data):
             if self._lane is not lane:
                 return  # the previous reply let the client continue, and it closed the connection (RESET)
-            kind = _kind(reply)
-            if kind is not None and kind not in _KINDS:
-                self._on_message(reply)
-                continue
-            if self._held is not None:
-                held, self._held = self._held, None
-                if reply != b"+OK\r\n":
-                    self._on_closed()
-                    return
-                for raw in held:
-                    self.send(raw)
-            if self._own_replies_due:
-                self._own_replies_due -= 1
-                if reply[:5] == b"-BUSY":  # a script is running: subscribe again later
-                    self._on_closed()
-                elif reply[:1] == b"-":
-                    self._on_refused()
-                continue
-            if kind is not None:
+            kind = kind_of_push(reply)
+            if kind == BATCH:
+                self.on_batch(decode_batch(reply))
+            elif kind is not None and kind not in _KINDS:
+                self._owner.on_messages(reply)
+            elif self._own_replies_due:
+                self._on_own_reply(reply)
+            elif kind is None:
+                self.on_error(reply)
+            else:
                 self._note(kind, reply)
-            self._on_reply(reply)
+                self._owner.on_reply(reply)
+                self._owner.on_idle()
+
+    def _on_own_reply(self, reply: bytes) -> None:
+        self._own_replies_due -= 1
+        held, self._held = self._held, None
+        if (held is not None and reply != OK) or reply.startswith((b"-BUSY ", *_NOT_SERVING)):
+            self.on_closed()
+        elif reply.startswith(b"-ERR unknown command") and not self.count:
+            self._position = NO_POSITION  # the primary is of an older release, and sends no batches
+        elif reply[:1] == b"-":
+            self.refuse()
+        for raw in held or ():
+            self.send(raw)
 
     def _note(self, kind: bytes, reply: bytes) -> None:
         which, adds = _KINDS[kind]
@@ -189,15 +270,6 @@ class Subscriptions:
         else:
             del self._names[which][name]
         self._name_bytes += len(name) if adds else -len(name)
-
-
-def _kind(reply: bytes) -> bytes | None:
-    """Return the first element of a message or confirmation (`message`, `subscribe` …), or None for other
-    replies."""
-    if reply[:1] not in (b"*", b">"):
-        return None
-    parts = reply.split(b"\r\n", 3)
-    return parts[2] if len(parts) == 4 and parts[1][:1] == b"$" else None
 
 
 def _second(reply: bytes) -> bytes | None:

@@ -1,11 +1,13 @@
 """Matches PSUBSCRIBE patterns, for the messages and counts that a node computes without the engine."""
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 # A pattern with wildcards matches nothing beyond these limits, because compiling or matching it is slow.
 PATTERN_BYTES_MAX: Final = 256
 CHANNEL_BYTES_MAX: Final = 4096
+_NOTIFICATION_PREFIXES: Final = (b"__keyspace@", b"__keyevent@")
 _LITERAL_PREFIX: Final = re.compile(rb"[^*?\[\\]*")
 _SET_ITEM: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.S)
 _TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*+)\]?|\\?(.)", re.S)
@@ -22,6 +24,21 @@ def matches(pattern: bytes, channel: bytes) -> bool:
     if not channel.startswith(prefix) or len(channel) > CHANNEL_BYTES_MAX:
         return False
     return re.fullmatch(_as_regex(pattern), channel, re.S) is not None
+
+
+def can_match_exactly(pattern: bytes, channel: bytes) -> bool:
+    """Return whether `matches` certainly agrees with Valkey, because its limits do not matter."""
+    if len(pattern) <= PATTERN_BYTES_MAX and len(channel) <= CHANNEL_BYTES_MAX:
+        return True
+    return not channel.startswith(literal_prefix(pattern))
+
+
+def covers_notifications(channels: Iterable[bytes], patterns: Iterable[bytes]) -> bool:
+    """Return whether subscriptions to `channels` and `patterns` may receive keyspace notifications."""
+    beginnings = [literal_prefix(pattern) for pattern in patterns]
+    return any(name.startswith(_NOTIFICATION_PREFIXES) for name in (*channels, *beginnings)) or any(
+        prefix.startswith(beginning) for prefix in _NOTIFICATION_PREFIXES for beginning in beginnings
+    )
 
 
 def literal_prefix(pattern: bytes) -> bytes:

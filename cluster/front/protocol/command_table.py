@@ -69,6 +69,7 @@ LOCAL: Final = _names(
     "azimuth.client "  # sent by another node (front/engine/forwarding.py)
     "azimuth.commands azimuth.routes "  # sent by a router (front/commands/routes.py)
     "azimuth.session azimuth.settle "  # sent by either (front/settlement/)
+    "azimuth.subscribe "  # sent by either (front/engine/message_batches.py)
     "acl|list acl|users acl|whoami asking auth echo hello monitor ping quit readonly readwrite reset role "
     "psync replconf select sentinel sync wait waitaof "
     "client|capa client|getname client|id client|info client|list client|no-evict client|setinfo "
@@ -488,6 +489,7 @@ _FRONT_OWN: Final = (
     [b"azimuth.routes", 2, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     [b"azimuth.session", 2, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     [b"azimuth.settle", -5, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
+    [b"azimuth.subscribe", -4, [b"admin", b"no_multi"], 0, 0, 0, [], [], [], []],
     _own(b"quit", -1),
     _own(b"readonly", 1),
     _own(b"readwrite", 1),

@@ -37,7 +37,7 @@ from azimuth.cluster.front.engine.lane import ReplyTo
 from azimuth.cluster.front.engine.reply_rewriting import Rewritten
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol import command_sets
-from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, Disposition
+from azimuth.cluster.front.protocol.command_table import CHANGING, PUBSUB, CommandSpec, Disposition
 from azimuth.cluster.front.protocol.resp import OK, Command
 from azimuth.cluster.front.session import slow_log
 from azimuth.cluster.front.session.cluster_changes import (
@@ -357,6 +357,9 @@ class Dispatcher:
         elif name == "select" and self._state_change.command is command and not self._replies:
             self._replies.add_reply(self._select_without_engine(command))
             return True
+        elif name in PUBSUB:
+            if not isinstance(error, Moved):  # most clients subscribe again only on a new connection
+                self._state_change.fail(command)
         elif name in STATE_COMMANDS:
             self._state_change.fail(command)
         return False

@@ -23,6 +23,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.identity import NodeIdentity
 from azimuth.cluster.front.engine.lane import Blocking, ClientLane, Receiver
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
+from azimuth.cluster.front.engine.message_batches import BatchSource
 from azimuth.cluster.front.engine.native_path import NativePath
 from azimuth.cluster.front.engine.reply_rewriting import Rewrite
 from azimuth.cluster.front.engine.work_budget import Turns
@@ -372,6 +373,7 @@ class SharedServerState:
     search: SearchService | None = None
     settlement: Settlement | None = None  # None in a router
     identity: NodeIdentity | None = None  # None in a router
+    batches: BatchSource | None = None  # None in a router
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
     is_leader: Callable[[], bool]  # in Raft, whether or not the engine serves

@@ -86,6 +86,9 @@ class NodeCommands:
         if spec.name in command_sets.WAITS:
             self._wait_for_replicas(command)
             return
+        if spec.name == command_sets.RESUMES:
+            self._subscriber.resume_for_forwarder(command)
+            return
         if spec.name in command_sets.SETTLEMENT and self._maybe_start_settlement(command, spec):
             return
         if self.selects_database(spec) and self._lanes.dedicated is not None:

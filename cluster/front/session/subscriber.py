@@ -1,17 +1,34 @@
-"""A client's subscribe and unsubscribe commands. They run on a separate connection to the engine
-(front/engine/pubsub.py), one at a time, so that their confirmations keep their place among other replies."""
+"""A client's subscribe and unsubscribe commands. They run on a separate connection (front/engine/pubsub.py),
+one at a time, so that their confirmations keep their place among other replies.
+
+A command whose connection is lost is sent again. If it cannot be executed in the end, the client gets an
+error and is disconnected (state_commands.py), because most clients subscribe again only on a new connection.
+
+After AZIMUTH.SUBSCRIBE, the client is a forwarder. It gets whole batches (front/engine/message_batches.py),
+and its connection ends when this node stops serving as the primary.
+"""
 
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
 
-from azimuth.cluster.errors import ReplyError, TryAgain
+from azimuth.cluster.errors import Err, ReplyError, TryAgain
 from azimuth.cluster.front.commands.tracking_redirect import CHANNEL, as_message
+from azimuth.cluster.front.engine.client_errors import call_for
 from azimuth.cluster.front.engine.client_state import Client
+from azimuth.cluster.front.engine.message_batches import (
+    Batch,
+    BatchLane,
+    BatchReceiver,
+    Resumption,
+    parse_resumption,
+)
 from azimuth.cluster.front.engine.pubsub import Subscriptions
 from azimuth.cluster.front.engine.users import OnReply
 from azimuth.cluster.front.protocol.channel_patterns import matches
-from azimuth.cluster.front.protocol.command_table import CommandSpec
-from azimuth.cluster.front.protocol.resp import Command, encode_command
+from azimuth.cluster.front.protocol.command_table import CommandSpec, unknown_command
+from azimuth.cluster.front.protocol.resp import OK, Command, encode_command
 from azimuth.cluster.front.session.host import Route, SessionHost
 from azimuth.cluster.front.session.output import Output
 from azimuth.cluster.front.session.pipeline import Pipeline, Stall
@@ -19,17 +36,25 @@ from azimuth.cluster.front.session.reply_queue import Effect
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Slot
 
+RETRY_US: Final = 10_000_000  # how long a command is sent again, or waits for an election in a plain cluster
 
-class _Confirmations(NamedTuple):
-    """The confirmations of a subscribe or unsubscribe command that is part of a transaction."""
 
+@dataclass(slots=True)
+class _InFlight:
+    """A subscribe or unsubscribe command that has been sent, and its confirmations so far."""
+
+    command: Command
     expected: int
-    received: list[bytes]
-    on_done: OnReply
+    for_exec: OnReply | None  # receives the confirmations of a command in a transaction
+    received: list[bytes] = field(default_factory=list)
+
+    @property
+    def is_answered(self) -> bool:
+        return len(self.received) == self.expected
 
 
 class Subscriber:
-    """The pub/sub state of one client."""
+    """The pub/sub state of one client, and the `SubscriptionOwner` of its subscriptions."""
 
     def __init__(
         self,
@@ -40,7 +65,7 @@ class Subscriber:
         on_confirmation_lost: Callable[[], None],
     ) -> None:
         """Create the state of a client without subscriptions. `on_confirmation_lost` is called if the
-        connection closes while a command waits for its confirmation."""
+        connection closes while a transaction waits for a confirmation."""
         self.subscriptions: Subscriptions | None = None  # None until the first pub/sub command
         self._client = client
         self._host = host
@@ -48,7 +73,9 @@ class Subscriber:
         self._replies = pipeline.replies
         self._output = output
         self._on_confirmation_lost = on_confirmation_lost
-        self._for_exec: _Confirmations | None = None
+        self._in_flight: _InFlight | None = None
+        self._retry_until_us: int | None = None  # for the current command
+        self._is_forwarder = False
 
     @property
     def is_subscribed(self) -> bool:
@@ -65,29 +92,75 @@ class Subscriber:
         """Whether the connection to the engine was lost, and the subscriptions are not restored yet."""
         return self.subscriptions is not None and self.subscriptions.lost
 
+    # -- commands ------------------------------------------------------------------------------------------
+
     def execute(self, command: Command, spec: CommandSpec) -> None:
         """Send a subscribe or unsubscribe command, and stall the pipeline until it is confirmed."""
         if self._pipeline.maybe_hold_until_drained(command):
             return
-        route = self._host.route(spec.slot(command.args), write=False, readonly=True)
+        until_us, self._retry_until_us = self._retry_until_us or self._host.now_us() + RETRY_US, None
+        slot = spec.slot(command.args)
+        route = self._host.route(slot, write=False, readonly=slot is not None)  # a replica serves both kinds
         if route is Route.WAIT or self.is_reconnecting:
+            state = self._host.server_state
+            is_plain = not (self._host.cluster_enabled or state.routes_to_shards())
+            if is_plain and not state.is_unavailable() and self._host.now_us() < until_us:
+                self._pipeline.end_wait()  # an election may take longer than a command's usual wait
             self._pipeline.wait_for_primary(command)
-            return
-        self._pipeline.end_wait()
-        for _ in range(self._send(command)):
+        else:
+            self._pipeline.end_wait()
+            self._send(command, None)
             self._replies.add(Effect.READ)
-        self._replies.lane = None  # no lane carries these replies
-        self._pipeline.stall_until_drained()
+            self._replies.lane = None  # no lane carries this reply
+            self._pipeline.stall_until_drained()
+        self._retry_until_us = until_us
 
     def execute_in_transaction(self, command: Command, on_done: OnReply) -> None:
         """Run a subscribe or unsubscribe command of a transaction. `on_done` receives its confirmations,
-        which become part of the reply to EXEC."""
+        which become part of the reply to EXEC. If the command cannot run, the connection is closed after
+        that reply."""
         try:
             if self.is_reconnecting or self._host.route(None, write=False, readonly=True) is Route.WAIT:
                 raise TryAgain("The connection for subscriptions is being restored")
-            self._for_exec = _Confirmations(self._send(command), [], on_done)
+            self._send(command, on_done)
         except ReplyError as error:
+            self._pipeline.close_when_drained()
             on_done(error.resp())
+
+    def resume_for_forwarder(self, command: Command) -> None:
+        """Answer AZIMUTH.SUBSCRIBE, or hold it. Raises Err if it is invalid, and TryAgain if this node is
+        not the primary."""
+        if self._host.server_state.batches is None:
+            raise unknown_command(command.args[:1])
+        resumption = parse_resumption(command.args)
+        if self.subscriptions is not None:
+            raise Err("this command must precede all subscriptions of a connection")
+        if self._pipeline.maybe_hold_until_drained(command):
+            return
+        route = self._host.route(None, write=False, readonly=True)
+        if route is Route.WAIT:
+            self._pipeline.wait_for_primary(command)
+            return
+        if route is not Route.PRIMARY:
+            raise TryAgain("This node is not the shard's primary")
+        self._pipeline.end_wait()
+        engine, user = self._host.engine_for_link(self._client)
+        self._is_forwarder = True
+        self._replies.add_reply(OK)
+        self.subscriptions = Subscriptions(self, resumption)
+        self.subscriptions.renew(engine, user, self._client.protocol)
+
+    def _send(self, command: Command, for_exec: OnReply | None) -> None:
+        """Send a command on the pub/sub connection, which is opened if needed."""
+        if self.subscriptions is None:
+            engine, user = self._host.engine_for_link(self._client)
+            self.subscriptions = Subscriptions(self, Resumption())
+            self.subscriptions.renew(engine, user, self._client.protocol)
+        expected = self.subscriptions.expected(command.args[0].lower(), command.args[1:])
+        self._in_flight = _InFlight(command, expected, for_exec)
+        self.subscriptions.send(command.raw)
+
+    # -- messages from the node ----------------------------------------------------------------------------
 
     def send_invalidation(self, frame: bytes) -> None:
         """Send the client an invalidation that another client has redirected to it. A RESP2 client receives
@@ -109,73 +182,126 @@ class Subscriber:
             encoded = encode_command(frame)
             self._client.push(b">" + encoded[1:] if self._client.protocol == 3 else encoded)
 
+    # -- SubscriptionOwner ---------------------------------------------------------------------------------
+
+    @property
+    def needs_positions(self) -> bool:
+        return self._is_forwarder or not self._host.cluster_enabled
+
+    def open_at_own_node(self, resumption: Resumption, user: str | None, protocol: int) -> BatchLane | None:
+        source, subscriptions = self._host.server_state.batches, self.subscriptions
+        if source is None or self._host.is_forwarding:
+            return None
+        assert subscriptions is not None
+        receiver = BatchReceiver(
+            on_batch=partial(call_for, self._client, subscriptions.on_batch),
+            on_error=partial(call_for, self._client, subscriptions.on_error),
+            on_growth=self._output.memory.add,
+            on_closed=partial(call_for, self._client, subscriptions.on_closed),
+            on_refused=partial(call_for, self._client, subscriptions.refuse),
+        )
+        return source.open(resumption, user, protocol, receiver)
+
+    def on_batch(self, batch: Batch) -> None:
+        if self._is_forwarder:
+            self._write_push(batch.encode())
+
+    def on_messages(self, data: bytes) -> None:
+        if self._is_forwarder:
+            return
+        if self._in_flight is not None and self._in_flight.for_exec is None:
+            self._write_push(data)  # a message must not follow the confirmation of its UNSUBSCRIBE
+        else:
+            self._client.push(data)
+
+    def _write_push(self, data: bytes) -> None:
+        if not self._client.closed and self._output.admit_push(len(data)):
+            self._output.write(data)
+
+    def on_reply(self, data: bytes) -> None:
+        in_flight, is_error = self._in_flight, data[:1] == b"-"
+        if in_flight is None or in_flight.is_answered:
+            self.on_messages(data)  # a primary of an older release has ended a subscription
+            return
+        in_flight.received.append(data)
+        if is_error:
+            in_flight.expected = len(in_flight.received)
+        if in_flight.for_exec is not None or not in_flight.is_answered:
+            return
+        if is_error:
+            self._replies.write(data)
+        elif not self._is_forwarder:
+            self._output.write(b"".join(in_flight.received))  # sent even under CLIENT REPLY OFF
+
+    def on_idle(self) -> None:
+        in_flight = self._in_flight
+        if in_flight is None and self._retry_until_us is not None:
+            self._client.retry()  # its command has waited for the subscriptions to be resumed
+        if in_flight is None or not in_flight.is_answered:
+            return
+        self._in_flight = self._retry_until_us = None
+        if in_flight.for_exec is not None:
+            in_flight.for_exec(b"".join(in_flight.received))
+        elif self._replies:
+            self._client.deliver(b"", 1)
+
+    def on_lost(self) -> None:
+        assert self.subscriptions is not None
+        if not self.subscriptions.lost:
+            self.subscriptions = None  # nothing was subscribed; the next command opens a connection
+        elif not (self._client.closed or self._is_forwarder):
+            self._host.renew_subscriptions(self._client)
+        in_flight, self._in_flight = self._in_flight, None
+        if in_flight is not None and in_flight.for_exec is not None:
+            self._pipeline.close_when_drained()
+            self._on_confirmation_lost()
+        elif in_flight is not None and self._replies:
+            self._send_again(in_flight.command)
+        if self._is_forwarder:
+            self._pipeline.close_when_drained()
+
+    def _send_again(self, command: Command) -> None:
+        """Hold a command whose confirmation was lost until the next tick, or close the connection if it has
+        been lost for too long."""
+        self._replies.clear()
+        self._replies.flush_pushes()
+        if self._pipeline.stall is Stall.CLOSING or self._host.now_us() >= (self._retry_until_us or 0):
+            self._pipeline.close_when_drained()
+        else:
+            self._replies.mode.postpone_skip()
+            self._pipeline.hold(command, Stall.UNAVAILABLE)
+
+    def on_refused(self) -> None:
+        self.close()
+        self._client.kill()
+
+    # -- events of the session -----------------------------------------------------------------------------
+
     def on_slots_migrated(self, slots: frozenset[Slot]) -> None:
         """End the subscriptions to shard channels in `slots`, which now belong to another shard."""
         if self.subscriptions is not None:
             self.subscriptions.end_channels(lambda channel: key_slot(channel) in slots)
 
     def reconnect(self) -> None:
-        """Close the connection to the engine, and subscribe again on a new one as soon as possible."""
+        """Close the pub/sub connection, and subscribe again on a new one as soon as possible."""
         if self.subscriptions is not None and not self.subscriptions.lost:
-            self.subscriptions.lose()
-            self._schedule_renewal()
+            self.subscriptions.on_closed()
 
     def on_server_replaced(self) -> None:
         """Move the subscriptions, because their connection leads to a node that is no longer the primary."""
-        if self.subscriptions is not None and not self.subscriptions.lost:
-            self.subscriptions.lose()
-            self._on_connection_lost()
+        self.reconnect()
 
     def on_lanes_lost(self) -> None:
-        self._for_exec = None
+        """Reconnect, because the session has lost all its connections. The session itself then fails a
+        transaction that waits for a confirmation."""
+        if self._in_flight is not None and self._in_flight.for_exec is not None:
+            self._in_flight = None
+            self._pipeline.close_when_drained()
         self.reconnect()
 
     def close(self) -> None:
         """End all subscriptions without confirmations."""
+        self._in_flight, self._is_forwarder = None, False
         if self.subscriptions is not None:
             self.subscriptions.close()
             self.subscriptions = None
-
-    def _send(self, command: Command) -> int:
-        """Send a command on the pub/sub connection, opening it if needed. Returns the number of confirmations
-        to expect."""
-        if self.subscriptions is None:
-            engine, user = self._host.engine_for_link(self._client)
-            self.subscriptions = Subscriptions(
-                engine,
-                self._client.protocol,
-                user,
-                on_reply=self._on_confirmation,
-                on_message=self._client.push,
-                on_lost=self._on_connection_lost,
-                on_refused=self._client.disconnect,
-            )
-        expected = self.subscriptions.expected(command.args[0].lower(), command.args[1:])
-        self.subscriptions.send(command.raw)
-        return expected
-
-    def _on_confirmation(self, data: bytes) -> None:
-        """Handle a confirmation, or an error that replaces all expected confirmations."""
-        is_error = data[:1] == b"-"
-        if (for_exec := self._for_exec) is not None:
-            for_exec.received.append(data)
-            if is_error or len(for_exec.received) == for_exec.expected:
-                self._for_exec = None
-                for_exec.on_done(b"".join(for_exec.received))
-        elif self._replies and is_error:
-            self._client.deliver(data, len(self._replies))
-        elif self._replies:
-            self._output.write(data)  # sent even under CLIENT REPLY OFF
-            self._client.deliver(b"", 1)
-
-    def _on_connection_lost(self) -> None:
-        self._schedule_renewal()
-        if self._for_exec is not None or (self._pipeline.stall is Stall.DRAIN and self._replies.lane is None):
-            self._on_confirmation_lost()
-
-    def _schedule_renewal(self) -> None:
-        assert self.subscriptions is not None
-        if not self.subscriptions.lost:
-            self.subscriptions = None  # nothing was subscribed; the next command opens a connection
-        elif not self._client.closed:
-            self._host.renew_subscriptions(self._client)

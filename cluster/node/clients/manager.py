@@ -21,6 +21,7 @@ from azimuth.cluster.front.engine.client_state import Client
 from azimuth.cluster.front.engine.forwarding import parse_introduction
 from azimuth.cluster.front.engine.lane import ClientLane
 from azimuth.cluster.front.engine.lane_queue import LaneQueue
+from azimuth.cluster.front.engine.message_batches import BatchSource
 from azimuth.cluster.front.engine.native_core import NativeRoute, NativeScript, Policy
 from azimuth.cluster.front.engine.native_path import NativePath, NativePathHost
 from azimuth.cluster.front.engine.node_tokens import ROUTER_CLIENT_IDS, ROUTER_TOKEN_PREFIX, NodeTokens
@@ -107,6 +108,7 @@ class Clients(Part):
         search: SearchService,
         psync: PsyncServer,
         settlement: SettlementService,
+        batches: BatchSource,
         applied: AppliedIndexes,
         process_facts: Callable[[], Mapping[str, object]],
     ) -> None:
@@ -189,6 +191,7 @@ class Clients(Part):
             count_fallback=self._count_fallback,
             search=search,
             settlement=settlement,
+            batches=batches,
             identity=context.identity_of(context.node_id),
             authority=authority,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),

@@ -239,12 +239,14 @@ class AccessRecord(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class Publication(_message.Message):
-    __slots__ = ("channel", "message")
+    __slots__ = ("channel", "message", "number")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
     channel: bytes
     message: bytes
-    def __init__(self, channel: _Optional[bytes] = ..., message: _Optional[bytes] = ...) -> None: ...
+    number: int
+    def __init__(self, channel: _Optional[bytes] = ..., message: _Optional[bytes] = ..., number: _Optional[int] = ...) -> None: ...
 
 class FunctionsRequest(_message.Message):
     __slots__ = ("number", "words")

@@ -68,6 +68,7 @@ class Publication:
 
     channel: bytes
     message: bytes
+    number: int = 0  # that the first shard confirms (node/messages/confirmations.py); 0: none
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,9 @@ pexpiretime; 2; readonly fast; 1 1 1; @keyspace @read @fast; ; RO access
 ping; -1; fast; 0 0 0; @fast @connection; req:all_shards,resp:all_ok;
 psync; -3; admin noscript no_async_loading no_multi; 0 0 0; @admin @slow @dangerous; ;
 pttl; 2; readonly fast; 1 1 1; @keyspace @read @fast; nondeterministic_output; RO access
+psubscribe; -2; pubsub noscript loading stale; 0 0 0; @pubsub @slow; ;
 publish; 3; pubsub loading stale fast; 0 0 0; @pubsub @fast; ;
+punsubscribe; -1; pubsub noscript loading stale; 0 0 0; @pubsub @slow; ;
 replconf; -1; admin noscript loading stale allow_busy; 0 0 0; @admin @slow @dangerous; ;
 restore; -4; write denyoom; 1 1 1; @keyspace @write @slow @dangerous; ; OW update
 role; 1; noscript loading stale fast; 0 0 0; @admin @fast @dangerous; ;

@@ -188,26 +188,32 @@ def _script(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
             return OK
 
 
+def _count(lane: ModelLane, kind: bytes) -> int:
+    """Return the number in a confirmation. Channels and patterns are counted together."""
+    return sum((each == b"smessage") == (kind == b"smessage") for each, _ in lane.channels)
+
+
 def _subscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     name = argv[0].lower()
-    kind = b"smessage" if name.startswith(b"ss") else b"message"
+    kind = _KINDS[name.removesuffix(b"subscribe")]
     if len(argv) > 2:
         raise Refused("ERR the model subscribes to one channel at a time")
     lane.channels[kind, argv[1]] = None
-    return Push([name, argv[1], sum(each == kind for each, _ in lane.channels)])
+    return Push([name, argv[1], _count(lane, kind)])
 
 
 def _unsubscribe(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     name = argv[0].lower()
-    kind = b"smessage" if name.startswith(b"su") else b"message"
+    kind = _KINDS[name.removesuffix(b"unsubscribe")]
     channels = argv[1:] or [channel for each, channel in lane.channels if each == kind]
     if len(channels) > 1:
         raise Refused("ERR the model unsubscribes from one channel at a time")
     lane.channels.pop((kind, channels[0]) if channels else (b"", b""), None)
-    left = sum(each == kind for each, _ in lane.channels)
+    left = _count(lane, kind)
     return Push([name, channels[0] if channels else None, left])
 
 
+_KINDS = {b"": b"message", b"p": b"pmessage", b"s": b"smessage"}  # by the prefix of a subscribe command
 # The message type that subscribers receive for each publish command.
 MESSAGES = {b"publish": b"message", b"spublish": b"smessage"}
 _Handler = Callable[[LaneHost, ModelLane, list[bytes]], Reply]
@@ -222,6 +228,8 @@ HANDLERS: dict[bytes, _Handler] = {
     b"publish": lambda engine, lane, argv: engine.publish(b"message", argv),
     b"spublish": lambda engine, lane, argv: engine.publish(b"smessage", argv),
     b"subscribe": _subscribe,
+    b"psubscribe": _subscribe,
+    b"punsubscribe": _unsubscribe,
     b"ssubscribe": _subscribe,
     b"unsubscribe": _unsubscribe,
     b"sunsubscribe": _unsubscribe,

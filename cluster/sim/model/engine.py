@@ -33,6 +33,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from fnmatch import fnmatchcase
 from functools import partial
 
 import msgpack
@@ -544,10 +545,16 @@ class ModelEngine:
         return self.spread(kind, argv[1], argv[2])
 
     def spread(self, kind: bytes, channel: bytes, message: bytes) -> int:
-        subscribers = [lane for lane in self._lanes.values() if (kind, channel) in lane.channels]
-        for lane in subscribers:
-            self.later(partial(lane.say, encode(Push([kind, channel, message]), lane.resp3)))
-        return len(subscribers)
+        count = 0
+        for lane in self._lanes.values():
+            headers: list[list[bytes]] = [[kind]] if (kind, channel) in lane.channels else []
+            for each, pattern in lane.channels if kind == b"message" else ():
+                if each == b"pmessage" and fnmatchcase(channel, pattern):
+                    headers.append([each, pattern])
+            for header in headers:
+                lane.push(encode(Push([*header, channel, message]), lane.resp3))
+            count += len(headers)
+        return count
 
     def _execute(self, lane: ModelLane, argv: list[bytes]) -> Reply:
         name = argv[0].lower()

@@ -65,6 +65,7 @@ class ModelLane:
         self.blocks_on: Sequence[bytes] = ()  # the lists that BLPOP is waiting on
         self.blocks_until_us = 0  # 0: no timeout
         self._answering = False  # the reply to a blocking command is pending
+        self._pushes = b""
         self.channels: dict[tuple[bytes, bytes], None] = {}  # subscriptions, as (message type, channel)
 
     def write(self, data: bytes) -> None:
@@ -116,7 +117,13 @@ class ModelLane:
             self.end()
         self.say(out)
 
+    def push(self, data: bytes) -> None:
+        """Send a published message soon, and before any later reply."""
+        self._pushes += data
+        self._engine.later(partial(self.say, b""))
+
     def say(self, data: bytes) -> None:
+        data, self._pushes = self._pushes + data, b""
         if data and self.on_closed is not None:
             self.on_data(data)
 

@@ -1,0 +1,204 @@
+"""One subscriber's connection to a primary's engine, whose output is released in committed batches.
+
+The engine writes a message to its subscribers while it executes PUBLISH. So the offset in a reply to ROLE on
+the same connection is an exact position: the messages before the reply are those that the effect stream has
+before the offset. They are released when that offset passes the reply gate.
+
+A resumed subscriber first subscribes again, and learns the offset at which that took effect. The messages
+between its old position and that offset come from the log, and the later ones from the engine.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from functools import partial
+from typing import Final, Protocol
+
+from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.engine.lane import role_offset
+from azimuth.cluster.front.engine.message_batches import (
+    SUBSCRIBING,
+    UNSUBSCRIBING,
+    Batch,
+    BatchReceiver,
+    Resumption,
+    kind_of_push,
+)
+from azimuth.cluster.front.protocol.resp import ReplySplitter, encode_command
+from azimuth.cluster.types import Offset
+
+BUSY_RETRY_US: Final = 20_000  # between two ROLE commands while a script keeps the engine busy
+_ROLE: Final = encode_command([b"ROLE"])
+_CONFIRMATIONS: Final = frozenset(SUBSCRIBING + UNSUBSCRIBING)
+
+
+class _Sent(Enum):
+    COMMAND = auto()  # of the client
+    ROLE = auto()
+
+
+class LaneHost(Protocol):
+    """The services of the primary for its lanes (service.py)."""
+
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
+    def after_commit(self, offset: Offset, size: int, callback: Callable[[], None]) -> None:
+        """Call `callback` when `offset` is committed. `size` bytes wait for that."""
+        ...
+
+    def position_at(self, offset: Offset) -> bytes:
+        """Encode the position of a committed `offset`."""
+        ...
+
+    def replay(self, lane: "CommittedLane", resumption: Resumption, end: Offset) -> None:
+        """Pass the messages that the subscriber has missed before `end` to `lane.on_replayed`, or call
+        `lane.refuse`."""
+        ...
+
+    def forget(self, lane: "CommittedLane") -> None: ...
+
+
+class CommittedLane:
+    """The `BatchLane` of one subscriber."""
+
+    def __init__(
+        self,
+        host: LaneHost,
+        engine: OpensLanes,
+        resumption: Resumption,
+        user: str | None,
+        protocol: int,
+        receiver: BatchReceiver,
+    ) -> None:
+        self.protocol = protocol
+        self.is_closed = False
+        self.held_bytes = 0
+        self.offset: Offset | None = None  # of the last batch
+        self._host = host
+        self._receiver = receiver
+        self._resumption = resumption if any(resumption.names) else None  # until its offset is known
+        self._splitter = ReplySplitter()
+        self._items: list[bytes] = []  # received after the last reply to ROLE
+        self._messages: list[bytes] = []  # received after `_items`
+        self._is_batch_pending = False  # from ROLE until the release, so that batches grow under load
+        self._unanswered: list[_Sent] = []  # oldest first, to tell which of them an error answers
+        # Only RESP3 allows ROLE on a connection with subscriptions.
+        setup = [] if user is None else [[b"AUTH", user.encode(), b""]]
+        setup.append([b"HELLO", b"3"])
+        for command, names in zip(SUBSCRIBING, resumption.names, strict=True):
+            setup += [[command, name] for name in names]
+        self._setup_replies_due = len(setup)
+        self._lane = engine.open_lane(self._on_data, self.lose)
+        self._lane.write(b"".join(map(encode_command, setup)))
+        if self._resumption is not None:
+            self.request_batch()
+
+    def write(self, data: bytes) -> None:
+        """Send a subscribe or unsubscribe command. The one before it must have been answered."""
+        if not self.is_closed:
+            self._unanswered.append(_Sent.COMMAND)
+            self._lane.write(data)
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            self._items, self._messages, self.held_bytes = [], [], 0
+            self._lane.close()
+            self._host.forget(self)
+
+    def lose(self) -> None:
+        """Close the lane, so that the subscriber resumes from its last batch."""
+        if not self.is_closed:
+            self.close()
+            self._receiver.on_closed()
+
+    def refuse(self) -> None:
+        """Close the lane, and have the subscriber disconnected."""
+        if not self.is_closed:
+            self.close()
+            self._receiver.on_refused()
+
+    def request_batch(self) -> None:
+        """Start a batch, even an empty one, unless one is under way."""
+        if not self._is_batch_pending:
+            self._is_batch_pending = True
+            self._send_role()
+
+    def hold(self, size: int) -> None:
+        """Count `size` more bytes against the node's limit on client memory, which may close the lane."""
+        self.held_bytes += size
+        self._receiver.on_growth(size)
+
+    def on_replayed(self, end: Offset, messages: list[bytes]) -> None:
+        self._release(end, [b"".join(messages)] if messages else [])
+
+    def _send_role(self) -> None:
+        if not self.is_closed:
+            self._unanswered.append(_Sent.ROLE)
+            self._lane.write(_ROLE)
+
+    def _on_data(self, data: bytes) -> None:
+        size = 0
+        for reply in self._splitter.feed(data):
+            if self.is_closed:
+                return
+            kind = kind_of_push(reply) if reply[:1] == b">" else None
+            if kind is not None and kind not in _CONFIRMATIONS:
+                if self._resumption is None:  # otherwise the replay has this message
+                    self._messages.append(reply if self.protocol == 3 else b"*" + reply[1:])
+                    size += len(reply)
+            elif self._setup_replies_due:
+                self._on_setup_reply(reply)
+            elif kind is not None:
+                if self._unanswered[:1] == [_Sent.COMMAND]:  # its first confirmation
+                    self._unanswered.pop(0)
+                self._end_messages()
+                self._items.append(confirmation := reply if self.protocol == 3 else _as_resp2(reply))
+                size += len(confirmation)
+            elif self._unanswered.pop(0) is _Sent.ROLE:
+                self._on_role(role_offset(reply))
+            else:
+                self._receiver.on_error(reply)
+        if size and not self.is_closed:
+            self.hold(size)
+        if self._items or self._messages:
+            self.request_batch()
+
+    def _on_setup_reply(self, reply: bytes) -> None:
+        self._setup_replies_due -= 1
+        if reply.startswith(b"-NOPERM "):
+            self.refuse()
+        elif reply[:1] == b"-":  # a script is running, or the engine does not have the user yet
+            self.lose()
+
+    def _end_messages(self) -> None:
+        if self._messages:
+            self._items.append(b"".join(self._messages))
+            self._messages = []
+
+    def _on_role(self, offset: Offset | None) -> None:
+        if offset is None and self._resumption is not None:
+            self.lose()  # a confirmation must not be held while messages are dropped
+        elif offset is None:  # the engine is busy, or was demoted and the lane is about to be closed
+            self._host.call_later(BUSY_RETRY_US, self._send_role)
+        elif self._resumption is not None:
+            resumption, self._resumption = self._resumption, None
+            self._host.after_commit(offset, 0, partial(self._host.replay, self, resumption, offset))
+        else:
+            self._end_messages()
+            items, self._items = self._items, []
+            self._host.after_commit(offset, sum(map(len, items)), partial(self._release, offset, items))
+
+    def _release(self, offset: Offset, items: list[bytes]) -> None:
+        if self.is_closed:
+            return
+        self.offset, self._is_batch_pending = offset, False
+        self.held_bytes -= sum(map(len, items))
+        self._receiver.on_batch(Batch(self._host.position_at(offset), items))
+        if self._items or self._messages:
+            self.request_batch()
+
+
+def _as_resp2(confirmation: bytes) -> bytes:
+    """Convert a confirmation to RESP2. Its channel is null after an UNSUBSCRIBE without subscriptions."""
+    header, length, name, rest = confirmation.split(b"\r\n", 3)
+    rest = b"$-1" + rest[1:] if rest[:1] == b"_" else rest
+    return b"\r\n".join([b"*" + header[1:], length, name, rest])

@@ -1,0 +1,149 @@
+"""A primary's subscriptions that can be resumed (front/engine/message_batches.py).
+
+A position names the shard, a committed entry and an offset in the effect stream. The entry's term shows
+whether the position is from this log: after an accepted loss of data, the same offset has other effects.
+
+A subscriber is refused if the log cannot show all that it has missed. Its client is then disconnected, and
+the reason is logged as `subscribers_closed`.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from azimuth.cluster.front.engine.message_batches import BatchReceiver, Resumption
+from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
+from azimuth.cluster.front.protocol.resp import strict_integer
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.features import Feature
+from azimuth.cluster.node.messages.committed_lane import CommittedLane
+from azimuth.cluster.node.messages.replay import LOST_MESSAGE, Replay, Replays
+from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.publications import LOSS_CHANNEL
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import Index, Offset
+
+REFRESHED_PER_SLOW_TICK_MAX: Final = 256  # subscribers whose position is advanced by an empty batch
+
+Execute = Callable[[Sequence[bytes], Callable[[bytes], None]], None]
+
+
+class MessageService(Part):
+    """The node's `BatchSource`, and the `LaneHost` of its lanes."""
+
+    def __init__(self, context: NodeContext, parameters: Parameters, execute: Execute) -> None:
+        """Start without subscribers. `execute` runs a command on the engine, and replies after the commit."""
+        self._context = context
+        self._parameters = parameters
+        self._execute = execute
+        self._lanes: dict[CommittedLane, None] = {}  # the next ones to be refreshed come first
+        self._replays = Replays(context.committed_log, context.host.call_soon)
+        self._loss_offset = -1  # no position up to here is resumed
+        self._refusals: Counter[str] = Counter()  # by reason, since the last slow tick
+
+    def open(
+        self, resumption: Resumption, user: str | None, protocol: int, receiver: BatchReceiver
+    ) -> CommittedLane:
+        engine = self._context.replica.engine
+        assert self._context.is_primary and engine is not None
+        lane = CommittedLane(self, engine, resumption, user, protocol, receiver)
+        self._lanes[lane] = None
+        return lane
+
+    def record_loss(self, is_certain: bool, on_done: Callable[[bool], None]) -> None:
+        """Disconnect all subscribers, because a published message may not have reached this shard's log.
+
+        If there certainly was such a message, the log gets a mark, for subscribers that resume at a later
+        primary. `on_done` learns whether that succeeded. It is not called if the lanes are lost first.
+        """
+        self._loss_offset = self._context.replica.stream.offset
+        words = [b"SPUBLISH", LOSS_CHANNEL, b""] if is_certain else [b"ROLE"]
+        self._execute(words, lambda reply: on_done(reply[:1] != b"-"))
+        for lane in list(self._lanes):
+            self._refuse(lane, LOST_MESSAGE)
+
+    def _refuse(self, lane: CommittedLane, reason: str) -> None:
+        if not lane.is_closed:
+            self._refusals[reason] += 1
+            lane.refuse()
+
+    # -- LaneHost ------------------------------------------------------------------------------------------
+
+    def call_later(self, delay_us: int, callback: Callable[[], None]) -> None:
+        self._context.call_later(delay_us, callback)
+
+    def after_commit(self, offset: Offset, size: int, callback: Callable[[], None]) -> None:
+        replica = self._context.replica
+        if offset > replica.gate.committed:
+            replica.on_boundary(offset, is_awaited=True)
+        replica.gate.submit(offset, callback, size)
+        if len(replica.gate):
+            self._context.touch()  # the gate may need a ReadIndex round
+
+    def position_at(self, offset: Offset) -> bytes:
+        context = self._context
+        index = context.replica.stream.index
+        return b"%b:%d:%d:%d" % (context.shard.id.encode(), index, context.raft.term_at(index), offset)
+
+    def replay(self, lane: CommittedLane, resumption: Resumption, end: Offset) -> None:
+        if lane.is_closed:
+            return
+        begin = self._offset_of(resumption.position)
+        if begin is None:
+            self._refuse(lane, "position from another log")
+        elif begin <= self._loss_offset:
+            self._refuse(lane, LOST_MESSAGE)
+        elif reason := self._reason_against(resumption):
+            self._refuse(lane, reason)
+        else:
+            self._replays.add(Replay(lane, resumption, begin, end, partial(self._refuse, lane)))
+
+    def forget(self, lane: CommittedLane) -> None:
+        del self._lanes[lane]
+
+    def _offset_of(self, position: bytes) -> Offset | None:
+        """Return the offset of a position. Returns None if the position is not from this shard's log."""
+        context, raft = self._context, self._context.raft
+        shard, *words = position.split(b":", 3)
+        numbers = [number for number in map(strict_integer, words) if number is not None and number >= 0]
+        if shard != context.shard.id.encode() or len(numbers) != 3:
+            return None
+        index, term, offset = numbers
+        if index > raft.last_index or (index >= raft.first_index - 1 and raft.term_at(Index(index)) != term):
+            return None
+        return Offset(offset)
+
+    def _reason_against(self, resumption: Resumption) -> str:
+        """Return why the log may lack messages for these subscriptions, or "" if it has all."""
+        context = self._context
+        is_notifying = not {"K", "E"}.isdisjoint(self._parameters.values.get("notify-keyspace-events", ""))
+        if is_notifying and covers_notifications(resumption.channels, resumption.patterns):
+            return "keyspace notifications are not logged"
+        if not context.cluster_enabled:
+            return ""
+        if any(
+            context.shard_map.owner(key_slot(one)) != context.shard.id for one in resumption.shard_channels
+        ):
+            return "channel moved to another shard"
+        if context.features.known_to_lack(context.peers, Feature.PUBLICATIONS):
+            return "a node of an older release does not report lost messages"
+        return ""
+
+    # -- Part ----------------------------------------------------------------------------------------------
+
+    def on_slow_tick(self, now_us: int) -> None:
+        """Advance the positions of subscribers that get no messages, so that these stay in the log."""
+        for lane in list(islice(self._lanes, REFRESHED_PER_SLOW_TICK_MAX)):
+            self._lanes[lane] = self._lanes.pop(lane)
+            if lane.offset is not None and lane.offset < self._context.replica.stream.offset:
+                lane.request_batch()
+        for reason, count in sorted(self._refusals.items()):
+            self._context.log.warning("subscribers_closed", reason=reason, count=count)
+        self._refusals.clear()
+
+    def on_lanes_lost(self) -> None:
+        for lane in list(self._lanes):
+            lane.lose()

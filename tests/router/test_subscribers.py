@@ -1,0 +1,353 @@
+"""A subscriber behind a follower or a router gets each acknowledged message once, or is disconnected."""
+
+import pytest
+
+from azimuth.cluster.front.engine import message_batches
+from azimuth.cluster.node.features import ALL_FEATURES, Feature
+from azimuth.cluster.node.messages import replay
+from azimuth.cluster.shard.routing.slots import key_slot
+from tests.node.plain_world import PlainWorld
+from tests.router.router_world import SECOND, WorldRouter
+from tests.support.node_world import Client, World, text_code
+
+FAULTS = ["crash", *(pytest.param(fault, marks=pytest.mark.nightly) for fault in ("isolate", "planned"))]
+
+
+class Setup:
+    """A cluster, and the way in which its subscribers connect."""
+
+    def __init__(self, kind: str) -> None:
+        self.world = world = World(seed=3, shards=2) if kind == "sharded" else PlainWorld(seed=3)
+        for shard in world.topology.shards:
+            world.primary(shard.id)
+        self.follower = self.followers()[0]
+        self.router = None if kind == "follower" else WorldRouter(world, primary_wait_us=2 * SECOND)
+
+    def followers(self, shard="0001"):
+        primary = self.world.primary(shard)
+        nodes = self.world.topology.shard(shard).nodes
+        return [self.world.members[node.id] for node in nodes if node.id != primary.id]
+
+    def client(self) -> Client:
+        return self.world.client(self.follower) if self.router is None else self.router.client()
+
+    def subscriber(self, *commands: str) -> Client:
+        client = self.client()
+        for command in commands:
+            client.call(*command.split())
+        client.replies.clear()
+        return client
+
+    def fail_over(self, fault: str, shard="0001"):
+        """Replace the shard's primary, and return the new one as soon as it serves."""
+        old = self.world.primary(shard)
+        if fault == "planned":
+            old.node.transfer(self.followers(shard)[-1].id)
+        else:
+            getattr(self.world, fault)(old.id)
+        return self.world.primary(shard, but=old.id)
+
+    def hold_renewal(self, monkeypatch, subscriber: Client) -> None:
+        """Keep a subscriber away from the next primary until `monkeypatch` is undone."""
+        session = subscriber.session
+        monkeypatch.setattr(session.subscriptions, "renew", lambda *args: self._renew_later(session))
+
+    def _renew_later(self, session) -> None:
+        session._host.renew_subscriptions(session)
+
+
+def texts(client: Client) -> list[bytes]:
+    return [reply[-1] for reply in client.replies if reply[0].endswith(b"message")]
+
+
+@pytest.fixture(params=["follower", "plain", "sharded"])
+def setup(request) -> Setup:
+    return Setup(request.param)
+
+
+@pytest.fixture
+def plain() -> Setup:
+    return Setup("plain")
+
+
+@pytest.fixture
+def sharded() -> Setup:
+    return Setup("sharded")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_messages_published_while_the_subscriber_is_away_are_replayed(setup, fault, monkeypatch):
+    world = setup.world
+    subscriber = setup.subscriber("SUBSCRIBE news")
+    world.client(world.primary()).call("PUBLISH", "news", "before")
+    with monkeypatch.context() as patch:
+        setup.hold_renewal(patch, subscriber)
+        publisher = world.client(setup.fail_over(fault))
+        for words in [("news", "during 1"), ("other", "x"), ("news", "during 2")]:
+            assert publisher.call("PUBLISH", *words) == 0
+    world.run(SECOND)
+    assert publisher.call("PUBLISH", "news", "after") == 1
+    world.run(SECOND // 10)
+    assert texts(subscriber) == [b"before", b"during 1", b"during 2", b"after"] and not subscriber.closed
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_replayed_messages_equal_those_of_the_engine(plain, protocol, monkeypatch):
+    world = plain.world
+    subscriber = plain.subscriber(f"HELLO {protocol}", "SUBSCRIBE news", "PSUBSCRIBE n*", "SSUBSCRIBE news")
+
+    def publish(member) -> None:
+        publisher = world.client(member)
+        for command in ["PUBLISH news 1", "SPUBLISH news 2", "MULTI", "SET k v", "PUBLISH note 3", "EXEC"]:
+            publisher.call(*command.split())
+
+    subscriber.raw = b""
+    publish(world.primary())
+    world.run(SECOND // 10)
+    from_engine, subscriber.raw = subscriber.raw, b""
+    with monkeypatch.context() as patch:
+        plain.hold_renewal(patch, subscriber)
+        publish(plain.fail_over("crash"))
+    world.run(SECOND)
+    assert texts(subscriber) == [b"1", b"1", b"2", b"3"] * 2
+    assert subscriber.raw == from_engine and from_engine[:1] == (b">" if protocol == 3 else b"*")
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_stream_of_messages_arrives_once_and_in_order(setup, fault):
+    world = setup.world
+    subscriber, publisher = setup.subscriber("SUBSCRIBE news"), setup.client()
+    for number in range(300):
+        world.at(world.now + 4_000 * number, lambda number=number: publisher.send("PUBLISH", "news", number))
+    world.run(100_000)
+    setup.fail_over(fault)
+    world.run_until(lambda: len(publisher.replies) == 300)
+    world.run(SECOND)
+    acknowledged = [
+        b"%d" % number for number, reply in enumerate(publisher.replies) if isinstance(reply, int)
+    ]
+    assert texts(subscriber) == acknowledged and len(acknowledged) > 200 and not subscriber.closed
+
+
+def test_message_is_not_delivered_before_its_commit(plain):
+    world = plain.world
+    subscriber, publisher = plain.subscriber("SUBSCRIBE news"), world.client(world.primary())
+    followers = plain.followers()
+    for member in followers:
+        world.pause(member.id)
+    publisher.send("PUBLISH", "news", "x")
+    world.run(30_000)
+    assert subscriber.replies == []
+    for member in followers:
+        world.resume(member.id)
+    world.run_until(lambda: texts(subscriber) == [b"x"])
+
+
+def test_subscriber_follows_its_node_through_promotion_and_demotion():
+    setup = Setup("follower")
+    world, subscriber = setup.world, setup.subscriber("SUBSCRIBE news")
+    for number, successor in enumerate([setup.follower, world.primary(), setup.follower]):
+        old = world.primary()
+        old.node.transfer(successor.id)
+        world.client(world.primary(but=old.id)).call("PUBLISH", "news", number)
+        world.run(SECOND)
+    assert texts(subscriber) == [b"0", b"1", b"2"] and not subscriber.closed
+
+
+def test_position_of_an_idle_subscriber_advances(plain, monkeypatch):
+    monkeypatch.setattr(replay, "EFFECT_BYTES_MAX", 1_000)
+    world, subscriber = plain.world, plain.subscriber("SUBSCRIBE news")
+    world.client(world.primary()).call("SET", "k", "x" * 2_000)
+    world.run(SECOND)
+    plain.fail_over("crash")
+    world.run(SECOND)
+    assert not subscriber.closed and subscriber.replies == []
+
+
+@pytest.mark.parametrize(
+    ("command", "limit", "channel"),
+    [
+        ("SUBSCRIBE news", "EFFECT_BYTES_MAX", "other"),
+        ("SUBSCRIBE news", "PUSHED_BYTES_MAX", "news"),
+        ("PSUBSCRIBE n*", "", "n" * 5_000),
+    ],
+    ids=["log", "messages", "channel"],
+)
+def test_subscriber_is_closed_if_its_replay_exceeds_a_limit(plain, monkeypatch, command, limit, channel):
+    if limit:
+        monkeypatch.setattr(replay, limit, 1_000)
+    subscriber = plain.subscriber(command)
+    with monkeypatch.context() as patch:
+        plain.hold_renewal(patch, subscriber)
+        plain.world.client(plain.fail_over("crash")).call("PUBLISH", channel, "x" * 2_000)
+    plain.world.run_until(lambda: subscriber.closed)
+    assert subscriber.replies == []
+
+
+@pytest.mark.parametrize("events", ["", "KEA"])
+def test_subscriber_that_can_miss_keyspace_notifications_is_closed(plain, events):
+    for member in plain.world.members.values():
+        member.node.parameters.read({"notify-keyspace-events": events}, {})
+    subscribers = [plain.subscriber(command) for command in ("PSUBSCRIBE *", "PSUBSCRIBE news.*")]
+    plain.fail_over("crash")
+    plain.world.run(SECOND)
+    assert [subscriber.closed for subscriber in subscribers] == [bool(events), False]
+
+
+@pytest.mark.parametrize("change", [(0, b"0002"), (1, b"999999"), (2, b"77"), (3, b"999999"), (3, b"x")])
+def test_position_from_another_log_is_refused(plain, change):
+    subscriber = plain.subscriber("SUBSCRIBE news")
+    subscriptions = subscriber.session.subscriptions
+    words = subscriptions._position.split(b":")
+    words[change[0]] = change[1]
+    subscriptions._position = b":".join(words)
+    subscriber.session.subscriber.reconnect()
+    plain.world.run_until(lambda: subscriber.closed)
+
+
+@pytest.mark.parametrize("command", ["- 2 0 a", "- -1 1 a", "- x 0", "- 0"])
+def test_invalid_resumption_is_an_error(plain, command):
+    client = plain.world.client(plain.world.primary())
+    assert text_code(client.call("AZIMUTH.SUBSCRIBE", *command.split())) == "ERR"
+    assert client.call("PING") == b"PONG"
+
+
+def test_subscriber_at_a_primary_of_an_older_release_works_until_the_failover(sharded, monkeypatch):
+    monkeypatch.setattr(message_batches, "SUBSCRIBE", b"AZIMUTH.UNKNOWN")
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    world.client(world.primary()).call("PUBLISH", "news", "x")
+    world.run_until(lambda: texts(subscriber) == [b"x"])
+    monkeypatch.undo()
+    sharded.fail_over("planned")
+    world.run_until(lambda: subscriber.closed)
+
+
+def test_subscriber_is_closed_if_the_next_primary_is_of_an_older_release(sharded, monkeypatch):
+    subscriber = sharded.subscriber("SUBSCRIBE news")
+    monkeypatch.setattr(message_batches, "SUBSCRIBE", b"AZIMUTH.UNKNOWN")
+    sharded.fail_over("planned")
+    sharded.world.run_until(lambda: subscriber.closed)
+
+
+def test_subscriber_is_not_resumed_while_another_shard_has_a_node_of_an_older_release(sharded):
+    subscriber, old = sharded.subscriber("SUBSCRIBE news"), sharded.followers("0002")[0]
+    for member in sharded.followers():
+        member.node.features.set(old.id, ALL_FEATURES - {Feature.PUBLICATIONS})
+    sharded.fail_over("planned")
+    sharded.world.run_until(lambda: subscriber.closed)
+
+
+# -- messages of other shards
+
+
+def lose_publications(monkeypatch, world: World) -> None:
+    for member in world.members.values():
+        monkeypatch.setattr(member.node.clients.cross_shard, "on_publication", lambda *args: None)
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("shard", [pytest.param("0001", marks=pytest.mark.nightly), "0002"])
+def test_subscriber_stays_through_any_failover_if_all_messages_have_arrived(sharded, shard, fault):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    world.client(world.primary("0002")).call("PUBLISH", "news", "other shard")
+    world.run(100_000 if fault == "planned" else SECOND)
+    sharded.client().call("PUBLISH", "news", "first shard")
+    world.run(10_000)
+    sharded.fail_over(fault, shard)
+    world.run(4 * SECOND)
+    assert texts(subscriber) == [b"other shard", b"first shard"] and not subscriber.closed
+
+
+@pytest.mark.parametrize(
+    "publisher",
+    ["crashed primary", *(pytest.param(one, marks=pytest.mark.nightly) for one in ("primary", "replica"))],
+)
+def test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost(sharded, publisher, monkeypatch):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    member = sharded.followers("0002")[0] if publisher == "replica" else world.primary("0002")
+    lose_publications(monkeypatch, world)
+    assert world.client(member).call("PUBLISH", "news", "x") == 0
+    if publisher == "crashed primary":
+        sharded.fail_over("crash", "0002")
+    world.run_until(lambda: subscriber.closed)
+    later = sharded.subscriber("SUBSCRIBE news")
+    world.run(SECOND)
+    if publisher == "primary":
+        sharded.fail_over("crash", "0002")
+    world.run(4 * SECOND)
+    assert not later.closed
+
+
+def test_subscriber_that_is_away_learns_of_a_lost_message_from_the_log(sharded, monkeypatch):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    with monkeypatch.context() as patch:
+        lose_publications(patch, world)
+        sharded.hold_renewal(patch, subscriber)
+        sharded.fail_over("crash")
+        world.client(world.primary("0002")).call("PUBLISH", "news", "x")
+        world.run(4 * SECOND)
+        assert not subscriber.closed
+    world.run_until(lambda: subscriber.closed)
+
+
+@pytest.mark.nightly
+def test_message_of_a_transaction_on_another_shard_arrives(sharded):
+    world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
+    key = next(key for key in "abcdef" if world.topology.shard_of_slot(key_slot(key.encode())).id == "0002")
+    sharded.client().pipeline(("MULTI",), ("SET", key, 1), ("PUBLISH", "news", "x"), ("EXEC",))
+    world.run(4 * SECOND)
+    assert texts(subscriber) == [b"x"] and not subscriber.closed
+
+
+# -- subscribe and unsubscribe commands in a failover
+
+
+@pytest.mark.parametrize("fault", FAULTS[:2])
+def test_command_in_flight_is_sent_again(setup, fault):
+    world = setup.world
+    joining, leaving = setup.subscriber(), setup.subscriber("SUBSCRIBE a", "SUBSCRIBE b")
+    old = world.primary().id
+    world.pause(old)
+    joining.send("SUBSCRIBE", "b")
+    leaving.send("UNSUBSCRIBE", "b")
+    world.run(10_000)
+    getattr(world, fault)(old)
+    world.run_until(lambda: bool(joining.replies and leaving.replies))
+    assert world.client(world.primary(but=old)).call("PUBLISH", "b", "x") == 1
+    world.run(SECOND // 10)
+    assert joining.replies == [[b"subscribe", b"b", 1], [b"message", b"b", b"x"]]
+    assert leaving.replies == [[b"unsubscribe", b"b", 1]] and not (joining.closed or leaving.closed)
+
+
+def test_missed_messages_precede_the_confirmation_of_unsubscribe(plain, monkeypatch):
+    subscriber = plain.subscriber("SUBSCRIBE news")
+    with monkeypatch.context() as patch:
+        plain.hold_renewal(patch, subscriber)
+        plain.world.client(plain.fail_over("crash")).call("PUBLISH", "news", "x")
+        subscriber.send("UNSUBSCRIBE")
+    plain.world.run(SECOND)
+    assert subscriber.replies == [[b"message", b"news", b"x"], [b"unsubscribe", b"news", 0]]
+    assert subscriber.call("UNSUBSCRIBE") == [b"unsubscribe", None, 0] and subscriber.raw.endswith(
+        b"$-1\r\n:0\r\n"
+    )
+
+
+def test_node_that_cannot_take_a_subscription_closes_the_connection():
+    world = World(seed=3)
+    world.primary()
+    for node in world.members:
+        world.crash(node)
+    world.start(node)
+    client = world.client(world.members[node])
+    assert text_code(client.call("SUBSCRIBE", "news")) in ("CLUSTERDOWN", "LOADING")
+    world.run_until(lambda: client.closed)
+
+
+@pytest.mark.nightly
+def test_router_that_cannot_take_a_subscription_closes_the_connection(sharded):
+    client = sharded.client()
+    for node in sharded.world.topology.shard("0001").nodes:
+        sharded.world.crash(node.id)
+    sharded.world.run(SECOND)
+    assert text_code(client.call("SUBSCRIBE", "news")) == "CLUSTERDOWN"
+    sharded.world.run_until(lambda: client.closed)
