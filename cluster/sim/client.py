@@ -280,20 +280,42 @@ class Connection:
 
 
 class Listener(Connection):
-    """A connection that subscribes to a pub/sub channel for a limited time. The messages that it receives
-    become the result of one LISTEN operation."""
+    """A connection that subscribes to a pub/sub channel. The messages that it receives become the result of
+    one LISTEN operation.
+
+    A listener behind a forwarder must get every message. It varies its protocol and its command, and ends
+    with an unsubscribe command, whose confirmation follows all earlier messages.
+    """
 
     def __init__(self, client: "SimClient", machine: Machine, pending: Pending) -> None:
         super().__init__(client, machine)
+        self.is_behind_forwarder = self._sim.setup.plain or machine.id == ROUTER
         self._listens_for = client
         self._pending = pending
         self._messages: list[bytes] = []
-        self._sim.world.after(int(LISTEN_S * 1_000_000), self._closed)
+        self._leaving_us: int | None = None  # when the unsubscribe command was sent
+        op, commands = pending.op, pending.data
+        self._prefix = b"S" if op.workload == "message" else b""
+        if self.is_behind_forwarder:
+            if op.workload == "broadcast" and op.number % 3 == 0:
+                self._prefix, commands = b"P", pack([b"PSUBSCRIBE", b"*" + op.key.encode()])
+            commands = pack([b"HELLO", b"3"]) * (op.number % 2) + commands
+        self._to_node_us += 2  # after `_check_accepted`
+        self._send_at(self._to_node_us, self._unsent_login + commands)
+
+    def leave(self, *, is_final: bool = False) -> None:
+        """End the subscription. `is_final` means that all faults have ended long enough ago."""
+        if not self.is_behind_forwarder:
+            self._closed()
+        elif self.open:
+            self._leaving_us, self._pending.op.final = self._sim.world.now, is_final
+            self._to_node_us = max(self._to_node_us + 1, self._leaving_us + self._client.delay())
+            self._send_at(self._to_node_us, pack([self._prefix + b"UNSUBSCRIBE"]))
+            self._sim.world.after(self._listens_for.timeout_us, self._closed)
+
+    def _send_at(self, when_us: int, data: bytes) -> None:
         if self.process is not None:
-            self._to_node_us += 2  # after `_check_accepted`
-            self.process.at(
-                self._to_node_us, partial(self._arrive, pending, self._unsent_login + pending.data)
-            )
+            self.process.at(when_us, partial(self._arrive, self._pending, data))
 
     def write(self, data: bytes) -> None:
         replies = self._read_replies(data)
@@ -304,11 +326,19 @@ class Listener(Connection):
         self._sim.world.at(self._to_client_us, partial(self._on_pushes, replies))
 
     def _on_pushes(self, replies: list[Any]) -> None:
-        for reply in replies if self.open else ():
+        op = self._pending.op
+        for reply in replies:
+            if not self.open or isinstance(reply, dict):  # the latter answers HELLO
+                continue
             if isinstance(reply, hiredis.ReplyError):
-                self._end(Result.FAIL)
+                self._end(Result.FAIL if op.subscribed_us is None else Result.OK)
             elif reply[0] in MESSAGES:
-                self._messages.append(reply[2])
+                self._messages.append(reply[-1])
+            elif reply[0].endswith(b"unsubscribe"):
+                op.unsubscribed_us = self._leaving_us
+                self._end(Result.OK)
+            elif self.is_behind_forwarder:
+                op.subscribed_us = self._sim.world.now
 
     def _closed(self) -> None:
         """End the subscription and record it as successful. Called when the subscription's time is up or the
@@ -318,7 +348,7 @@ class Listener(Connection):
 
     def _end(self, result: Result) -> None:
         self.shut()
-        self._listens_for.end_listening(self._pending, result, self._messages)
+        self._listens_for.end_listening(self, self._pending, result, self._messages)
 
 
 class SimClient:
@@ -333,6 +363,7 @@ class SimClient:
         self._presumed_primary: dict[ShardId, NodeId] = {}
         self._connections: dict[NodeId, Connection] = {}
         self.router: Machine | None = None  # if set, it gets all operations that a router supports
+        self.lasting_listener: Listener | None = None  # it stays until the run ends, or it is disconnected
         self.outstanding = 0
         self.timeout_us = sim.config.op_timeout_us
         self.restless = sim.config.restless
@@ -348,12 +379,35 @@ class SimClient:
         if op.command == LISTEN:
             node = self._presumed_primary.get(shard) or self._any_node(shard)
             is_refused = op.workload == "message" and not self.sim.setup.plain  # SSUBSCRIBE, by a router
-            Listener(self, (None if is_refused else self.router) or self.sim.machines[node], pending)
+            listener = Listener(
+                self, (None if is_refused else self.router) or self.sim.machines[node], pending
+            )
+            if listener.is_behind_forwarder and self.lasting_listener is None:
+                self.lasting_listener = listener
+                self.outstanding -= 1  # the client goes on publishing
+            else:
+                self.sim.world.after(int(LISTEN_S * 1_000_000), listener.leave)
             return
+        if op.workload == "broadcast" and not self.sim.setup.plain:
+            self._choose_shard_of_broadcast(pending)
         self.sim.world.after(self.timeout_us, partial(self._timed_out, pending))
         self._attempt(pending)
 
-    def end_listening(self, pending: Pending, result: Result, messages: list[bytes]) -> None:
+    def _choose_shard_of_broadcast(self, pending: Pending) -> None:
+        """Record whether a PUBLISH may run on another shard than that of its subscribers. In every second
+        run with a router, some do so, in a transaction with a key."""
+        op = pending.op
+        op.is_relayed = self.router is None or (self.sim.config.seed % 2 == 0 and op.number % 4 == 0)
+        if op.is_relayed and self.router is not None:
+            read = pack([b"MULTI"]) + pack([b"GET", op.key.encode()])
+            pending.data, pending.replies = read + pending.data + pack([b"EXEC"]), 4
+
+    def end_listening(
+        self, listener: Listener, pending: Pending, result: Result, messages: list[bytes]
+    ) -> None:
+        if listener is self.lasting_listener:
+            self.lasting_listener = None
+            self.outstanding += 1
         self._finish(pending, result, messages)
 
     def _attempt(self, pending: Pending) -> None:

@@ -17,9 +17,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import product
 
+from azimuth.cluster.node.messages import confirmations
 from azimuth.cluster.sim.archive.run import SimArchive
 from azimuth.cluster.sim.checkers import check_digests, check_history
-from azimuth.cluster.sim.client import Driver, SimClient
+from azimuth.cluster.sim.client import Driver, Listener, SimClient
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.first_start import schedule_first_start
@@ -54,6 +55,7 @@ from azimuth.cluster.sim.workloads.kinds import LISTEN, make_workload
 from azimuth.cluster.sim.workloads.users import ACCESS
 from azimuth.cluster.types import NodeId, ShardId, Term
 
+LOSS_REPORT_US = confirmations.TIMEOUT_US + 2_000_000  # with the slow ticks that send and repeat a report
 CONVERGE_US = 60_000_000
 READ_BACK_US = 30_000_000
 DIGEST_RETRY_US = 20_000
@@ -369,6 +371,7 @@ class Simulation(SimCluster):
             CONVERGE_US, lambda: not self.owners.left_behind(self.machines_in_order)
         ):
             self._fail_liveness(", ".join(self.owners.left_behind(self.machines_in_order)))
+        self._end_subscriptions()
         self._read_everything()
         for follower in self.followers:
             if not self.go(CONVERGE_US, follower.has_caught_up):
@@ -378,6 +381,19 @@ class Simulation(SimCluster):
         self._compare_digests()
         if self.safety is not None and (text := self.safety.needless_transfers(self.machines_in_order)):
             self._fail_liveness(text)
+
+    def _end_subscriptions(self) -> None:
+        """Let the remaining listeners unsubscribe, once any lost message must have been reported."""
+
+        def listeners() -> list[Listener]:
+            return [one for driver in self.drivers if (one := driver.client.lasting_listener) is not None]
+
+        if listeners() and any(op.is_relayed for op in self.history):
+            self.go(LOSS_REPORT_US + 4 * self.config.raft.round_trip_us, lambda: not listeners())
+        for listener in listeners():
+            listener.leave(is_final=True)
+        if listeners():
+            self.go(2 * self.config.op_timeout_us, lambda: not listeners())
 
     def _redirects_to_primary(self, pair: tuple[ShardId, Machine]) -> bool:
         """Return whether the machine redirects the shard's clients to the shard's primary. Returns True if

@@ -2,13 +2,21 @@
 
 `PUBLISH channel v` → the number of receivers, `LISTEN` → the messages that one subscriber received.
 
-As in Redis, pub/sub delivers at most once, so there are only three checks:
+A node in cluster mode delivers at most once, as Redis does, so there are three checks:
 
 1. No subscriber receives a message that was never published, failed, or was published only later.
 2. No subscriber receives a message twice, unless a forwarder has sent it again: a primary delivers a message
    before it is committed.
 3. Messages published one after the other are received in that order. This does not hold for broadcasts,
    because messages published at different nodes take different paths.
+
+A subscriber behind a forwarder never receives a message twice, and there are two more checks. They concern
+acknowledged messages that were published after its subscription was confirmed:
+
+4. It receives each of them that was acknowledged before it unsubscribed, or before a message that it has
+   received was published. They arrive in order.
+5. A message that is relayed from another shard may be late. But if the subscriber is still connected at the
+   end of the run, it has received those too.
 
 A message whose publication is in doubt may be received. Cost: O(n log n) for each subscriber.
 """
@@ -17,7 +25,15 @@ from collections import Counter
 from collections.abc import Sequence
 
 from azimuth.cluster.sim.checkers.common.findings import Findings, elements, is_count, shown, writes_of
-from azimuth.cluster.sim.workloads.history import ABORTED_READ, DOUBLE_APPLY, ORDER, Op, Result, Violation
+from azimuth.cluster.sim.workloads.history import (
+    ABORTED_READ,
+    DOUBLE_APPLY,
+    LOST_WRITE,
+    ORDER,
+    Op,
+    Result,
+    Violation,
+)
 
 
 def check_message(key: str, ops: Sequence[Op]) -> list[Violation]:
@@ -63,14 +79,18 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
         assert isinstance(value, str)
         if value in known:
             repeats[value] += 1
-            if repeats[value] > source.resends:
+            if repeats[value] > (source.resends if op.subscribed_us is None else 0):
                 text = f"#{op.number} heard {shown(value)} of #{source.number} twice"
                 findings.add(DOUBLE_APPLY, text, source, op)
             continue
         known[value] = source
-        if not ordered:
-            continue
-        if latest is not None and source.result is Result.OK and source.ended_us < latest.began_us:
+        is_ordered = ordered or (op.subscribed_us is not None and not source.is_relayed)
+        if (
+            is_ordered
+            and latest is not None
+            and source.result is Result.OK
+            and source.ended_us < latest.began_us
+        ):
             text = (
                 f"#{op.number} heard {shown(latest.argument)} of #{latest.number} before {shown(value)} of "
                 f"#{source.number}, which had ended before"
@@ -78,3 +98,17 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
             findings.add(ORDER, text, source, latest, op)
         if latest is None or source.began_us > latest.began_us:
             latest = source
+    if op.subscribed_us is None:
+        return
+    due_until_us = max(op.unsubscribed_us or 0, 0 if latest is None else latest.began_us)
+    is_at_end = op.final and op.unsubscribed_us is not None
+    for value, source in published.items():
+        is_due = op.subscribed_us < source.began_us and source.ended_us < due_until_us
+        if (
+            source.result is Result.OK
+            and is_due
+            and value not in known
+            and (is_at_end or not source.is_relayed)
+        ):
+            text = f"#{op.number} stayed connected, but missed {shown(value)} of #{source.number}"
+            findings.add(LOST_WRITE, text, source, op)

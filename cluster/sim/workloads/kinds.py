@@ -37,7 +37,7 @@ PLAYERS = 5  # per leaderboard
 BLOCKS_S = "0.2"  # BLPOP timeout
 LISTEN = "LISTEN"
 LISTEN_S = 0.4
-MESSAGES = (b"message", b"smessage")  # first element of a message pushed to a subscriber
+MESSAGES = (b"message", b"pmessage", b"smessage")  # first element of a message pushed to a subscriber
 CITY = (2.35, 48.86)  # longitude and latitude of the city centre
 
 
@@ -492,7 +492,9 @@ class Message(Workload):
         return shard
 
     def understand(self, op: Op, reply: object) -> object:
-        return as_texts(reply) if op.command == LISTEN else reply
+        if op.command == LISTEN:
+            return as_texts(reply)
+        return reply[-1] if isinstance(reply, list) else reply  # a transaction ends with its PUBLISH
 
 
 class Broadcast(Message):

@@ -234,3 +234,27 @@ def test_message_may_arrive_once_more_for_each_resend(heard: str, expected: Foun
     history = story("message", f"0-9 LISTEN = [{heard}]\n1-2 PUBLISH a = 1")
     history[1].resends = 1
     assert findings(history) == expected
+
+
+@pytest.mark.parametrize(
+    ("heard", "fields", "expected"),
+    [
+        ("a b", {"unsubscribed_us": 9}, []),
+        ("a", {}, []),
+        ("a", {"unsubscribed_us": 9}, [(LOST_WRITE, (2, 0))]),
+        ("b", {}, [(LOST_WRITE, (1, 0))]),
+        ("b", {"subscribed_us": 2}, []),
+        ("b a", {}, [(ORDER, (1, 2, 0))]),
+        ("a a", {}, [(DOUBLE_APPLY, (1, 0))]),
+        ("a b", {"unsubscribed_us": 9, "final": True}, [(LOST_WRITE, (3, 0))]),
+        ("a b", {"final": True}, []),
+    ],
+)
+def test_subscriber_behind_a_forwarder_gets_each_message_or_is_closed(heard, fields, expected) -> None:
+    history = story(
+        "broadcast", f"0-9 LISTEN = [{heard}]\n2-3 PUBLISH a = 1\n4-5 PUBLISH b = 1\n6-7 PUBLISH c = 1"
+    )
+    for name, value in {"subscribed_us": 1, **fields}.items():
+        setattr(history[0], name, value)
+    history[1].resends, history[3].is_relayed = 1, True
+    assert findings(history) == expected
