@@ -17,7 +17,7 @@ DURATION_US: Final = 2_000_000
 PLAIN_SHARE: Final = 0.25  # the profile "forwarded writes" also has plain clusters with a router
 OP_TIMEOUTS_US: Final = (300_000, 8_000_000, 8_000_000)  # the first ends during most failovers
 CHECKS_PER_RUN: Final = 3
-_CHECKS: Final[tuple[ForwarderCheck, ...]] = ("abandoned", "watch", "keyless", "order")
+_CHECKS: Final[tuple[ForwarderCheck, ...]] = ("abandoned", "watch", "keyless", "split", "order")
 _LEADER_FAULTS: Final = (
     "kill", "power_cut", "pause", "isolate", "engine_kill", "transfer", "reset_links", "power_cut_all",
 )  # fmt: skip
