@@ -1,7 +1,7 @@
 """Decides the effective `maxmemory`, eviction policy and RLIMIT_DATA of one engine process.
 
 Rules:
-1. An explicit `maxmemory`, including 0, is passed on unchanged and turns off rules 3 to 5.
+1. An explicit `maxmemory`, including 0, replaces the automatic value and turns off rules 3 and 4.
 2. Only a primary enforces `maxmemory`. A replica has the setting, but loads and applies everything.
 3. The automatic value never evicts existing data by itself. If the policy evicts, and a primary holds more
    than the budget when it is promoted or when the budget shrinks, its limit is what it holds.
@@ -24,7 +24,13 @@ import hiredis
 from azimuth.cluster.front.commands.config import MAXMEMORY, NO_EVICTION, POLICY
 from azimuth.cluster.runtime.memory.fragmentation import FragmentationLimit
 from azimuth.cluster.runtime.memory.limits import DataLimit, process_memory, rlimit_room_bytes
-from azimuth.cluster.runtime.memory.node import COMMAND_BYTES, MB, MemoryBudget, NodeMemory
+from azimuth.cluster.runtime.memory.node import (
+    COMMAND_BYTES,
+    HEAP_PER_DATA_BYTE,
+    MB,
+    MemoryBudget,
+    NodeMemory,
+)
 from azimuth.cluster.runtime.valkey.binary import parse_info
 from azimuth.cluster.runtime.valkey.parameters import AUTO, size_in_bytes
 from azimuth.cluster.types import Log
@@ -121,17 +127,29 @@ class EngineMemory:
 
     def _data_bytes_max(self) -> int:
         """Return how much data the engine may hold, or 0 if there is no limit."""
-        if (setting := self._parameter(MAXMEMORY)) != AUTO:
-            return size_in_bytes(setting)
-        fragmented = self._node.fragmented_member()
-        return _lowest(self._automatic, None if fragmented is None else fragmented[0])
+        explicit, fragmented = self._explicit_bytes(), self._node.fragmented_member()
+        chosen = self._automatic if explicit is None else explicit
+        return _lowest(chosen, None if fragmented is None else fragmented[0])
+
+    def _explicit_bytes(self) -> int | None:
+        """Return the `maxmemory` that the operator has set, or None if it is automatic."""
+        setting = self._parameter(MAXMEMORY)
+        return None if setting == AUTO else size_in_bytes(setting)
+
+    def _heap_bytes_max(self) -> int:
+        """Return the hard limit of the heap. An explicit `maxmemory` may claim the shares of other shards'
+        engines, but not more than the machine has."""
+        budget, explicit = self._node.budget(), self._explicit_bytes()
+        if explicit is None:
+            return budget.heap_bytes_max
+        return max(budget.heap_bytes_max, _lowest(int(explicit * HEAP_PER_DATA_BYTE), budget.ceiling))
 
     def _effective_limits(self) -> tuple[int, str]:
         """Return the `maxmemory` and the eviction policy that the engine must have now."""
         limit = self._data_bytes_max()
         if self._is_primary and self._node.write_refusal:
             return REFUSING
-        if self._is_primary and self._automatic is not None:
+        if self._is_primary and (self._automatic is not None or self._explicit_bytes() is not None):
             limit = _lowest(limit, self._fragmentation.next_bytes_max)
         return limit, self._parameter(POLICY).lower()
 
@@ -154,16 +172,15 @@ class EngineMemory:
     def check_heap(self) -> float:
         """Measure the engine's heap if it is large enough to limit the data. Returns the seconds after which
         to call this again, which are fewer if little room is left."""
-        heap_bytes_max = self._node.budget().heap_bytes_max
+        heap_bytes_max = self._heap_bytes_max()
         heap_bytes = process_memory(self._pid).data_bytes - self._empty.data_bytes - self._unused_bytes
-        if self._parameter(MAXMEMORY) != AUTO or heap_bytes < heap_bytes_max // 2:
+        if heap_bytes < heap_bytes_max // 2:
             self._fragmentation = FragmentationLimit()
             self._apply_fragmentation()
         else:
             self._measure()
         seconds = (heap_bytes_max - heap_bytes) / HEAP_GROWTH_BYTES_PER_S
-        is_automatic = self._parameter(MAXMEMORY) == AUTO
-        return min(max(seconds, HEAP_CHECK_S_MIN), HEAP_CHECK_S_MAX) if is_automatic else HEAP_CHECK_S_MAX
+        return min(max(seconds, HEAP_CHECK_S_MIN), HEAP_CHECK_S_MAX)
 
     def _measure(self) -> None:
         if not self._measuring:
@@ -172,18 +189,19 @@ class EngineMemory:
 
     def _on_measured(self, reply: object) -> None:
         self._measuring = False
-        if not isinstance(reply, bytes) or self._parameter(MAXMEMORY) != AUTO:
-            return  # the engine is busy, or the setting has changed; the next update handles both
+        if not isinstance(reply, bytes):
+            return  # the engine is busy, and the next update retries
         info, budget = parse_info(reply), self._node.budget()
-        held = _held_bytes(info)
-        if self._is_primary and self._evicts():
+        held, heap_bytes_max = _held_bytes(info), self._heap_bytes_max()
+        is_explicit = self._explicit_bytes() is not None
+        if self._is_primary and self._evicts() and not is_explicit:
             kept = held + BUFFER_BYTES
             self._automatic = max(budget.maxmemory, min(kept, self._automatic or kept))
-        if _has_pages_to_release(info, budget.heap_bytes_max):
+        if _has_pages_to_release(info, heap_bytes_max):
             self._call(lambda reply: None, "MEMORY", "PURGE")
         if info.get("loading", "0") == "0" and (heap_bytes := self._heap_bytes(info)):
             self._fragmentation.update(
-                heap_bytes=heap_bytes, data_bytes=held, heap_bytes_max=budget.heap_bytes_max
+                heap_bytes=heap_bytes, data_bytes=held, heap_bytes_max=heap_bytes_max, is_explicit=is_explicit
             )
         self._apply_fragmentation()
 

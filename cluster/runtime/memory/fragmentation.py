@@ -10,6 +10,7 @@ Rules:
 3. That limit ends when the heap shrinks or half of the data are deleted.
 4. It also ends after a while without growth, because later values may fit into the free blocks. Each failed
    attempt enlarges the heap, so this stops halfway between the soft and the hard limit.
+5. An explicit `maxmemory` may exceed the budget. So with one, no limit applies unless the heap is fragmented.
 
 This module only decides. engine.py measures, and applies the result.
 """
@@ -32,17 +33,24 @@ class FragmentationLimit:
         self._heap_bytes = 0  # the highest size that has been accounted for
         self._measurements = 0  # since the heap last grew
 
-    def update(self, *, heap_bytes: int, data_bytes: int, heap_bytes_max: int) -> None:
-        """Recompute both limits from a new measurement. `heap_bytes_max` is the heap's hard limit."""
+    def update(
+        self, *, heap_bytes: int, data_bytes: int, heap_bytes_max: int, is_explicit: bool = False
+    ) -> None:
+        """Recompute both limits from a new measurement. `heap_bytes_max` is the heap's hard limit, and
+        `is_explicit` is whether the operator has chosen `maxmemory`."""
         soft = int(heap_bytes_max * SOFT_FRACTION)
         reserve = (heap_bytes_max - max(heap_bytes, soft)) // 2
         self.next_bytes_max = data_bytes + max(max(soft - heap_bytes, 0) + reserve, GROWTH_BYTES_MIN)
+        is_fragmented = heap_bytes > data_bytes * HEAP_PER_DATA_BYTE * SOFT_FRACTION
+        if is_explicit and not is_fragmented:
+            self.next_bytes_max = None
         before = max(self._heap_bytes, soft)
-        if heap_bytes <= soft or data_bytes > soft:  # in the second case, the data themselves are too large
+        are_data_too_large = data_bytes > soft and not (is_explicit and is_fragmented)
+        if heap_bytes <= soft or are_data_too_large:
             self.data_bytes_max, self._heap_bytes = None, heap_bytes
         elif heap_bytes >= before + GROWTH_BYTES_MIN:
             self._heap_bytes, self._measurements = heap_bytes, 0
-            if heap_bytes > data_bytes * HEAP_PER_DATA_BYTE * SOFT_FRACTION:
+            if is_fragmented:
                 # One large step halves the limit at most, so that a single large reply cannot empty a cache.
                 factor = max((heap_bytes_max - heap_bytes) / max(heap_bytes_max - before, 1), 0.5)
                 present = min(data_bytes, self.data_bytes_max or data_bytes)

@@ -49,6 +49,19 @@ def test_data_above_the_budget_are_not_taken_for_fragmentation() -> None:
     assert limits_after(*((data * 11 // 10, data) for data in range(1000, 2000, 50)))[0] is None
 
 
+def test_explicit_maxmemory_is_lowered_only_for_a_fragmented_heap() -> None:
+    def limits(heap, data):
+        limit = FragmentationLimit()
+        limit.update(
+            heap_bytes=heap * MB, data_bytes=data * MB, heap_bytes_max=HEAP_MB_MAX * MB, is_explicit=True
+        )
+        return limit.data_bytes_max and limit.data_bytes_max // MB, limit.next_bytes_max
+
+    assert {limits(data * 11 // 10, data) for data in range(100, 2000, 50)} == {(None, None)}
+    assert limits(1230, 400)[0] == 355
+    assert limits(1700, 1300)[0] == 650
+
+
 def test_report_has_a_second_number_only_while_the_heap_is_fragmented() -> None:
     sender, receiver = ShardMemory(), ShardMemory()
     sender.report(1000)

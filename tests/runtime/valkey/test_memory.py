@@ -192,9 +192,10 @@ async def fragment(client: Client) -> int:
 
 
 @on_linux
-async def test_a_fragmented_primary_refuses_writes_and_recovers_after_deletions(make_valkey: Maker) -> None:
+@pytest.mark.parametrize("limit", ["auto", "80mb", "0"])
+async def test_a_fragmented_primary_refuses_writes_and_recovers_after_deletions(make_valkey, limit) -> None:
     memory = FixedMemory(ceiling=108 * MB, maxmemory=80 * MB)
-    engine, _, client = await new_primary(make_valkey, **options(memory))
+    engine, _, client = await new_primary(make_valkey, **options(memory, maxmemory=limit))
     left = await fragment(client)
     await until(lambda: memory.shard.shown_limits)
     while "fragmentation on 0001-001" not in memory.problem:
@@ -213,11 +214,13 @@ async def test_a_fragmented_cache_evicts_keys_and_survives(make_valkey: Maker) -
     engine, _, client = await new_primary(make_valkey, **options(memory, maxmemory_policy="allkeys-random"))
     await fragment(client)
     await until(lambda: memory.shard.shown_limits)
+    was_limited = False  # the limit ends after a while without growth
     for number in range(100):
         assert await fill(client, f"large{number}-", 30_000, MB) > 20
         await asyncio.sleep(0.01)  # the node measures 20 times a second
+        was_limited |= memory.fragmented_member() is not None
     releases_free_pages = b"mem_allocator:jemalloc" in await client.call("INFO", "memory")
-    assert (memory.fragmented_member() or releases_free_pages) and engine.deaths == 0
+    assert (was_limited or releases_free_pages) and engine.deaths == 0
 
 
 async def test_a_primary_applies_the_limit_of_a_fragmented_replica(make_valkey: Maker) -> None:
