@@ -14,6 +14,7 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.sim.workloads.history import Result
 from azimuth.cluster.sim.workloads.values import size_of
 from azimuth.cluster.wal.format import MARK
+from tests.shard.snapshot.harness import new_disk
 from tests.sim.regressions.stage import SECOND, Stage
 
 paths = pytest.mark.parametrize(
@@ -63,6 +64,16 @@ def test_log_with_a_flipped_bit_in_its_first_batch_is_set_aside():
         stage.acked(stage.rpush(stage.primary()))
 
     assert stage.play(script) == []
+
+
+def test_flipped_bit_in_a_snapshot_does_not_excuse_an_undetected_one_in_the_log():
+    _, disk = new_disk()
+    for name in ("wal/1", "snapshots/1"):
+        disk.create(name, 4).write(0, b"data")
+        disk.rot_file(name)
+        assert disk.has_one_flip_in_log
+    disk.rot_file("wal/1")
+    assert not disk.has_one_flip_in_log
 
 
 def test_several_seeds_have_long_scripts_and_large_replies_on_the_native_path():

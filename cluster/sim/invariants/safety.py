@@ -99,7 +99,8 @@ class _Disk:
     directory: SimFile | None = None  # identifies the log; None until the node has opened it
     is_opened: bool = False  # a start with this log has become durable
     is_recovering: bool = False  # the node has lost an earlier log, and has not finished its recovery
-    earlier_faults: tuple[int, int] = (0, 0)  # the disk's `damages` and `flips` from before this log
+    # The disk's `damages`, `flips` and `snapshot_flips` from before this log
+    earlier_faults: tuple[int, int, int] = (0, 0, 0)
 
 
 @dataclass(slots=True)
@@ -166,7 +167,7 @@ class Safety(Watcher):
             # Corruption in the last batch is indistinguishable from a torn tail. That is within the fault
             # budget, so the fault is made detectable. But the WAL itself must detect a single flipped bit
             # anywhere before the last batch.
-            one_bit = process.machine.disk.flips == process.machine.disk.damages == 1
+            one_bit = process.machine.disk.has_one_flip_in_log
             # A snapshot that contradicts the log replaces it, perhaps before the checker has seen that write.
             mark = wal.snapshot
             is_reset = (
@@ -207,7 +208,8 @@ class Safety(Watcher):
             else:
                 assert machine.disk.damaged or not before.is_opened, f"{node} discarded an intact log (22)"
                 self.on_lost(node)
-                self._disks[node].earlier_faults = machine.disk.damages, machine.disk.flips
+                medium = machine.disk
+                self._disks[node].earlier_faults = medium.damages, medium.flips, medium.snapshot_flips
         disk = self._disks[node]
         assert opened.recovering or not disk.is_recovering, (
             f"{node} has lost its log, and starts as a voter (22)"
@@ -244,9 +246,11 @@ class Safety(Watcher):
             before = self._covered(process, SnapshotMark(Index(base), wal.term(Index(base))))
         disk.terms = before + [wal.term(Index(index)) for index in range(base + 1, wal.last_index + 1)]
         disk.hard_state = wal.hard_state
-        (damages, flips), disk.earlier_faults, disk.is_opened = disk.earlier_faults, (0, 0), True
+        damages, flips, snapshot_flips = disk.earlier_faults
+        disk.earlier_faults, disk.is_opened = (0, 0, 0), True
         process.machine.disk.damages -= damages  # they can no longer affect the log
         process.machine.disk.flips -= flips
+        process.machine.disk.snapshot_flips -= snapshot_flips
         disk.before_last = 0  # not known
         disk.writing_from = 1 << 62
 

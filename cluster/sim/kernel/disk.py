@@ -25,6 +25,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.sim.kernel.scheduler import World
 
 SECTOR_BYTES = 512
@@ -229,11 +230,17 @@ class SimDisk:
         self.misdirect_next = False
         self.misread_next = False  # corrupt the next snapshot chunk that is read
         self.damages = 0  # times synced data was corrupted since the disk was last known to be intact
-        self.flips = 0  # how many of those were single bit flips
+        self.flips = 0  # how many of those were single bit flips outside the snapshot directory
+        self.snapshot_flips = 0  # and inside it
 
     @property
     def damaged(self) -> bool:
         return self.damages > 0
+
+    @property
+    def has_one_flip_in_log(self) -> bool:
+        """Whether a single flipped bit is the only damage that may have reached the log."""
+        return self.flips == self.damages - self.snapshot_flips == 1
 
     def now(self) -> int:
         return self._world.now
@@ -432,7 +439,10 @@ class SimDisk:
         file = self.names[name]
         position = self.rng.randrange(file.data_end())
         self.damages += 1
-        self.flips += 1
+        if name.startswith(f"{SNAPSHOTS_NAME}/"):
+            self.snapshot_flips += 1
+        else:
+            self.flips += 1
         file.rot(position, self.rng.randrange(8))
         return f"{name} at {position}"
 

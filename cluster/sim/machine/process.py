@@ -169,7 +169,7 @@ class Machine:
         """Replace the disk with an empty one. The process must have ended."""
         assert self.process is None
         self.disk.lose()
-        self.disk.damages = self.disk.flips = 0
+        self.disk.damages = self.disk.flips = self.disk.snapshot_flips = 0
         self.watcher.on_lost(self.id)
 
     def make_damage_detectable(self) -> None:
