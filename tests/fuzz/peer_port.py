@@ -28,6 +28,7 @@ from azimuth.cluster.runtime.pb import raft_pb2 as pb
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.machine.process import LinkObserver, SimProcess
+from azimuth.cluster.sim.model.engine import ModelEngine
 from azimuth.cluster.sim.simulation import Broken, Simulation
 from azimuth.cluster.types import NodeId
 
@@ -193,7 +194,9 @@ def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list
     Raft messages are changed only in some runs, because a forged term soon stops all other traffic. With
     `changes_entries`, only the entries of the leader's messages are changed.
     """
-    sim, bugs, last = Simulation(swarm.draw_config(rng.randrange(10**6))), [], []
+    config = swarm.draw_config(rng.randrange(10**6))
+    # The simulator's PSYNC clients are no part of a node, and cannot parse forged effects.
+    sim, bugs, last = Simulation(replace(config, followers=0) if changes_entries else config), [], []
     sim.violate = lambda violation: None
 
     def on_bug(node: NodeId, error: Exception) -> None:
@@ -216,10 +219,18 @@ def check_messages(rng: random.Random, *, changes_entries: bool = False) -> list
             receive(node, claimed, [changed])
         receive(node, sender, messages)
 
-    send = SimProcess.send
+    def apply_or_crash(engine: ModelEngine, *feed) -> None:
+        """Run the engine's code as if it had a process of its own, which forged commands may end."""
+        try:
+            apply(engine, *feed)
+        except Exception as error:
+            engine.crash(repr(error))
+
+    send, apply = SimProcess.send, ModelEngine._apply
     with (
         suppress(Broken),
         patch.object(Node, "on_peer_messages", receive_with_copy),
+        patch.object(ModelEngine, "_apply", apply_or_crash),
         patch.object(SimProcess, "send", lambda me, to, one: to in sim.machines and send(me, to, one)),
     ):
         sim._boot()
